@@ -280,7 +280,7 @@ COMMENT ON COLUMN ha.status_regions.time_behind IS
     'the time since the primary was last known to have nothing that the region lacks: commits of this period would be '
     'lost. NULL if unknown';
 COMMENT ON COLUMN ha.status_regions.ready IS
-    'true if it has the primary, or if a switchover could move the primary there now';
+    'true if it has the primary, or if a switchover could move the primary there now and WAL would still be archived';
 COMMENT ON COLUMN ha.status_regions.reason IS 'why it is not ready; NULL if it is';
 
 -- Column descriptions -----------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ mod other_groups;
 mod other_tools;
 mod periodic;
 mod progress;
+mod regions;
 mod rejoin;
 mod replication;
 mod residency;
@@ -215,6 +216,13 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(runtime::member());
         checks.extend(progress::own());
         checks.extend(forced_promotion::own());
+        // The primary would show them once for each member.
+        checks.extend(
+            (scope == Scope::Group)
+                .then(regions::checks)
+                .into_iter()
+                .flatten(),
+        );
     }
     if scope >= Scope::Connections {
         checks.extend(subscriptions.iter().map(slot_check));

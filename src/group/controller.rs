@@ -51,6 +51,7 @@ use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::clone_detection::CloneDetector;
+use pg_ha_failover::rejoin::nearby::CloneQueue;
 use pg_ha_failover::{Action, Controller as Rules, Input, ServerRole, ServerStatus};
 use pg_ha_model::group::{Command, GroupState, MemberId};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
@@ -163,6 +164,7 @@ struct Controller {
     /// `ha.restart_command`, while it runs.
     restarting: Option<(std::process::Child, Instant)>,
     maintenance: maintenance::Maintenance,
+    clone_queue: CloneQueue,
     slots: slot_sync::SlotSync,
     /// The stored state of a group of one was damaged, so the next bootstrap starts a new generation.
     lost_state: bool,
@@ -232,6 +234,7 @@ impl Controller {
             stop_at: None,
             restarting: None,
             maintenance: maintenance::Maintenance::default(),
+            clone_queue: CloneQueue::default(),
             slots: slot_sync::SlotSync::default(),
             lost_state: false,
             boot_id: run_id::new_boot_id(),

@@ -251,6 +251,8 @@ pub(crate) struct MemberView {
     pub(crate) sync_state: Text<16>,
     pub(crate) is_local: bool,
     pub(crate) votes: bool,
+    /// It is outside the home region under `failover_scope = region`.
+    pub(crate) is_remote: bool,
     /// The node id of the member that it streams from; 0: none.
     pub(crate) upstream: u32,
     pub(crate) timeline: u32,

@@ -55,6 +55,30 @@ pub(crate) fn place(node_name: &str) -> Option<(Option<String>, bool)> {
     Some((name_of(&group, member.upstream), member.votes))
 }
 
+/// The members of a region that stream from another region and do not vote.
+pub(crate) fn crossing_streams(region: &str) -> Vec<String> {
+    let Some(group) = shmem::area().map(|area| area.group.read(|group| *group)) else {
+        return Vec::new();
+    };
+    let members = || group.members.iter().take(group.count as usize);
+    let is_elsewhere =
+        |node_id: u32| members().any(|other| other.node_id == node_id && other.region.as_str() != region);
+    members()
+        .filter(|member| member.region.as_str() == region && !member.votes && is_elsewhere(member.upstream))
+        .map(|member| member.node_name.as_str().to_owned())
+        .collect()
+}
+
+/// How many members have no part in a failover because they are in a remote region.
+pub(crate) fn remote_learners() -> usize {
+    shmem::area().map_or(0, |area| {
+        area.group.read(|group| {
+            let members = group.members.iter().take(group.count as usize);
+            members.filter(|member| member.is_remote && !member.votes).count()
+        })
+    })
+}
+
 fn name_of(group: &layout::GroupView, node_id: u32) -> Option<String> {
     let mut members = group.members.iter().take(group.count as usize);
     members

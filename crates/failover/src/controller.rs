@@ -75,6 +75,7 @@ impl Controller {
                 view.server = *server;
                 view.observe_progress();
                 view.observe_announcement();
+                view.observe_relays();
                 self.data_check.step(view, &mut self.outbox);
             }
             Input::Message { from, message } => self.message(from, message),
@@ -278,6 +279,7 @@ impl Controller {
         if view.leading && !view.removed {
             view.prune_stateless();
             self.leader.step(view, outbox);
+            view.name_relays(outbox);
         }
         view.log_missing_majority(outbox);
         // This member's own status counts like any other.

@@ -10,6 +10,7 @@
 //! - [`progress`]: whether a standby that answers also advances.
 //! - [`candidate`]: the choice of the next primary, with a reason for each member.
 //! - [`sync_set`]: the standbys that commits wait for.
+//! - `relay`: the member of a remote region from which its neighbours stream.
 //! - `readiness`: whether a region could take over, and what it lacks.
 //! - [`slots`]: slot sync, and holdback of logical senders.
 //! - [`rejoin`]: rewind or re-clone of a diverged server.
@@ -48,6 +49,7 @@ mod readiness;
 pub mod recovery_commands;
 mod regions;
 pub mod rejoin;
+mod relay;
 mod renewal;
 pub mod restart;
 pub mod returning;

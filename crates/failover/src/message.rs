@@ -82,6 +82,8 @@ pub struct ServerStatus {
     pub foreign_names: bool,
     /// On a standby: it is streaming WAL.
     pub streams: bool,
+    /// On a standby: it has had no stream for seconds, although its upstream works.
+    pub is_stuck: bool,
     /// The ends of its past timelines.
     pub timelines: Timelines,
     /// Failed rejoin attempts since the server last followed a primary.
@@ -115,6 +117,7 @@ impl ServerStatus {
             names: None,
             foreign_names: false,
             streams: false,
+            is_stuck: false,
             timelines: Vec::new(),
             rejoin_failures: 0,
             has_slot_copies: false,

@@ -68,7 +68,7 @@ impl Announcements {
     }
 }
 
-fn region_names(state: &GroupState) -> BTreeSet<&str> {
+pub(crate) fn region_names(state: &GroupState) -> BTreeSet<&str> {
     let names = state.members.values().map(|member| member.region.as_str());
     names.filter(|region| !region.is_empty()).collect()
 }

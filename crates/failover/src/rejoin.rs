@@ -2,6 +2,7 @@
 //! that fails. A re-clone is retried until it succeeds.
 
 pub mod command_line;
+pub mod nearby;
 pub mod progress;
 pub mod source;
 

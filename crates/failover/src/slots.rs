@@ -9,6 +9,7 @@
 
 pub mod archive;
 pub mod physical;
+pub mod rewind;
 
 use std::collections::BTreeSet;
 

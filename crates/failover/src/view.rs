@@ -15,6 +15,7 @@ use crate::message::{ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::progress::Progress;
 use crate::readiness::Announcements;
 use crate::rejoin::is_in_history;
+use crate::relay::Cascade;
 use crate::restart::SeenStep;
 use crate::returning::Returning;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
@@ -38,6 +39,7 @@ pub struct MemberView {
     /// Each standby's progress under the present primary.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
     pub(crate) announcements: Announcements,
+    pub(crate) cascade: Cascade,
     pub(crate) ports: Ports,
     /// Members that reported lost state, and when.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
@@ -73,6 +75,7 @@ impl MemberView {
             impairments: Impairments::new(),
             progress: BTreeMap::new(),
             announcements: Announcements::default(),
+            cascade: Cascade::default(),
             ports: Ports::default(),
             stateless: BTreeMap::new(),
             watch: HealthMonitor::new(now),
@@ -215,7 +218,9 @@ impl MemberView {
         match &self.state.as_ref()?.primary_state {
             PrimaryState::Vacant { .. } => None,
             PrimaryState::Chosen { node, source, .. } if *node == self.me => *source,
-            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => Some(*node),
+            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => {
+                self.upstream_under(*node)
+            }
         }
     }
 

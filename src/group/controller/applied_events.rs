@@ -138,6 +138,22 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         } if key == RestartPlan::KEY => {
             return record_restart_failure(plan, names);
         }
+        Command::SetEntry { key, value, .. } if key == pg_ha_model::group::RELAYS => {
+            let listed = value.as_deref().unwrap_or_default().split(',');
+            let nodes = listed.filter_map(|number| NodeId::new(number.parse().ok()?).ok());
+            let relays: Vec<String> = nodes.map(|node| names.of(node)).collect();
+            match relays.as_slice() {
+                [] => ("relay_changed", "no region has a relay".to_owned()),
+                [relay] => (
+                    "relay_changed",
+                    format!("node {relay} is the relay of its region"),
+                ),
+                _ => (
+                    "relay_changed",
+                    format!("nodes {} are the relays of their regions", relays.join(", ")),
+                ),
+            }
+        }
         _ => return,
     };
     events::record(kind, Severity::Info, &message, serde_json::json!({}));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
 use pg_ha_failover::{Action, FenceReason, Order, ServerRole, shutdown_timeout};
-use pg_ha_model::group::{PrimaryState, SyncRule};
+use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
@@ -50,6 +50,10 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long `ha.restart_command` may take to end the server.
 const RESTART_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn is_remote_learner(state: &GroupState, node: NodeId) -> bool {
+    state.is_remote(node) && state.voters().all(|member| member.id.node != node)
+}
 
 impl Controller {
     pub(super) fn perform(&mut self, actions: Vec<Action>) {
@@ -198,6 +202,7 @@ impl Controller {
     fn follow(&mut self, node: NodeId) -> SqlResult<()> {
         restart::withdraw_promotion();
         settings::follow(&self.source(node)?.settings)?;
+        self.maintenance.upstream_changed();
         restart::reload();
         Ok(())
     }
@@ -297,12 +302,14 @@ impl Controller {
         self.restart_server(&kept)
     }
 
-    /// The walsenders through which a shutdown checkpoint reaches the standbys at once.
+    /// The walsenders through which a shutdown checkpoint reaches the standbys at once. A remote region can fetch it
+    /// later: the shutdown would wait for the link, and for seconds if that has just been cut.
     pub(super) fn responsive_senders(&self) -> Vec<i32> {
         let state = self.view.state();
         state
             .into_iter()
             .flat_map(followers)
+            .filter(|follower| !state.is_some_and(|state| is_remote_learner(state, follower.node)))
             .filter(|follower| follower.sender.streams && self.view.is_responsive(follower.node))
             .filter(|follower| self.view.rules().is_none_or(|rules| !rules.lags(follower.node)))
             .map(|follower| follower.sender.pid)
@@ -317,7 +324,7 @@ impl Controller {
             .peer_status
             .get(&source)
             .is_some_and(|peer| peer.member_status.can_be_rewound_to());
-        if journal::is_backing_off() || !ready {
+        if journal::is_backing_off() || !ready || method == RejoinMethod::Clone && self.awaits_neighbour() {
             return Ok(true);
         }
         let name = self.names.of(source);
@@ -326,8 +333,36 @@ impl Controller {
         Ok(false)
     }
 
-    /// Restarts this server, which rewinds or re-clones itself during startup.
-    pub(super) fn restart_to_rejoin(&mut self, clone: bool, source: NodeId) -> SqlResult<()> {
+    /// Whether a clone should wait until a neighbour has its own, instead of crossing the link too.
+    fn awaits_neighbour(&mut self) -> bool {
+        let Some(rules) = self.view.rules().filter(|_| journal::failures() == 0) else {
+            return false;
+        };
+        let copied = |node: NodeId| {
+            let peer = self.view.peer_status.get(&node);
+            let bytes = peer.and_then(|peer| peer.member_status.rejoin.as_ref()?.bytes);
+            bytes.map_or(0, |(done, _)| done)
+        };
+        let Some(node) = self.clone_queue.awaited(rules, copied) else {
+            return false;
+        };
+        log_once(format!(
+            "this server needs a new base backup, and waits until it can copy from node {} in its own region",
+            self.names.of(node)
+        ));
+        true
+    }
+
+    /// Restarts this server, which rewinds or re-clones itself during startup. In a remote region a clone copies from a
+    /// neighbour instead of the primary, unless an attempt has failed.
+    pub(super) fn restart_to_rejoin(&mut self, clone: bool, primary: NodeId) -> SqlResult<()> {
+        let local = self
+            .view
+            .local
+            .as_ref()
+            .filter(|_| clone && journal::failures() == 0);
+        let nearby = local.and_then(|local| local.rules.view().nearby_source(local.me.node, |_| true));
+        let source = nearby.unwrap_or(primary);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,
             clone,

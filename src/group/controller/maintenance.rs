@@ -2,12 +2,13 @@
 
 mod archive;
 mod disk_guard;
+mod member_slots;
 mod physical_slots;
 
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::{ServerRole, Upstream};
-use pg_ha_model::group::{Member, MemberKind, WalEnd};
+use pg_ha_model::group::WalEnd;
 use pg_ha_model::{NodeId, Timeline};
 use pgrx::prelude::*;
 
@@ -15,23 +16,20 @@ use super::log_throttle::log_once;
 use super::status::{self, StatusInput};
 use super::transport::PeerHealth;
 use super::transport::packet::Packet;
-use super::{Controller, application_name, observe};
+use super::{Controller, observe};
+use crate::group::rejoin;
 use crate::group::rejoin::journal::{self, DataPosition, WalTail};
-use crate::group::rejoin::{self, REWIND_SLOT};
 use crate::group::restart;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::node::state_dir;
 use crate::pg::error::SqlResult;
-use crate::pg::slot::logical;
 use crate::pg::thread::Job;
 use crate::pg::wal::{self, files};
 use crate::pg::{config, server};
 
 /// Between two checks of the members' slots.
 const SLOT_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two advances of those slots.
-const ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two writes of the data's position to the state directory.
 const POSITION_INTERVAL: Duration = Duration::from_millis(200);
 /// Between two requests for a checkpoint.
@@ -72,6 +70,7 @@ pub(super) struct Maintenance {
     writer: Option<Job<Result<DataPosition, state_dir::Error>>>,
     archive: archive::ArchiveTask,
     disk_guard: disk_guard::DiskGuardTask,
+    member_slots: member_slots::MemberSlotTask,
     physical_slots: physical_slots::PhysicalSlotTask,
 }
 
@@ -124,6 +123,11 @@ impl Maintenance {
 
     pub(super) fn is_backing_off(&self) -> bool {
         self.backoff_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// The standby has another upstream, which gets the full time to accept its stream.
+    pub(super) fn upstream_changed(&mut self) {
+        self.stuck = None;
     }
 
     /// Makes a checkpoint due: other members cannot rewind to a new timeline before its first checkpoint.
@@ -268,7 +272,7 @@ impl Controller {
         }
     }
 
-    /// Handles a standby that does not stream although its primary is reachable. PostgreSQL waits long between
+    /// Handles a standby that does not stream although its upstream works. PostgreSQL waits long between
     /// attempts, and a reload makes it retry at once. A standby that has once targeted an abandoned timeline (whose
     /// primary failed before it was confirmed) never targets another. It must restart without that timeline's history
     /// file.
@@ -292,8 +296,11 @@ impl Controller {
                 .get(node)
                 .is_some_and(|peer| !peer.member_status.in_recovery && peer.at.elapsed() < recent)
         };
-        let should =
-            source.filter(is_confirmed).filter(is_reachable).is_some() && !self.observer.is_delaying();
+        let from_relay =
+            source.is_some_and(|node| self.view.rules().is_some_and(|rules| rules.delivers(node)));
+        let from_primary = source.filter(is_confirmed).filter(is_reachable).is_some();
+        let should = (from_primary || from_relay) && !self.observer.is_delaying();
+        self.observer.is_stuck = false;
         // A stream that the primary terminates at once keeps restarting, and does not count.
         let streams = wal::receiver_streams() && {
             let since = *self.maintenance.streaming.get_or_insert_with(Instant::now);
@@ -323,6 +330,9 @@ impl Controller {
             if since.elapsed() >= RELOAD_INTERVAL && due(&mut self.maintenance.reloaded, RELOAD_INTERVAL) {
                 restart::reload();
             }
+        } else if from_relay {
+            // The rules fall back on the primary, whose WAL and history decide whether more is needed.
+            self.observer.is_stuck = true;
         } else if source.is_some_and(|node| self.lacks_wal(node, since.elapsed())) {
             if self.observer.wal_gone != source {
                 log!(
@@ -375,94 +385,6 @@ impl Controller {
             .any(|timeline| timeline > own && !theirs(timeline))
     }
 
-    /// Keeps a slot for each other data member, on every member, so that a new primary has the WAL that the others
-    /// need.
-    pub(super) fn maintain_slots(&mut self) {
-        let ready = matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby);
-        let Some(local) = self.view.local.as_ref().filter(|_| ready) else {
-            return;
-        };
-        let Some(state) = local.state() else { return };
-        let me = local.me.node;
-        let others: Vec<NodeId> = state
-            .members
-            .values()
-            .filter(|member| member.id.node != me && member.kind == MemberKind::Data)
-            .map(|member| member.id.node)
-            .collect();
-        let advancing = due(&mut self.maintenance.advancing, ADVANCE_INTERVAL);
-        let mut last_error = None;
-        for node in &others {
-            let slot = application_name::slot_name(*node);
-            if logical::is_lost(&slot) {
-                self.slots.release_member(*node);
-            }
-            if let Err(error) = wal::ensure_slot(&slot) {
-                last_error = Some(format!("could not create replication slot \"{slot}\": {error}"));
-            }
-            // The slot is inactive here, so it advances to the position that its member reports.
-            if advancing
-                && wal::slot_reader(&slot) == Some(0)
-                && let Some(peer) = self.view.peer_status.get(node)
-                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.member_status))
-            {
-                last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
-            }
-        }
-        for gone in wal::standby_slots() {
-            let known = others
-                .iter()
-                .any(|node| application_name::slot_name(*node) == gone);
-            if !known && let Err(error) = wal::drop_slot(&gone) {
-                last_error = Some(format!("could not drop replication slot \"{gone}\": {error}"));
-            }
-        }
-        if state.members.len() < 2 {
-            if let Err(error) = wal::drop_slot(REWIND_SLOT) {
-                last_error = Some(format!(
-                    "could not drop replication slot \"{REWIND_SLOT}\": {error}"
-                ));
-            }
-        } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
-            last_error = Some(format!(
-                "could not maintain replication slot \"{REWIND_SLOT}\": {error}"
-            ));
-        }
-        if let Some(last_error) = last_error {
-            log_once(last_error);
-        }
-    }
-
-    /// Retains the WAL that a rewind reads: from the last checkpoint shared with the next primary. Later checkpoints,
-    /// made when this server starts as a standby, would remove it.
-    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> SqlResult<()> {
-        wal::ensure_slot(REWIND_SLOT)?;
-        if !advancing {
-            return Ok(());
-        }
-        let checkpoint = self.observer.checkpoint();
-        let shared = match self.view.status.role {
-            // Every standby that may become primary has it.
-            ServerRole::Primary => {
-                let standbys = &self.view.status.standbys;
-                let alone = self.view.state().is_some_and(|state| {
-                    let with_data = |member: &&Member| member.kind == MemberKind::Data;
-                    state.members.values().filter(with_data).count() < 2
-                });
-                (alone || !standbys.is_empty())
-                    && standbys
-                        .iter()
-                        .all(|standby| standby.flushed >= checkpoint.record)
-            }
-            // The checkpoint was received from the primary.
-            _ => matches!(self.view.status.upstream, Upstream::Node(_)) && wal::receiver_streams(),
-        };
-        if shared && checkpoint.redo.is_valid() && wal::slot_reader(REWIND_SLOT) == Some(0) {
-            wal::advance_slot(REWIND_SLOT, checkpoint.redo)?;
-        }
-        Ok(())
-    }
-
     pub(super) fn publish_status(&mut self) {
         let local_status = observe::member_status(&self.view.status, &mut self.observer);
         let Some(local) = &self.view.local else { return };
@@ -480,6 +402,7 @@ impl Controller {
         status::publish(&StatusInput {
             state,
             errors: &errors,
+            not_archiving: &self.maintenance.archive.not_archiving(local.me.node),
             me: local.me,
             local: &local_status,
             peers: &self.view.peer_status,

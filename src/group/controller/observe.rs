@@ -41,6 +41,8 @@ pub(super) struct Observer {
     pub(super) witness: bool,
     /// The primary that has removed the WAL that this standby needs next.
     pub(super) wal_gone: Option<NodeId>,
+    /// See [`ServerStatus::is_stuck`].
+    pub(super) is_stuck: bool,
     /// Why this member's reported position does not count.
     pub(super) incomplete: Option<Incomplete>,
     /// Why this member may fail to take over.
@@ -87,6 +89,7 @@ impl Observer {
             stopping: false,
             witness: false,
             wal_gone: None,
+            is_stuck: false,
             incomplete: journal::incomplete(),
             fault: None,
             released: Lsn(0),
@@ -165,6 +168,7 @@ impl Observer {
             rejoin_failures: self.rejoin_failures,
             comparable: self.incomplete != Some(Incomplete::Parted),
             wal_gone: self.wal_gone,
+            is_stuck: self.is_stuck,
             incomplete: self.incomplete.is_some(),
             checkpoint: self.checkpoint.redo,
             ..ServerStatus::unknown()

@@ -173,7 +173,8 @@ impl Controller {
             Some(_) => members,
             None => policy::order(primary, &members, &limits),
         };
-        let message = announcement(state, &order, reinit.then_some(primary));
+        let nearby = only.and_then(|node| self.view.rules()?.nearby_source(node, |_| true));
+        let message = announcement(state, &order, reinit.then_some(nearby.unwrap_or(primary)));
         let plan = RestartPlan::new(PgTimestamp(pg::now()), state.epoch.number, reinit, &order);
         Ok(json!([
             state.entries.get(RestartPlan::KEY),
@@ -302,13 +303,13 @@ impl Controller {
     }
 }
 
-/// What the caller is told of a plan. `source`: the primary, if the members are to be copied from it.
+/// What the caller is told of a plan. `source`: the member that they are to be copied from, if they are.
 fn announcement(state: &GroupState, order: &[NodeId], source: Option<NodeId>) -> String {
     let mut message = match source {
-        Some(primary) => format!(
+        Some(source) => format!(
             "{} will take a new base backup of {}",
             names(state, order),
-            name(state, primary)
+            name(state, source)
         ),
         None => format!("restarting {}", names(state, order)),
     };

@@ -507,7 +507,9 @@ impl SlotSync {
                 .filter(|(_, peer)| peer.at.elapsed() < LOST && peer.member_status.rejoin.is_none())
                 .map(|(node, _)| *node)
                 .collect();
-            holds(state, local.me.node, &present)
+            let mut holds = holds(state, local.me.node, &present);
+            holds.extend(local.rules.view().relay_holdbacks());
+            holds
         } else {
             Vec::new()
         };

@@ -44,6 +44,8 @@ pub(super) struct StatusInput<'a> {
     pub(super) leader: Option<MemberId>,
     /// The last error of each peer connection.
     pub(super) errors: &'a BTreeMap<NodeId, String>,
+    /// The members that would not archive as a primary, although another would.
+    pub(super) not_archiving: &'a [NodeId],
     /// What the failover rules know.
     pub(super) rules: &'a pg_ha_failover::MemberView,
     /// On a primary: the rule that is in force.
@@ -95,11 +97,15 @@ pub(super) fn publish(input: &StatusInput<'_>) {
 fn region_view(input: &StatusInput<'_>, status: &RegionStatus) -> RegionView {
     let state = input.state;
     let is_here = |member: &&Member| member.kind == MemberKind::Data && member.region == status.region;
-    let mut members = state
+    let members: Vec<NodeId> = state
         .members
         .values()
         .filter(is_here)
-        .map(|member| member.id.node);
+        .map(|member| member.id.node)
+        .collect();
+    let lacks_archive = state.home_region() != Some(status.region.as_str())
+        && members.iter().all(|node| input.not_archiving.contains(node));
+    let archive = lacks_archive.then_some("none of its members would archive WAL as a primary");
     // A standby that has not heard the primary since it started still knows the age of its data.
     let is_own = state.region_of(input.me.node) == Some(status.region.as_str());
     let replayed_at =
@@ -109,7 +115,7 @@ fn region_view(input: &StatusInput<'_>, status: &RegionStatus) -> RegionView {
         .map(|time| time.0.saturating_mul(1000).cast_signed());
     let mut view = RegionView {
         votes: status.votes,
-        is_remote: members.any(|node| state.is_remote(node)),
+        is_remote: members.iter().any(|node| state.is_remote(*node)),
         relay: status.relay.map_or(0, |node| node.get().into()),
         bytes_behind: status.bytes_behind.map_or(-1, u64::cast_signed),
         time_behind: time_behind
@@ -118,7 +124,8 @@ fn region_view(input: &StatusInput<'_>, status: &RegionStatus) -> RegionView {
         ..RegionView::default()
     };
     view.region.set(&status.region);
-    view.obstacle.set(status.obstacle.as_deref().unwrap_or_default());
+    view.obstacle
+        .set(status.obstacle.as_deref().or(archive).unwrap_or_default());
     view
 }
 
@@ -144,6 +151,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         node_id: u32::from(node.get()),
         is_local,
         votes: member.raft_role == RaftRole::Voter,
+        is_remote: input.state.is_remote(node),
         upstream: upstream(input, member).map_or(0, |node| node.get().into()),
         is_stalled: stall.is_some(),
         replay_lag: -1,

@@ -1,4 +1,4 @@
-//! Stream verification on the primary: which walsenders on the members' slots really serve those members.
+//! Stream verification on the primary and in remote regions: which walsenders on the members' slots really serve those members.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -57,7 +57,14 @@ impl StreamWatch {
     /// Publishes the walsenders that serve members, and terminates those that occupy a member's slot for another server.
     pub(super) fn step(&mut self, view: &View) {
         let state = view.state();
-        let (Some(area), Some(state), false) = (shmem::area(), state, server::in_recovery()) else {
+        // Any member of a remote region may become its relay.
+        let is_remote = view
+            .local
+            .as_ref()
+            .zip(state)
+            .is_some_and(|(local, state)| state.is_remote(local.me.node));
+        let (Some(area), Some(state), true) = (shmem::area(), state, is_remote || !server::in_recovery())
+        else {
             return;
         };
         let senders = wal::senders();

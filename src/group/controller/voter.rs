@@ -23,6 +23,7 @@ use super::raft::{RaftDriver, RaftError};
 use super::transport::packet::{MemberStatus, Packet, RejectReason};
 use super::transport::{self, Peer, PeerEvent};
 use super::{LocalMember, application_name, now};
+use crate::group::rejoin::journal::Source;
 use crate::group::rejoin::voter_process::{Advice, Channel, Update};
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::{membership, run_id};
@@ -300,8 +301,31 @@ impl Voter {
             SourceAdvice::Wait => Advice::Wait,
             SourceAdvice::NoPrimary { needs_wal } => Advice::NoPrimary { needs_wal },
         };
-        self.channel.send(&advice);
+        self.channel
+            .send(&self.nearby_source(&update).map_or(advice, Advice::Neighbour));
         self.update = (update, Instant::now());
+    }
+
+    /// In a remote region: the neighbour that a clone should copy from.
+    fn nearby_source(&self, update: &Update) -> Option<Source> {
+        let state = self
+            .local
+            .state()
+            .filter(|_| update.report.clone && !update.has_failed_before)?;
+        let named = |name: &String| {
+            state
+                .members
+                .values()
+                .find(|member| member.name == *name)
+                .map(|member| member.id.node)
+        };
+        let may_use = |node: NodeId| !update.failed_sources.iter().any(|name| named(name) == Some(node));
+        let node = self
+            .local
+            .rules
+            .view()
+            .nearby_source_after(named(&update.source), may_use)?;
+        application_name::rejoin_source(state, self.local.me, node)
     }
 
     /// Sends a request to each idle peer that has queued messages, or was last polled `interval` ago.

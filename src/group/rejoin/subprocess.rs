@@ -87,7 +87,7 @@ impl ProgramError {
             self,
             ProgramError::Stalled { .. }
                 | ProgramError::SourceLost {
-                    loss: SourceLoss::Replaced(_),
+                    loss: SourceLoss::Replaced(_) | SourceLoss::Nearer(_),
                     ..
                 }
         )

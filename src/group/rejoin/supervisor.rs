@@ -21,6 +21,8 @@ const MAX_ERROR_CHARS: usize = 400;
 pub(super) enum SourceLoss {
     #[error("\"{0}\" has become the primary")]
     Replaced(String),
+    #[error("\"{0}\" is a better source, since it is in the same region")]
+    Nearer(String),
     #[error("the group has no primary")]
     NoPrimary,
 }
@@ -29,8 +31,6 @@ pub(super) struct Supervisor {
     voter: VoterProcess,
     listening: Listening,
     update: Update,
-    /// The name of the primary in the journal.
-    primary: String,
     /// No attempt has been made yet. The first one does not wait until the voter has heard from the primary.
     is_new: bool,
     /// How many programs were ended because their source had sent nothing for too long.
@@ -42,8 +42,10 @@ impl Supervisor {
         Supervisor {
             voter: VoterProcess::new(),
             listening: Listening::start(),
-            update: Update::default(),
-            primary: String::new(),
+            update: Update {
+                has_failed_before: journal::failures() > 0,
+                ..Update::default()
+            },
             is_new: true,
             stalls: 0,
         }
@@ -51,7 +53,7 @@ impl Supervisor {
 
     /// Notes the step that the rejoin is about to take.
     pub(super) fn begin_step(&mut self, rejoin: &Rejoin) {
-        self.primary.clone_from(&rejoin.source.name);
+        self.update.source.clone_from(&rejoin.source.name);
         self.update.report.clone = rejoin.clone;
         self.update.is_intact = match rejoin.step {
             RejoinStep::Planned => true,
@@ -91,6 +93,7 @@ impl Supervisor {
 
     /// Reports why an attempt failed. Returns whether the last one failed for another reason.
     pub(super) fn show_error(&mut self, error: &str) -> bool {
+        self.update.failed_sources.insert(self.update.source.clone());
         // A program names the cause last.
         let excess = error.chars().count().saturating_sub(MAX_ERROR_CHARS);
         let error = Some(error.chars().skip(excess).collect::<String>().replace('\n', " "));
@@ -124,13 +127,16 @@ impl Supervisor {
                 self.poll();
             }
         }
+        let is_near = matches!(self.voter.advice, Some(Advice::Neighbour(_)));
         match self.voter.advice.clone() {
-            Some(Advice::Primary(source)) if source != rejoin.source => {
+            Some(Advice::Primary(source) | Advice::Neighbour(source)) if source != rejoin.source => {
                 if source.name != rejoin.source.name {
-                    super::log(&format!(
-                        "pg_ha: rejoining from the new primary \"{}\"",
-                        source.name
-                    ));
+                    let what = if is_near {
+                        "its neighbour"
+                    } else {
+                        "the new primary"
+                    };
+                    super::log(&format!("pg_ha: rejoining from {what} \"{}\"", source.name));
                     (rejoin.attempts, self.stalls) = (0, 0);
                 }
                 rejoin.source = source;
@@ -147,7 +153,7 @@ impl Supervisor {
     /// Whether the group is choosing a primary, or has another than the journal.
     pub(super) fn is_primary_changing(&self) -> bool {
         match &self.voter.advice {
-            Some(Advice::Primary(source)) => source.name != self.primary,
+            Some(Advice::Primary(source) | Advice::Neighbour(source)) => source.name != self.update.source,
             advice => matches!(advice, Some(Advice::Wait)),
         }
     }
@@ -160,8 +166,11 @@ impl Supervisor {
     /// Whether the running copy must end for the group's sake, or because its source was replaced.
     pub(super) fn source_loss(&self) -> Option<SourceLoss> {
         match self.voter.advice.as_ref()? {
-            Advice::Primary(source) if source.name != self.primary => {
+            Advice::Primary(source) if source.name != self.update.source => {
                 Some(SourceLoss::Replaced(source.name.clone()))
+            }
+            Advice::Neighbour(source) if source.name != self.update.source => {
+                Some(SourceLoss::Nearer(source.name.clone()))
             }
             Advice::NoPrimary { needs_wal }
                 if self.update.is_intact && (*needs_wal || self.update.report.is_stalled()) =>

@@ -1,6 +1,7 @@
 //! The process that votes for a rejoining member (`controller::voter`), and the messages that the rejoin exchanges with
 //! it. It is a process of its own because the rejoin blocks while it moves, removes and flushes files.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
@@ -28,14 +29,24 @@ pub(crate) struct Update {
     pub(crate) report: RejoinReport,
     /// The server could still start with its old data.
     pub(crate) is_intact: bool,
+    /// The name of the source in the journal.
+    pub(crate) source: String,
+    /// The sources from which an attempt has failed.
+    pub(crate) failed_sources: BTreeSet<String>,
+    /// An earlier rejoin was given up, perhaps because of its source.
+    pub(crate) has_failed_before: bool,
 }
 
 /// The voter's answer; see [`pg_ha_failover::rejoin::source::SourceAdvice`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Advice {
     Primary(Source),
+    /// A clone should copy from this member of its own region.
+    Neighbour(Source),
     Wait,
-    NoPrimary { needs_wal: bool },
+    NoPrimary {
+        needs_wal: bool,
+    },
 }
 
 /// One end of the connection between the two. It never blocks, and may lose a message: each is repeated.

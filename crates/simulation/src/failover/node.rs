@@ -477,6 +477,7 @@ impl Node {
             rejoin_failures: server.rejoin_failures,
             has_slot_copies: true,
             comparable: server.comparable,
+            is_stuck: false,
             wal_gone: None,
             incomplete: false,
             checkpoint: self.checkpoint.0,

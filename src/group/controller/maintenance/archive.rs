@@ -67,6 +67,17 @@ impl ArchiveTask {
         self.report.clone().unwrap_or_else(ArchiveReport::pending)
     }
 
+    /// The members that would not archive as a primary, although another would. `me` is this member.
+    pub(super) fn not_archiving(&self, me: NodeId) -> Vec<NodeId> {
+        let others = self.reports.iter().map(|(node, report)| (*node, report));
+        let reports = others.chain([(me, &self.report)]);
+        let (with, without): (Vec<_>, Vec<_>) = reports
+            .filter_map(|(node, report)| Some((node, report.as_ref()?.configured)))
+            .partition(|(_, configured)| *configured);
+        let without = without.into_iter().map(|(node, _)| node);
+        without.filter(|_| !with.is_empty()).collect()
+    }
+
     /// Takes what another member has sent. Release 0.1.0 sends nothing.
     pub(super) fn receive(&mut self, from: NodeId, report: Option<&ArchiveReport>) {
         if report.is_some_and(|report| report.pending) {

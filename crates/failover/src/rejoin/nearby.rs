@@ -1,0 +1,139 @@
+//! Clones in a remote region: a member copies from a neighbour, so that at most one base backup crosses the link.
+
+use std::collections::BTreeMap;
+
+use pg_ha_model::group::GroupState;
+use pg_ha_model::{Lsn, Millis, NodeId};
+
+use crate::readiness::data_members;
+use crate::state_table::Condition;
+use crate::view::MemberView;
+
+/// A clone stops waiting for a neighbour that is silent for the first time, or does not advance for the second.
+const SILENCE_TIMEOUT: Millis = Millis(10_000);
+const PROGRESS_TIMEOUT: Millis = Millis(60_000);
+
+/// The other members of a remote region that a member could copy from.
+fn neighbours(state: &GroupState, node: NodeId) -> impl Iterator<Item = NodeId> {
+    let region = state.region_of(node).filter(|_| state.is_remote(node));
+    let members = region.into_iter().flat_map(|region| data_members(state, region));
+    let others = members
+        .map(|member| member.id.node)
+        .filter(move |other| *other != node);
+    others.filter(|other| !state.is_delayed(*other) && state.primary() != Some(*other))
+}
+
+impl MemberView {
+    /// The neighbour from which a member should take a base backup: the relay if possible. None: the primary.
+    pub fn nearby_source(&self, node: NodeId, may_use: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let state = self.state.as_ref().filter(|state| state.confirmed().is_some())?;
+        let relay = state.relay_of(state.region_of(node)?);
+        let is_fit = |other: &NodeId| {
+            let is_complete = self
+                .sound_standby(*other)
+                .is_some_and(|status| status.end.is_some());
+            is_complete && !self.impairments.contains_key(other) && may_use(*other)
+        };
+        neighbours(state, node)
+            .filter(is_fit)
+            .min_by_key(|other| Some(*other) != relay)
+    }
+
+    /// The same for this member's running clone. That stays with a neighbour whatever happens to the link, until the copy
+    /// fails or the neighbour turns out to have diverged.
+    pub fn nearby_source_after(
+        &self,
+        current: Option<NodeId>,
+        may_use: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let has_diverged = |node| {
+            self.peer_status(node)
+                .is_some_and(|(_, status)| status.condition == Condition::Diverged)
+        };
+        let kept = neighbours(self.state.as_ref()?, self.me)
+            .find(|node| Some(*node) == current && may_use(*node) && !has_diverged(*node));
+        kept.or_else(|| self.nearby_source(self.me, may_use))
+    }
+}
+
+/// Lets a member whose whole region needs new data wait until one neighbour has them.
+#[derive(Debug, Default)]
+pub struct CloneQueue {
+    /// The most that each neighbour has copied and replayed, and when that last grew.
+    progress: BTreeMap<NodeId, (u64, Lsn, Millis)>,
+}
+
+impl CloneQueue {
+    /// The neighbour that this member should wait for instead of copying from the primary. `copied`: the bytes of a
+    /// member's running rejoin.
+    pub fn awaited(&mut self, view: &MemberView, copied: impl Fn(NodeId) -> u64) -> Option<NodeId> {
+        let state = view
+            .state
+            .as_ref()
+            .filter(|_| view.nearby_source(view.me, |_| true).is_none())?;
+        neighbours(state, view.me).find(|node| {
+            let Some((at, status)) = view.peer_status(*node) else {
+                return false;
+            };
+            let (bytes, replayed, advanced_at) = self.progress.entry(*node).or_insert((0, Lsn(0), view.now));
+            // Only a new maximum counts, so a copy that keeps failing makes no progress.
+            if copied(*node) > *bytes || status.replayed > *replayed && !status.streams {
+                (*bytes, *replayed) = (copied(*node).max(*bytes), status.replayed.max(*replayed));
+                *advanced_at = view.now;
+            }
+            // Of those that wait, the lowest id goes first.
+            let waits_for_me = status.condition == Condition::Diverged && *node > view.me;
+            !waits_for_me
+                && view.now.since(at) < SILENCE_TIMEOUT
+                && view.now.since(*advanced_at) < PROGRESS_TIMEOUT
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::candidate::tests::node;
+    use crate::readiness::tests::{pass, status};
+    use crate::relay::tests::cascading;
+
+    #[test]
+    fn a_remote_member_copies_from_the_relay_or_another_neighbour() {
+        let mut view = cascading(6);
+        let source = |view: &MemberView, of| view.nearby_source(node(of), |_| true);
+        assert_eq!(
+            [2, 4, 6].map(|of| source(&view, of)),
+            [None, Some(node(5)), Some(node(4))]
+        );
+        assert_eq!(
+            view.nearby_source_after(Some(node(4)), |other| other != node(4)),
+            Some(node(5))
+        );
+        pass(&mut view, 5_000, &[4, 5, 6]);
+        assert_eq!(
+            view.nearby_source_after(Some(node(5)), |_| true),
+            Some(node(5)),
+            "the link is cut"
+        );
+    }
+
+    #[test]
+    fn one_member_of_a_region_goes_first_as_long_as_it_advances() {
+        let diverged = |me| {
+            let mut view = cascading(me);
+            for number in 4..=6 {
+                status(&mut view, number).condition = Condition::Diverged;
+            }
+            view
+        };
+        let awaited = [4, 5, 6].map(|me| CloneQueue::default().awaited(&diverged(me), |_| 0));
+        assert_eq!(awaited, [None, Some(node(4)), Some(node(4))]);
+        let (mut view, mut queue) = (diverged(4), CloneQueue::default());
+        status(&mut view, 6).condition = Condition::Rejoining;
+        let given_up = (1..1000_u64).find(|second| {
+            pass(&mut view, 1000, &[1, 4, 5, 6]);
+            queue.awaited(&view, |_| *second.min(&300)).is_none()
+        });
+        assert_eq!(given_up, Some(360));
+    }
+}

@@ -1,0 +1,163 @@
+//! Tests of the choice of a relay, and of what its neighbours follow.
+
+use pg_ha_model::group::{DELAYED, Entries, WalEnd};
+use pg_ha_model::{Lsn, Timeline};
+
+use super::*;
+use crate::candidate::tests::node;
+use crate::message::ServerRole;
+use crate::readiness::tests::{pass, status, two_sites, write};
+
+const ALL: &[u32] = &[1, 2, 3, 4, 5, 6];
+
+fn set_entry(view: &mut MemberView, key: &str, value: &str) {
+    view.state
+        .as_mut()
+        .unwrap()
+        .entries
+        .replace(key, None, Some(value))
+        .unwrap();
+}
+
+/// n5 and n6 stream from the relay n4.
+pub(crate) fn cascading(me: u32) -> MemberView {
+    let mut view = two_sites(me);
+    set_entry(&mut view, RELAYS, "4");
+    for number in [5, 6] {
+        status(&mut view, number).upstream = Some(node(4));
+    }
+    view.server.role = ServerRole::Standby;
+    view.server.end = status(&mut view, me).end.unwrap();
+    view.server.upstream = status(&mut view, me)
+        .upstream
+        .map_or(Upstream::Detached, Upstream::Node);
+    view.server.streams = true;
+    view
+}
+
+/// Observes ten times a second.
+fn run(view: &mut MemberView, millis: u64, answering: &[u32]) {
+    for _ in 0..millis / 100 {
+        pass(view, 100, answering);
+        view.observe_relays();
+    }
+}
+
+fn upstream(view: &MemberView) -> Option<u16> {
+    view.named_upstream().map(NodeId::get)
+}
+
+fn wanted(view: &MemberView) -> Option<u16> {
+    view.wanted_relay(view.state.as_ref().unwrap(), "west")
+        .map(NodeId::get)
+}
+
+#[test]
+fn the_most_advanced_member_that_is_not_delayed_becomes_relay() {
+    let mut view = two_sites(2);
+    write(&mut view, 10, &[1, 5, 6]);
+    assert_eq!(wanted(&view), Some(5));
+    set_entry(&mut view, &Entries::member_key(node(5), DELAYED), "on");
+    let state = view.state.clone().unwrap();
+    assert_eq!(view.relay_change(), Some(state.set_relay("west", Some(node(6)))));
+    set_entry(&mut view, RELAYS, "4");
+    assert_eq!(view.relay_change(), None, "one that works stays");
+    view.state.as_mut().unwrap().settings.failover_scope = FailoverScope::Group;
+    assert!(matches!(
+        view.relay_change(),
+        Some(Command::SetEntry { value: None, .. })
+    ));
+}
+
+#[test]
+fn a_relay_is_replaced_only_by_a_member_that_streams_from_the_primary() {
+    let mut view = cascading(2);
+    run(&mut view, 30_000, &[1, 2, 3]);
+    assert_eq!(wanted(&view), Some(4), "the link is cut");
+    run(&mut view, 1_000, &[1, 2, 3, 5, 6]);
+    assert_eq!(wanted(&view), Some(4));
+    status(&mut view, 6).upstream = Some(node(1));
+    assert_eq!(wanted(&view), Some(6));
+}
+
+#[test]
+fn a_neighbour_falls_back_only_on_a_primary_that_it_hears() {
+    let mut view = cascading(5);
+    status(&mut view, 4).streams = false;
+    run(&mut view, 1_500, ALL);
+    assert_eq!(upstream(&view), Some(4));
+    run(&mut view, 1_000, ALL);
+    assert_eq!(upstream(&view), Some(1));
+    status(&mut view, 4).streams = true;
+    assert_eq!(upstream(&view), Some(4));
+    run(&mut view, 5_000, &[4, 5, 6]);
+    status(&mut view, 4).streams = false;
+    run(&mut view, 60_000, &[4, 5, 6]);
+    assert_eq!(upstream(&view), Some(4), "the link is cut");
+}
+
+#[test]
+fn a_voter_follows_the_primary() {
+    let mut view = cascading(5);
+    view.state
+        .as_mut()
+        .unwrap()
+        .members
+        .get_mut(&node(5))
+        .unwrap()
+        .raft_role = RaftRole::Voter;
+    assert_eq!(upstream(&view), Some(1));
+}
+
+#[test]
+fn a_neighbour_does_not_attach_to_a_relay_that_is_beyond_the_fork() {
+    let mut view = cascading(5);
+    view.server.upstream = Upstream::Detached;
+    let fork = status(&mut view, 1).end.unwrap();
+    status(&mut view, 1).timelines = vec![fork];
+    status(&mut view, 1).end = Some(WalEnd {
+        timeline: Timeline(2),
+        lsn: Lsn(900),
+    });
+    assert_eq!(upstream(&view), Some(4));
+    write(&mut view, 1, &[4]);
+    assert_eq!(upstream(&view), None);
+    run(&mut view, 2_500, ALL);
+    assert_eq!(upstream(&view), Some(1));
+}
+
+#[test]
+fn a_neighbour_that_gets_nothing_avoids_the_relay_for_a_while() {
+    let mut view = cascading(5);
+    view.server.is_stuck = true;
+    run(&mut view, 2_500, ALL);
+    assert_eq!(upstream(&view), Some(1));
+    (view.server.is_stuck, view.server.upstream) = (false, Upstream::Node(node(1)));
+    run(&mut view, 50_000, ALL);
+    assert_eq!(upstream(&view), Some(1));
+    run(&mut view, 11_000, ALL);
+    assert_eq!(upstream(&view), Some(4));
+}
+
+#[test]
+fn consumers_wait_for_a_region_until_it_is_silent_and_again_once_it_has_caught_up() {
+    let mut view = cascading(2);
+    let awaited = |view: &MemberView| -> Vec<NodeId> {
+        view.relay_holdbacks()
+            .into_iter()
+            .flat_map(|hold| hold.standbys)
+            .collect()
+    };
+    run(&mut view, 1_000, ALL);
+    write(&mut view, 1000, &[1, 2, 3]);
+    run(&mut view, 9_500, &[1, 2, 3]);
+    assert_eq!(awaited(&view), [node(4)]);
+    run(&mut view, 1_000, &[1, 2, 3]);
+    assert_eq!(awaited(&view), []);
+    write(&mut view, 400, &[4]);
+    run(&mut view, 1_000, ALL);
+    assert_eq!(awaited(&view), []);
+    write(&mut view, 600, &[4]);
+    run(&mut view, 200, ALL);
+    assert_eq!(awaited(&view), [node(4)]);
+}

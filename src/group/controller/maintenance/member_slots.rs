@@ -1,0 +1,146 @@
+//! The task that keeps a slot for each other member with data, and one for this member's next rewind. Every member has
+//! them, so that a new primary or relay has the WAL that the others need.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::slots::rewind::Checkpoints;
+use pg_ha_failover::{Condition, ServerRole, Standby};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Member, MemberKind};
+
+use super::super::log_throttle::log_once;
+use super::due;
+use crate::group::controller::{Controller, application_name, observe};
+use crate::group::rejoin::REWIND_SLOT;
+use crate::pg::error::SqlResult;
+use crate::pg::slot::{logical, physical};
+use crate::pg::wal;
+
+/// Between two advances of the slots.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
+/// A slot without a stream for this long is abandoned. A member that only reconnects keeps the rows of its queries.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct MemberSlotTask {
+    /// Since when each member's slot has been without a stream.
+    idle_since: BTreeMap<NodeId, Instant>,
+    checkpoints: Checkpoints,
+}
+
+impl MemberSlotTask {
+    /// Stops a member's abandoned slot from holding back VACUUM. On a standby it would do so through
+    /// `hot_standby_feedback`.
+    fn release_rows(&mut self, node: NodeId, slot: &str, may_be_abandoned: bool) -> SqlResult<()> {
+        if !may_be_abandoned || wal::slot_reader(slot) != Some(0) {
+            self.idle_since.remove(&node);
+            return Ok(());
+        }
+        match self.idle_since.entry(node).or_insert_with(Instant::now).elapsed() >= ABANDONED_AFTER {
+            true => physical::set_position(slot, wal::slot_position(slot)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Controller {
+    pub(in crate::group::controller) fn maintain_slots(&mut self) {
+        let role = self.view.status.role;
+        let ready = matches!(role, ServerRole::Primary | ServerRole::Standby);
+        let Some(local) = self.view.local.as_ref().filter(|_| ready) else {
+            return;
+        };
+        let Some(state) = local.state() else { return };
+        let me = local.me.node;
+        let others: Vec<NodeId> = state
+            .members
+            .values()
+            .filter(|member| member.id.node != me && member.kind == MemberKind::Data)
+            .map(|member| member.id.node)
+            .collect();
+        let advancing = due(&mut self.maintenance.advancing, ADVANCE_INTERVAL);
+        let mut last_error = None;
+        for node in &others {
+            let slot = application_name::slot_name(*node);
+            if logical::is_lost(&slot) {
+                self.slots.release_member(*node);
+            }
+            if let Err(error) = wal::ensure_slot(&slot) {
+                last_error = Some(format!("could not create replication slot \"{slot}\": {error}"));
+            }
+            // The slot is inactive here, so it advances to the position that its member reports.
+            if advancing
+                && wal::slot_reader(&slot) == Some(0)
+                && let Some(peer) = self.view.peer_status.get(node)
+                && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.member_status))
+            {
+                last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
+            }
+            // A standby of the primary's own region comes back to its slot there.
+            let may_be_abandoned = role == ServerRole::Standby || state.is_remote(*node);
+            if let Err(error) = self
+                .maintenance
+                .member_slots
+                .release_rows(*node, &slot, may_be_abandoned)
+            {
+                last_error = Some(format!(
+                    "could not release the rows of replication slot \"{slot}\": {error}"
+                ));
+            }
+        }
+        for gone in wal::standby_slots() {
+            let known = others
+                .iter()
+                .any(|node| application_name::slot_name(*node) == gone);
+            if !known && let Err(error) = wal::drop_slot(&gone) {
+                last_error = Some(format!("could not drop replication slot \"{gone}\": {error}"));
+            }
+        }
+        if state.members.len() < 2 {
+            if let Err(error) = wal::drop_slot(REWIND_SLOT) {
+                last_error = Some(format!(
+                    "could not drop replication slot \"{REWIND_SLOT}\": {error}"
+                ));
+            }
+        } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
+            last_error = Some(format!(
+                "could not maintain replication slot \"{REWIND_SLOT}\": {error}"
+            ));
+        }
+        if let Some(last_error) = last_error {
+            log_once(last_error);
+        }
+    }
+
+    /// Retains the WAL that a rewind reads: from the last checkpoint shared with the next primary. Later checkpoints,
+    /// made when this server starts as a standby, would remove it.
+    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> SqlResult<()> {
+        wal::ensure_slot(REWIND_SLOT)?;
+        let (Some(state), Some(rules), true) = (self.view.state(), self.view.rules(), advancing) else {
+            return Ok(());
+        };
+        let checkpoint = self.observer.checkpoint();
+        let shared = match self.view.status.role {
+            // Every standby that may become primary by itself has it.
+            ServerRole::Primary => {
+                let standbys = &self.view.status.standbys;
+                let with_data = |member: &&Member| member.kind == MemberKind::Data;
+                let alone = state.members.values().filter(with_data).count() < 2;
+                let has_it =
+                    |standby: &Standby| standby.flushed >= checkpoint.record || state.is_remote(standby.node);
+                (alone || !standbys.is_empty()) && standbys.iter().all(has_it)
+            }
+            // The checkpoint was received from the primary.
+            _ => rules.condition() == Condition::Attached && wal::receiver_streams(),
+        };
+        let checkpoints = &mut self.maintenance.member_slots.checkpoints;
+        if shared && checkpoint.redo.is_valid() {
+            checkpoints.note(checkpoint.record, checkpoint.redo);
+        }
+        match checkpoints.redo_before(rules.earliest_remote_fork()) {
+            Some(redo) if wal::slot_reader(REWIND_SLOT) == Some(0) => wal::advance_slot(REWIND_SLOT, redo),
+            _ => Ok(()),
+        }
+    }
+}
