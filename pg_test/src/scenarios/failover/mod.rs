@@ -47,6 +47,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     single_member::SCENARIOS,
     slot_sync::SCENARIOS,
     regions::SCENARIOS,
+    sites::relays::SCENARIOS,
     sites::switch::SCENARIOS,
     sites::votes::SCENARIOS,
     other_region::SCENARIOS,

@@ -2,6 +2,7 @@
 //! `elsewhere`. Each member has a network namespace, and a delayed link that can be cut joins the sites.
 #![allow(dead_code)]
 
+pub(crate) mod relays;
 pub(crate) mod switch;
 pub(crate) mod votes;
 
