@@ -16,6 +16,8 @@ pub(crate) mod session;
 pub(crate) mod shard;
 pub(crate) mod shard_addresses;
 pub(crate) mod shard_directory;
+pub(crate) mod site_change;
+pub(crate) mod sites;
 pub(crate) mod status;
 pub(crate) mod superuser;
 pub(crate) mod target;

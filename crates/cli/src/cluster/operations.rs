@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::connection::Connection;
 use super::session::{POLL_INTERVAL, Session};
 use super::shard_addresses;
+use super::site_change::SiteChange;
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -37,11 +38,18 @@ pub(crate) fn change_primary(mut session: Session, sql: &str, target: Option<&st
         .value("SELECT epoch FROM ha.status WHERE is_local", &[])?;
     let sql_is_primary = "SELECT 1 FROM ha.status WHERE role = 'primary' AND node_name = $1";
     let is_primary = session.connection.value(sql_is_primary, &[&target])?.is_some();
+    let site_change = SiteChange::to(&session, target)?;
+    let request = || {
+        session
+            .connection
+            .cancelable(|connection| connection.value(sql, &[&target]))
+    };
+    let answer = match &site_change {
+        Some(change) => change.report_during(&session, request),
+        None => request(),
+    };
     // Only a new epoch proves success, unless the function has answered and may have had nothing to do.
-    let after = match session
-        .connection
-        .cancelable(|connection| connection.value(sql, &[&target]))
-    {
+    let after = match answer {
         Ok(answer) => {
             output::step(&answer.unwrap_or_default());
             epoch.filter(|_| !is_primary)
@@ -68,6 +76,9 @@ pub(crate) fn change_primary(mut session: Session, sql: &str, target: Option<&st
         );
     }
     say!("Node \"{primary}\" is the primary.");
+    if let Some(change) = site_change {
+        change.await_votes(&mut session)?;
+    }
     // A former primary restarts as a standby, and the user's next command goes to it.
     session.await_own_server();
     shard_addresses::await_stored(&mut session)

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cluster::session::Session;
+use crate::cluster::sites::{GroupView, SiteMode};
 use crate::cluster::{operations, shard_addresses};
 use crate::terminal::error::Result;
 use crate::terminal::output;
@@ -71,11 +72,22 @@ pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bo
         Some(name) if name != session.name => session.move_to(session.node(name)?)?,
         _ => session,
     };
-    let consequence = format!(
-        "Node \"{}\" will run alone. Commits that it lacks are lost, and so is whatever the other members commit if \
-         they are still running.",
-        session.name
-    );
+    let group = GroupView::read(&session.connection)?;
+    let consequence = match group
+        .member(&session.name)
+        .filter(|_| group.mode == SiteMode::HomeVotes)
+    {
+        Some(member) => format!(
+            "Region \"{}\" will run alone, with node \"{}\" as its primary. Commits that it lacks are lost. This \
+             cannot stop a site that is only cut off: whatever that one commits from now on is lost too.",
+            member.region, member.name
+        ),
+        None => format!(
+            "Node \"{}\" will run alone. Commits that it lacks are lost, and so is whatever the other members commit if \
+             they are still running.",
+            session.name
+        ),
+    };
     output::confirm(&consequence, yes)?;
     let name = session.name.clone();
     operations::change_primary(session, "SELECT ha.promote($1, force => true)", Some(&name))

@@ -7,6 +7,7 @@ use pg_ha_model::Conninfo;
 
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::connection::{self, Connection};
+use crate::cluster::sites::GroupView;
 use crate::cluster::{citus, residency};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::server::Server;
@@ -42,6 +43,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         return member::resume(&destination, &options.member);
     }
     let mut source = Source::open(&options.member.from)?;
+    source.require_region(common.region.as_deref())?;
     match &destination.server {
         Some(server) => require_standby_of(server, &source)?,
         None => require_space(&destination.path, source.connection())?,
@@ -73,17 +75,25 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     // The archive has the WAL that follows a backup.
     let copies = local.destination.server.is_none() && repository.is_none() && !common.dry_run;
     let slot = copies.then(|| retain_wal(source.connection()));
+    let upstream = Upstream::find(&source, common.region.as_deref())?;
+    if let Some(relay) = upstream.relay.as_ref().filter(|_| copies) {
+        // This slot ends with its session.
+        retain_wal(relay);
+    }
     let what = match &repository {
         Some(repository) => format!("unpack the newest backup of {}", repository.location),
-        None => format!("take a base backup of \"{}\"", source.node.name),
+        None => format!("take a base backup of \"{}\"", upstream.name),
     };
     let fill = |directory: &mut NewDirectory| {
         match &repository {
             Some(repository) => {
-                require_replication(&local, &source)?;
+                require_replication(&local, &source, &upstream)?;
                 repository.unpack(&local, &source, directory)?;
             }
-            None => base_backup(&local, &source, directory)?,
+            None => base_backup(&local, &source, &upstream, directory)?,
+        }
+        if repository.is_none() && upstream.relay.is_some() {
+            source.copy_auto_conf(&directory.staging(), &[])?;
         }
         make_standby(&source, &directory.staging())
     };
@@ -123,6 +133,40 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     member::show_group(&source.session, &local.server()?)
 }
 
+/// The member from which the standby copies: the primary, or in a remote region the relay.
+struct Upstream {
+    name: String,
+    /// How other nodes reach it, with the link role's password.
+    link: Conninfo,
+    relay: Option<Connection>,
+}
+
+impl Upstream {
+    fn find(source: &Source, region: Option<&str>) -> Result<Upstream> {
+        let group = GroupView::read(source.connection())?;
+        let Some(relay) = region.and_then(|region| group.relay_of(region)) else {
+            return Ok(Upstream {
+                name: source.node.name.clone(),
+                link: source.link.clone(),
+                relay: None,
+            });
+        };
+        let session = &source.session;
+        let connection = session.login.connect(session.node(&relay.name)?);
+        let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
+        Ok(Upstream {
+            name: relay.name.clone(),
+            link: connection::parse(
+                &source
+                    .connection()
+                    .value(sql, &[&relay.name])?
+                    .unwrap_or_default(),
+            )?,
+            relay: Some(connection.map_err(|error| error.within(&format!("relay \"{}\"", relay.name)))?),
+        })
+    }
+}
+
 /// Residency rules do not hold within a group.
 fn warn_of_private_data(source: &Source, region: Option<&str>) -> Result<()> {
     let sql = "SELECT FROM ha.nodes WHERE node_name = $1 AND region <> $2";
@@ -141,9 +185,9 @@ fn warn_of_private_data(source: &Source, region: Option<&str>) -> Result<()> {
 
 /// Creates a temporary slot, and returns its name. Until the standby has its own, any checkpoint, such as that of
 /// another base backup, could remove the WAL that it needs. Without a free slot it runs the risk of a second copy.
-fn retain_wal(primary: &Connection) -> Option<String> {
+fn retain_wal(server: &Connection) -> Option<String> {
     let sql = "SELECT slot_name FROM pg_create_physical_replication_slot('new_standby_' || pg_backend_pid(), true, true)";
-    primary.value(sql, &[]).ok().flatten()
+    server.value(sql, &[]).ok().flatten()
 }
 
 /// Fails unless the server is a standby of this very cluster. No other is adopted.
@@ -178,14 +222,14 @@ fn require_space(path: &Path, source: &Connection) -> Result<()> {
 }
 
 /// Fails before a backup is unpacked if the standby could not stream afterwards.
-fn require_replication(local: &Local<'_>, source: &Source) -> Result<()> {
-    Connection::try_replication(&link_from_here(local, source)?)
-        .map_err(|error| member::rejection(&source.node.name, &error.message))
+fn require_replication(local: &Local<'_>, source: &Source, upstream: &Upstream) -> Result<()> {
+    Connection::try_replication(&link_from_here(local, source, upstream)?)
+        .map_err(|error| member::rejection(&upstream.name, &error.message))
 }
 
-/// The connection string by which the new standby will reach the primary, for use before its server exists.
-fn link_from_here(local: &Local<'_>, source: &Source) -> Result<Conninfo> {
-    let mut link = source.link.clone();
+/// The connection string by which the new standby will reach its upstream, for use before its server exists.
+fn link_from_here(local: &Local<'_>, source: &Source, upstream: &Upstream) -> Result<Conninfo> {
+    let mut link = upstream.link.clone();
     if local.has_authority() && link.get("sslrootcert").is_none() {
         // The data directory has no root certificate yet. This file begins with one.
         let root = local.tls_files().authority_file().display().to_string();
@@ -198,8 +242,13 @@ fn link_from_here(local: &Local<'_>, source: &Source) -> Result<Conninfo> {
     Ok(link)
 }
 
-fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory) -> Result<()> {
-    let mut link = link_from_here(local, source)?;
+fn base_backup(
+    local: &Local<'_>,
+    source: &Source,
+    upstream: &Upstream,
+    directory: &mut NewDirectory,
+) -> Result<()> {
+    let mut link = link_from_here(local, source, upstream)?;
     let mut command = local.programs.command("pg_basebackup");
     if let Some(password) = link.remove("password") {
         command.env("PGPASSWORD", password);
@@ -253,7 +302,7 @@ fn base_backup(local: &Local<'_>, source: &Source, directory: &mut NewDirectory)
         let minutes = COPY_TIMEOUT.as_secs() / 60;
         Error::new(format!(
             "the base backup of \"{}\" has not advanced for {minutes} minutes",
-            source.node.name
+            upstream.name
         ))
         .hint("Check that server, the network and this host's disk, then run this command again.")
     })

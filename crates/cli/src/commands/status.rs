@@ -80,6 +80,9 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
                             "subscriptions": report.subscriptions, "slots": report.slots,
                             "findings": report.findings});
+        if !report.regions.is_empty() {
+            object["regions"] = report.regions.into();
+        }
         if !report.shards.groups.is_empty() {
             object["shard_groups"] = report.shards.groups.into();
             object["rebalance"] = report.shards.rebalance;

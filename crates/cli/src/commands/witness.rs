@@ -13,6 +13,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
         return member::resume(&destination, options);
     }
     let mut source = Source::open(&options.from)?;
+    source.require_region(common.region.as_deref())?;
     // A witness is small, and has no clients. It needs only what pg_hba.conf relies on.
     let mut inherited = source.settings(true)?;
     inherited.retain(|name| {

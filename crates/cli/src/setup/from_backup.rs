@@ -1,17 +1,14 @@
 //! The data of `pg_ha standby --from-backup`: the group's newest backup, and its archive until the standby streams.
 
-use pg_ha_model::{auto_conf, raw_text};
-
 use super::local::Local;
 use super::source::{self, Source};
 use crate::cluster::local_login::LocalLogin;
-use crate::host::directory::{self, NewDirectory};
+use crate::host::directory::NewDirectory;
 use crate::host::programs;
 use crate::host::server::Server;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
-const AUTO_CONF: &str = "postgresql.auto.conf";
 /// Ends the `restore_command`, as a comment of the shell, and tells it from the administrator's.
 const MARK: &str = " # until this standby streams";
 
@@ -68,14 +65,8 @@ impl Repository {
             .hint("This host must see the same repository there as the group's members."));
         }
         // The backup has the settings of its time.
-        let sql = "SELECT encode(pg_read_binary_file($1, 0, 1 << 28, true), 'hex')";
-        let current = source.connection().bytes(sql, &[&AUTO_CONF])?;
         let restore_command = format!("{restore_command}{MARK}");
-        let text = auto_conf::change(
-            &raw_text::decode(&current),
-            &[("restore_command", Some(&restore_command))],
-        );
-        directory::write_file(&staging.join(AUTO_CONF), raw_text::encode(&text))
+        source.copy_auto_conf(staging, &[("restore_command", Some(&restore_command))])
     }
 }
 

@@ -10,6 +10,7 @@ use super::options::MemberOptions;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::Session;
+use crate::cluster::sites::{GroupView, IS_REMOTE, SiteMode};
 use crate::cluster::status;
 use crate::host::machine;
 use crate::host::server::Server;
@@ -47,16 +48,21 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
     let (mut catch_up, mut works_since, mut rejections) = (CatchUp::default(), None, 0);
     let mut most_copied = None;
     session.poll(|connection| {
-        let sql = "SELECT s.role, s.state, s.lsn - '0/0' AS position, s.lag_bytes, s.node_name, \
-                          to_jsonb(s) ->> 'bytes_done' AS copied, \
-                          e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 AS ready, \
-                          min(s.node_name::text) FILTER (WHERE s.role = 'primary') OVER own AS primary_name \
-                     FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) \
-                   WINDOW own AS (PARTITION BY s.group_name)";
-        let rows = connection.query(sql, &[])?;
+        let sql = format!(
+            "SELECT s.role, s.state, s.lsn - '0/0' AS position, s.lag_bytes, s.node_name, \
+                    to_jsonb(s) ->> 'bytes_done' AS copied, \
+                    e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 OR {IS_REMOTE} AS ready, \
+                    min(s.node_name::text) FILTER (WHERE s.role = 'primary') OVER own AS primary_name \
+               FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) \
+             WINDOW own AS (PARTITION BY s.group_name)"
+        );
+        let rows = connection.query(&sql, &[])?;
         let row = rows.iter().find(|row| row.text("node_name") == name);
         let column = |name: &str| row.and_then(|row| row.get(name));
-        let (role, state) = (column("role").unwrap_or_default(), column("state").unwrap_or("unknown"));
+        let (role, state) = (
+            column("role").unwrap_or_default(),
+            column("state").unwrap_or("unknown"),
+        );
         let works = match state {
             "streaming" => is_connected(server, connection),
             "running" => role != "standby",
@@ -86,13 +92,22 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
         let copied = column("copied").and_then(|bytes| bytes.parse::<i64>().ok());
         let copies = copied > most_copied;
         most_copied = most_copied.max(copied);
-        if copies || position.zip(lag).is_some_and(|(position, lag)| catch_up.advances(position, lag)) {
+        if copies
+            || position
+                .zip(lag)
+                .is_some_and(|(position, lag)| catch_up.advances(position, lag))
+        {
             advanced_at = Instant::now();
-        } else if advanced_at.elapsed() > limit + works_since.map_or(Duration::ZERO, |_| ELIGIBILITY_TIMEOUT) {
+        } else if advanced_at.elapsed() > limit + works_since.map_or(Duration::ZERO, |_| ELIGIBILITY_TIMEOUT)
+        {
             let sql = "SELECT string_agg(check_name || ': ' || found, E'\\n') FROM ha.doctor() WHERE NOT ok";
-            let error = Error::new(format!("node \"{name}\" has not joined its group; its state is \"{state}\""))
-                .detail(connection.value(sql, &[])?.unwrap_or_default())
-                .hint("Check that the other members can reach its --host and --port, then run this command again.");
+            let error = Error::new(format!(
+                "node \"{name}\" has not joined its group; its state is \"{state}\""
+            ))
+            .detail(connection.value(sql, &[])?.unwrap_or_default())
+            .hint(
+                "Check that the other members can reach its --host and --port, then run this command again.",
+            );
             return Err(server.with_log(error));
         }
         let lag = lag.map_or_else(String::new, |lag| format!(", {} behind", output::bytes(lag)));
@@ -164,8 +179,8 @@ pub(crate) fn rejection(primary: &str, cause: &str) -> Error {
 
 pub(crate) fn show_group(session: &Session, server: &Server) -> Result<()> {
     show_session(server, session)?;
-    let sql = "SELECT FROM ha.status WHERE group_name = $1 HAVING count(*) = 2";
-    if session.connection.exists(sql, &[&session.group])? {
+    let group = GroupView::read(&session.connection)?;
+    if group.mode != SiteMode::HomeVotes && group.members.len() == 2 {
         say!(
             "\nA group of two cannot fail over, and stops writes if either member is down. Add another standby or a \
              witness."

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use pg_ha_model::text::shell_word;
-use pg_ha_model::{Conninfo, raw_text};
+use pg_ha_model::{Conninfo, auto_conf, raw_text};
 use pg_ha_tls::Authority;
 
 use super::local::{ClusterDefaults, Local};
@@ -12,6 +12,7 @@ use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::{self, Node};
 use crate::cluster::session::Session;
+use crate::cluster::sites::SiteMode;
 use crate::cluster::{access, shard, superuser};
 use crate::host::settings::{self, Settings};
 use crate::host::{directory, hba, machine, password};
@@ -135,6 +136,34 @@ impl Source {
         // The new server would skip an optional file that it lacks, and the rules in it that reject.
         let rules = access::with_included(self.connection(), &self.hba)?;
         directory::write_file(&data_directory.join("pg_hba.conf"), raw_text::encode(&rules))
+    }
+
+    /// Gives a new data directory the primary's `postgresql.auto.conf`, with these changes.
+    pub(crate) fn copy_auto_conf(
+        &self,
+        data_directory: &Path,
+        changes: &[(&str, Option<&str>)],
+    ) -> Result<()> {
+        const FILE: &str = "postgresql.auto.conf";
+        let sql = "SELECT encode(pg_read_binary_file($1, 0, 1 << 28, true), 'hex')";
+        let current = self.connection().bytes(sql, &[&FILE])?;
+        let text = auto_conf::change(&raw_text::decode(&current), changes);
+        directory::write_file(&data_directory.join(FILE), raw_text::encode(&text))
+    }
+
+    /// Fails if the group's settings need a region, and a new member has none.
+    pub(crate) fn require_region(&self, region: Option<&str>) -> Result<()> {
+        match SiteMode::of(self.connection()).setting() {
+            Some((name, value)) if region.is_none_or(str::is_empty) => {
+                Err(Error::new("the new member needs a region")
+                    .detail(format!(
+                        "Group \"{}\" has {name} = '{value}'.",
+                        self.session.group
+                    ))
+                    .hint("Add --region; in a container, set PG_HA_REGION."))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The connection string by which the other nodes will reach the new server.

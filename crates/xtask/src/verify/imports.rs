@@ -178,6 +178,8 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "certificates",
             "access",
             "shard_addresses",
+            "sites",
+            "site_change",
             "operations",
             "shard",
             "primary",

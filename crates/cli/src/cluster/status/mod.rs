@@ -18,6 +18,7 @@ use self::shards::Shards;
 use super::connection::{ANSWER_TIMEOUT, Connection};
 use super::node::Node;
 use super::session::{self, Login, Session};
+use super::sites::{self, SiteMode};
 use crate::terminal::error::{Error, Result};
 
 /// The primary of the connected standby.
@@ -28,7 +29,8 @@ pub(crate) struct Primary {
 
 /// The table of nodes alone.
 pub(crate) fn nodes_table(session: &Session) -> Result<String> {
-    Ok(render::nodes(&collect(session, false)?.1.nodes))
+    let report = collect(session, false)?.1;
+    Ok(render::nodes(&report.nodes, !report.regions.is_empty()))
 }
 
 /// The table of a sharded cluster's groups alone.
@@ -88,6 +90,7 @@ pub(crate) fn collect(
                 // The checks, which report these, run in the connected group only.
                 let troubled = other.subscriptions.iter().filter_map(stopped::in_other_group);
                 report.findings.extend(troubled);
+                report.regions.extend(other.regions);
                 report.subscriptions.extend(other.subscriptions);
                 report.slots.extend(other.slots);
                 report.findings.extend(other.findings);
@@ -150,6 +153,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) ->
         .extend(known.nodes.into_iter().filter(|row| !is_member(row)));
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
+    report.regions = known.regions;
     report.shards = known.shards;
     add_new(&mut report.findings, known.findings);
     Ok(Some(Primary { name, connection }))
@@ -236,6 +240,13 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     if is_sharded {
         report.shards = Shards::read(connection)?;
     }
+    let mode = SiteMode::of(connection);
+    if mode != SiteMode::None {
+        report.regions = sites::regions(connection).unwrap_or_default();
+        for row in &mut report.regions {
+            row["group_name"] = local["group_name"].clone();
+        }
+    }
     // Only a primary runs the subscriptions, so only it knows their state.
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
@@ -264,7 +275,7 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         .unwrap_or_default();
     report
         .findings
-        .splice(..0, group_findings(&local, &report.nodes, &candidates));
+        .splice(..0, group_findings(&local, &report.nodes, &candidates, mode));
     let stopped = report
         .subscriptions
         .iter()
@@ -334,11 +345,12 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
 }
 
 /// What keeps the group of the `local` node from taking writes or from failing over.
-fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<Value> {
+fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: SiteMode) -> Vec<Value> {
     let name = local["node_name"].as_str().unwrap_or_default();
     let members: Vec<&Value> = nodes
         .iter()
         .filter(|node| node["group_name"] == local["group_name"])
+        .filter(|node| mode != SiteMode::HomeVotes || node["votes"] != false)
         .collect();
     let subject = format!("group {}", local["group_name"]);
     let mut findings = Vec::new();
@@ -358,7 +370,13 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<V
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
     let absent = members.iter().filter(|node| is_absent(node)).count();
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
-    if is_cut_off || local["state"] == "isolated" {
+    if local["state"] == "isolated" && mode == SiteMode::HomeVotes && local["votes"] == false {
+        add(
+            &format!("{name} cannot reach the region that votes; the other rows show what it heard last"),
+            "That region may be working: run pg_ha status there.\n\
+             Only if it is stopped for good: pg_ha promote --force, whose --dry-run shows the loss.",
+        );
+    } else if is_cut_off || local["state"] == "isolated" {
         add(
             &format!("{name} cannot reach a majority; the other rows show what it heard last"),
             "The others may work without it: run pg_ha status on one of them.\n\
@@ -375,7 +393,11 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value]) -> Vec<V
             "Turn it on again with: pg_ha resume",
         );
     } else if members.len() == 2 {
-        add("two members cannot fail over", "Add a standby or a witness.");
+        let hint = match mode {
+            SiteMode::HomeVotes => "Add a standby or a witness in the primary's region.",
+            _ => "Add a standby or a witness.",
+        };
+        add("two members cannot fail over", hint);
     }
     findings
 }

@@ -6,7 +6,10 @@ use super::rows::ClusterStatus;
 use crate::terminal::output::{self, printable, text};
 
 pub(crate) fn tables(report: &ClusterStatus) -> String {
-    let mut tables = nodes(&report.nodes);
+    let mut tables = nodes(&report.nodes, !report.regions.is_empty());
+    if !report.regions.is_empty() {
+        tables.push_str(&format!("\n\n{}", regions(&report.regions, &report.nodes)));
+    }
     if !report.shards.groups.is_empty() {
         tables.push_str(&format!("\n\n{}", report.shards.text()));
     }
@@ -19,7 +22,7 @@ pub(crate) fn tables(report: &ClusterStatus) -> String {
     tables
 }
 
-pub(super) fn nodes(nodes: &[Value]) -> String {
+pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {
     let several_groups = nodes
         .iter()
         .any(|node| node["group_name"] != nodes[0]["group_name"]);
@@ -54,6 +57,13 @@ pub(super) fn nodes(nodes: &[Value]) -> String {
             }
         }
         let state = text(&node["state"]);
+        let of_sites = |key: &str| {
+            if has_sites {
+                yes_or_no(&node[key])
+            } else {
+                String::new()
+            }
+        };
         vec![
             text(&node["region"]),
             if several_groups {
@@ -77,11 +87,79 @@ pub(super) fn nodes(nodes: &[Value]) -> String {
             } else {
                 text(&node["timeline"])
             },
+            of_sites("upstream"),
+            of_sites("votes"),
             notes.join(", "),
         ]
     });
     let headings = [
-        "Region", "Group", "Node", "Address", "Role", "State", "Sync", "Lag", "Timeline", "Note",
+        "Region", "Group", "Node", "Address", "Role", "State", "Sync", "Lag", "Timeline", "Upstream",
+        "Votes", "Note",
+    ];
+    output::table(&headings, &rows.collect::<Vec<_>>())
+}
+
+/// A value as text, with words for a boolean.
+fn yes_or_no(value: &Value) -> String {
+    match value.as_bool() {
+        Some(true) => "yes".to_owned(),
+        Some(false) => "no".to_owned(),
+        None => text(value),
+    }
+}
+
+fn regions(regions: &[Value], nodes: &[Value]) -> String {
+    let several_groups = regions
+        .iter()
+        .any(|row| row["group_name"] != regions[0]["group_name"]);
+    let rows = regions.iter().map(|row| {
+        let is_primary = |node: &&Value| node["role"] == "primary" && node["group_name"] == row["group_name"];
+        let primary = nodes.iter().find(is_primary);
+        let loss = match (primary, row["bytes_behind"].as_i64(), row["time_behind"].as_f64()) {
+            (Some(primary), ..) if primary["region"] == row["region"] => String::new(),
+            (Some(primary), ..) if primary["state"] == "running" => {
+                lag(&row["bytes_behind"], &row["time_behind"])
+            }
+            // What a silent primary has written since is not known.
+            (_, Some(bytes), Some(seconds)) => {
+                format!(
+                    "the last {} (at least {})",
+                    output::duration(seconds),
+                    output::bytes(bytes)
+                )
+            }
+            _ => "unknown".to_owned(),
+        };
+        vec![
+            if several_groups {
+                text(&row["group_name"])
+            } else {
+                String::new()
+            },
+            text(&row["region"]),
+            yes_or_no(&row["votes"]),
+            text(&row["relay"]),
+            loss,
+            if row["ready"] == false {
+                "NO".to_owned()
+            } else {
+                yes_or_no(&row["ready"])
+            },
+            if row["ready"] == false {
+                text(&row["reason"])
+            } else {
+                String::new()
+            },
+        ]
+    });
+    let headings = [
+        "Group",
+        "Region",
+        "Votes",
+        "Relay",
+        "A takeover loses",
+        "Ready",
+        "Reason",
     ];
     output::table(&headings, &rows.collect::<Vec<_>>())
 }
@@ -209,6 +287,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_loss_beside_a_silent_primary_is_a_lower_bound() {
+        let west = [json!({"region": "west", "bytes_behind": 0, "time_behind": 9.0})];
+        let under = |state: &str| {
+            regions(
+                &west,
+                &[json!({"role": "primary", "region": "east", "state": state})],
+            )
+        };
+        assert!(under("running").ends_with("west    0 B"));
+        assert!(under("unreachable").ends_with("west    the last 9 s (at least 0 B)"));
+    }
+
+    #[test]
     fn trouble_stands_out() {
         let rows = [
             json!({"group_name": "n1", "node_name": "n1", "role": "primary", "state": "fenced", "is_local": true,
@@ -217,7 +308,7 @@ mod tests {
                    "lag_bytes": 20480, "replay_lag": 3.2, "last_seen_ago": 300, "pg_version": "15.5"}),
         ];
         assert_eq!(
-            nodes(&rows),
+            nodes(&rows, false),
             "Node  Role     State        Lag          Note\n\
              n1    primary  FENCED                    PostgreSQL 15.4\n\
              n2    standby  UNREACHABLE  20 kB (3 s)  last seen 5 min ago, PostgreSQL 15.5"

@@ -8,6 +8,8 @@ use super::shards::Shards;
 #[derive(Default)]
 pub(crate) struct ClusterStatus {
     pub(crate) nodes: Vec<Value>,
+    /// Of the groups that have sites.
+    pub(crate) regions: Vec<Value>,
     pub(crate) subscriptions: Vec<Value>,
     /// Those that are behind or lost.
     pub(crate) slots: Vec<Value>,

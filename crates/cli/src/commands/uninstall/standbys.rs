@@ -8,6 +8,7 @@ use super::configuration;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::Node;
 use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::sites::SiteMode;
 use crate::cluster::{access, operations, roles, superuser};
 use crate::host::hba::{LINK_ROLE, substitute};
 use crate::terminal::error::{Error, Result};
@@ -28,6 +29,18 @@ pub(super) struct Standbys<'a> {
 
 /// Connects to all standbys, and checks that they can leave.
 pub(super) fn plan<'a>(primary: &'a Session, role: &'a str) -> Result<Standbys<'a>> {
+    // Each standby keeps its connection string, which must not lead to a relay.
+    if SiteMode::of(&primary.connection) == SiteMode::HomeVotes {
+        return Err(
+            Error::new("cannot uninstall pg_ha while failover_scope is \"region\"")
+                .detail(
+                    "The standbys of a remote region follow their relay, which would keep no slots for them.",
+                )
+                .hint(
+                    "Run SELECT ha.config_set('failover_scope', 'group'), and wait until all standbys vote.",
+                ),
+        );
+    }
     let mut members = Vec::new();
     for node in primary
         .members()

@@ -11,6 +11,7 @@ use super::rehearsal::Rehearsal;
 use super::{UpgradeOptions, checks, privileges};
 use crate::cluster::dormancy;
 use crate::cluster::session::Session;
+use crate::cluster::sites::SiteMode;
 use crate::host::programs::Programs;
 use crate::terminal::error::Result;
 use crate::terminal::output;
@@ -94,6 +95,12 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
         output::printable(&Vec::from_iter(extensions).join(", ")),
         group::dsn_of(old)
     );
+    if let Some((name, value)) = SiteMode::of(&old.primary).setting() {
+        say!(
+            "The group has several sites. After step 2, run SELECT ha.config_set('{name}', '{value}') on the new \
+             primary, and in step 3 give each member the --region of its site."
+        );
+    }
     Ok(options.failed(&problems).is_empty())
 }
 

@@ -155,6 +155,7 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
         problems.extend(options.unless_back(settings::compare(from, to)?));
         if !options.back {
             problems.extend(checks::members(session, from, to)?);
+            problems.extend(checks::sites(from, to));
             problems.extend(unshared.iter().map(|database| checks::not_joined(database, to)));
         }
         check_all(session, &further, [from, to], options, &mut problems)?;
