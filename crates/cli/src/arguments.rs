@@ -31,7 +31,15 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Inspect", &["status", "doctor", "history", "help"]),
     (
         "Operate a group",
-        &["switchover", "promote", "pause", "resume", "reinit", "part"],
+        &[
+            "switchover",
+            "promote",
+            "pause",
+            "resume",
+            "reinit",
+            "rejoin",
+            "part",
+        ],
     ),
     (
         "Several groups",
@@ -133,7 +141,9 @@ pub(crate) enum ClientCommand {
         /// Succeed without a change if the node is the primary already
         #[arg(long, requires = "node", conflicts_with = "at")]
         if_not_primary: bool,
-
+        /// Print the steps, the pause to expect and the obstacles, but change nothing
+        #[arg(long, conflicts_with_all = ["at", "if_not_primary"])]
+        dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -147,7 +157,9 @@ pub(crate) enum ClientCommand {
         /// Succeed without a change if the node is the primary already
         #[arg(long)]
         if_not_primary: bool,
-
+        /// Print the steps, the loss to expect and the obstacles, but change nothing
+        #[arg(long, conflicts_with = "if_not_primary")]
+        dry_run: bool,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -178,6 +190,16 @@ pub(crate) enum ClientCommand {
         /// Wait for a restart or reinit that is in progress, instead of failing
         #[arg(long)]
         queue: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Take back a member that a forced promotion has left behind
+    Rejoin {
+        /// The member [default: the one that is connected to]
+        node: Option<String>,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -293,6 +315,7 @@ impl ClientCommand {
             | RotatePassword(target)
             | Restart { target, .. }
             | Reinit { target, .. }
+            | Rejoin { target, .. }
             | Part { target, .. }
             | Diff { target, .. }
             | Repair { target, .. }

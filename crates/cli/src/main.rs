@@ -19,8 +19,8 @@ use crate::arguments::{Arguments, ClientCommand, Command};
 use crate::cluster::session::Session;
 use crate::cluster::{access, operations, target};
 use crate::commands::{
-    backup, compare, database, doctor, group, init, join, part, restore, restore_point, rotate_password, run,
-    server, shard, standby, status, tls, uninstall, upgrade, witness,
+    backup, compare, database, doctor, dry_run, group, init, join, part, rejoin, restore, restore_point,
+    rotate_password, run, server, shard, standby, status, tls, uninstall, upgrade, witness,
 };
 use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
@@ -90,6 +90,22 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Switchover {
             node,
             group,
+            dry_run: true,
+            ..
+        } => {
+            return dry_run::switchover(session()?.into_named_group(group.as_deref())?, node.as_deref());
+        }
+        ClientCommand::Promote {
+            node,
+            force,
+            dry_run: true,
+            ..
+        } => {
+            return dry_run::promote(session()?, node.as_deref(), *force);
+        }
+        ClientCommand::Switchover {
+            node,
+            group,
             at,
             if_not_primary,
             ..
@@ -114,6 +130,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             node, group, queue, ..
         } => group::restart(session()?, node.as_deref(), group.as_deref(), *queue)?,
         ClientCommand::Reinit { node, yes, queue, .. } => group::reinit(session()?, node, *yes, *queue)?,
+        ClientCommand::Rejoin { node, yes, .. } => rejoin::run(session()?, node.as_deref(), *yes)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
         ClientCommand::Allow { members: true, .. } => access::allow_members(&whole()?)?,
         ClientCommand::Allow { networks, .. } => access::allow_everywhere(&whole()?, networks)?,

@@ -1,0 +1,107 @@
+//! `pg_ha switchover --dry-run` and `pg_ha promote --dry-run`: what the change would do, and what stands in its way.
+//!
+//! They only read. The server decides anew when the change is requested.
+
+mod forced;
+mod planned;
+
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::sites::{GroupView, MemberStatus};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::printable;
+
+/// What a change of primary would do.
+#[derive(Debug, Default)]
+struct Plan {
+    /// Continues "The ... could be done now".
+    subject: String,
+    steps: Vec<String>,
+    /// What to expect, each with a label such as "Pause".
+    effects: Vec<(&'static str, String)>,
+    obstacles: Vec<String>,
+}
+
+impl Plan {
+    /// Returns whether the change could be done.
+    fn print(&self) -> bool {
+        let steps = (1..)
+            .zip(&self.steps)
+            .map(|(number, text)| format!("{number}. {text}"));
+        let effects = self
+            .effects
+            .iter()
+            .map(|(label, text)| format!("{label}: {text}"));
+        let obstacles = self.obstacles.iter().map(|text| format!("!! {text}"));
+        for lines in [steps.collect::<Vec<_>>(), effects.collect(), obstacles.collect()] {
+            let lines: Vec<String> = lines.iter().map(|line| printable(line)).collect();
+            if !lines.is_empty() {
+                say!("{}\n", lines.join("\n"));
+            }
+        }
+        let verdict = if self.obstacles.is_empty() {
+            "could"
+        } else {
+            "could not"
+        };
+        say!(
+            "The {} {verdict} be done now. Nothing was changed.",
+            printable(&self.subject)
+        );
+        self.obstacles.is_empty()
+    }
+}
+
+/// A row of `ha.explain_failover()`, with the member's option `nofailover`.
+#[derive(Debug, Clone, Default)]
+struct Candidate {
+    name: String,
+    is_eligible: bool,
+    reason: String,
+    /// The WAL that it has not received.
+    bytes_behind: Option<i64>,
+    /// 0 if it is never chosen by the group.
+    priority: i64,
+}
+
+impl Candidate {
+    fn is_paused(&self) -> bool {
+        self.reason.contains("automatic failover is paused")
+    }
+}
+
+fn candidates(connection: &Connection) -> Result<Vec<Candidate>> {
+    let sql = "SELECT node_name, eligible, reason, bytes_behind, \
+                      CASE WHEN (n.options ->> 'nofailover')::boolean THEN 0 ELSE e.priority END AS priority \
+                 FROM ha.explain_failover() e LEFT JOIN ha.nodes n USING (node_name)";
+    let rows = connection.query(sql, &[])?;
+    let candidates = rows.iter().map(|row| Candidate {
+        name: row.text("node_name").to_owned(),
+        is_eligible: row.text("eligible") == "t",
+        reason: row.text("reason").to_owned(),
+        bytes_behind: row.text("bytes_behind").parse().ok(),
+        priority: row.text("priority").parse().unwrap_or(0),
+    });
+    Ok(candidates.collect())
+}
+
+fn member<'a>(group: &'a GroupView, name: &str) -> Result<&'a MemberStatus> {
+    group
+        .member(name)
+        .ok_or_else(|| Error::new(format!("node \"{name}\" is not a member of the group")))
+}
+
+/// Without a name, the target is the best standby. Returns whether the switchover could be done.
+pub(crate) fn switchover(session: Session, target: Option<&str>) -> Result<bool> {
+    Ok(planned::plan(session.into_group_of(target)?, target)?.print())
+}
+
+/// Without a name, the target is the connected member. Returns whether the promotion could be done.
+pub(crate) fn promote(session: Session, target: Option<&str>, force: bool) -> Result<bool> {
+    let name = target.unwrap_or(&session.name).to_owned();
+    match force {
+        false => switchover(session, Some(&name)),
+        true if name == session.name => Ok(forced::plan(&session)?.print()),
+        true => Ok(forced::plan(&session.move_to(session.node(&name)?)?)?.print()),
+    }
+}

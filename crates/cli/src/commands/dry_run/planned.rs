@@ -1,0 +1,264 @@
+//! The dry run of a switchover, or of a promotion without force.
+
+use serde_json::Value;
+
+use super::{Candidate, Plan, candidates, member};
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::sites::{self, GroupView, MemberStatus};
+use crate::terminal::error::Result;
+use crate::terminal::output::{self, text};
+
+/// What the primary knows.
+#[derive(Default)]
+struct Facts {
+    group: GroupView,
+    candidates: Vec<Candidate>,
+    regions: Vec<Value>,
+    /// Each member that lacks copies of logical slots, with their names.
+    missing_slots: Vec<(String, String)>,
+}
+
+pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
+    let seen = GroupView::read(&session.connection)?;
+    let has_primary = seen.primary().is_some_and(MemberStatus::takes_writes);
+    let session = if has_primary {
+        session.into_primary()?
+    } else {
+        session
+    };
+    let connection = &session.connection;
+    let sql = "SELECT node_name, string_agg('\"' || slot_name || '\"', ', ' ORDER BY slot_name) AS slots \
+                 FROM ha.status, ha.status_slots \
+                WHERE slot_type = 'logical' AND NOT temporary AND wal_status <> 'lost' AND NOT pg_is_in_recovery() \
+                  AND node_name <> ALL (copied_to) GROUP BY node_name";
+    let missing = connection.query(sql, &[])?;
+    let missing = missing
+        .iter()
+        .map(|row| (row.text("node_name").to_owned(), row.text("slots").to_owned()));
+    let facts = Facts {
+        group: GroupView::read(connection)?,
+        candidates: candidates(connection)?,
+        regions: sites::regions(connection)?,
+        missing_slots: missing.collect(),
+    };
+    let target = target.map(|name| member(&facts.group, name)).transpose()?;
+    let mut plan = facts.plan(target);
+    if has_primary && !plan.steps.is_empty() {
+        plan.effects.extend(open_transactions(connection)?);
+        plan.effects.extend(unlogged_tables(connection)?);
+    }
+    Ok(plan)
+}
+
+impl Facts {
+    fn candidate(&self, member: &MemberStatus) -> Candidate {
+        let found = self.candidates.iter().find(|row| row.name == member.name);
+        found.cloned().unwrap_or_default()
+    }
+
+    fn missing_slots(&self, member: &MemberStatus) -> Option<&str> {
+        let found = self.missing_slots.iter().find(|(name, _)| *name == member.name);
+        found.map(|(_, slots)| slots.as_str())
+    }
+
+    /// The standby that the group prefers.
+    fn best(&self) -> Option<&MemberStatus> {
+        let home = self.group.primary().map(|primary| &primary.region);
+        let standbys =
+            self.group.members.iter().filter(|member| {
+                member.role == "standby" && member.votes && self.candidate(member).priority > 0
+            });
+        standbys.min_by_key(|member| {
+            let candidate = self.candidate(member);
+            (
+                !member.streams() && !candidate.is_eligible,
+                self.missing_slots(member).is_some(),
+                -candidate.priority,
+                home != Some(&member.region),
+                candidate.bytes_behind,
+            )
+        })
+    }
+
+    fn plan(&self, named: Option<&MemberStatus>) -> Plan {
+        let Some(target) = named.or_else(|| self.best()) else {
+            return Plan {
+                subject: "switchover".to_owned(),
+                obstacles: vec!["No standby has a vote and may be promoted.".to_owned()],
+                ..Plan::default()
+            };
+        };
+        let name = &target.name;
+        let mut plan = Plan {
+            subject: format!("switchover to \"{name}\""),
+            ..Plan::default()
+        };
+        match self.group.primary().filter(|primary| primary.takes_writes()) {
+            _ if target.role == "primary" => {
+                plan.obstacles.push(format!("\"{name}\" is the primary already."))
+            }
+            _ if !target.has_data() => plan
+                .obstacles
+                .push(format!("\"{name}\" is a witness, and has no data.")),
+            Some(primary) => self.hand_over(primary, target, &mut plan),
+            None => self.fail_over(target, &mut plan),
+        }
+        plan
+    }
+
+    fn hand_over(&self, primary: &MemberStatus, target: &MemberStatus, plan: &mut Plan) {
+        let (old, name, region) = (&primary.name, &target.name, &target.region);
+        let changes_site = self.group.is_remote(region);
+        if changes_site {
+            let members = sites::names(self.group.in_region(region));
+            plan.steps
+                .push(format!("Give votes to region \"{region}\": {members}."));
+        }
+        plan.steps.extend([
+            format!("Run a checkpoint on \"{old}\", and wait until \"{name}\" has replayed it."),
+            format!("Hold the routers' clients, and stop \"{old}\"."),
+            format!("Promote \"{name}\", let the clients go on, and start \"{old}\" as a standby."),
+        ]);
+        if changes_site {
+            plan.steps
+                .push(format!("Take the votes from region \"{}\".", primary.region));
+        }
+        let distance = match *region == primary.region {
+            true => "",
+            false => ", plus some round trips between the regions",
+        };
+        let behind = target.lag_bytes.map_or_else(String::new, |bytes| {
+            format!(" \"{name}\" has {} to replay before that.", output::bytes(bytes))
+        });
+        plan.effects = vec![
+            ("Loss", "None.".to_owned()),
+            ("Pause", format!("Usually under a second{distance}.{behind}")),
+        ];
+
+        if !target.streams() {
+            let why = match target.last_error.as_str() {
+                "" => String::new(),
+                error => format!(": {error}"),
+            };
+            plan.obstacles
+                .push(format!("The state of \"{name}\" is \"{}\"{why}.", target.state));
+        } else if !changes_site && !target.votes {
+            plan.obstacles.push(format!("\"{name}\" has no vote yet."));
+        }
+        plan.obstacles.extend(
+            self.missing_slots(target)
+                .map(|slots| format!("\"{name}\" lacks copies of the logical slots {slots}.")),
+        );
+        let row = self.regions.iter().find(|row| row["region"] == **region);
+        if let Some(row) = row.filter(|row| changes_site && row["ready"] != true) {
+            plan.obstacles.push(format!(
+                "Region \"{region}\" is not ready: {}.",
+                text(&row["reason"])
+            ));
+        }
+    }
+
+    /// Without a working primary, the request is a failover by the majority.
+    fn fail_over(&self, target: &MemberStatus, plan: &mut Plan) {
+        let (name, candidate) = (&target.name, self.candidate(target));
+        plan.steps = vec![
+            "Wait until the former primary can acknowledge no more commits.".to_owned(),
+            format!("Let \"{name}\" fetch the WAL that it lacks from the other members, and promote it."),
+        ];
+        plan.effects = vec![(
+            "Loss",
+            "None, unless the former primary has committed without waiting for a standby.".to_owned(),
+        )];
+        // A pause and a priority of 0 hold back only the group's own choice.
+        let is_only_passed_over = candidate.priority == 0 || candidate.is_paused();
+        if !(candidate.is_eligible
+            || is_only_passed_over && self.group.has_majority() && target.votes && !target.is_absent())
+        {
+            plan.obstacles.push(format!(
+                "No primary works, and \"{name}\" cannot take over: {}.",
+                candidate.reason
+            ));
+        }
+    }
+}
+
+fn open_transactions(primary: &Connection) -> Result<Option<(&'static str, String)>> {
+    let sql = "SELECT format('%s open for more than a second, the oldest for %s s. Those that do not end within %s fail.', \
+                             count(*), round(extract(epoch FROM now() - min(xact_start))), \
+                             current_setting('ha.switchover_drain_timeout', true)) \
+                 FROM pg_stat_activity WHERE backend_type = 'client backend' AND xact_start < now() - interval '1 s' \
+               HAVING count(*) > 0";
+    Ok(primary.value(sql, &[])?.map(|text| ("Transactions", text)))
+}
+
+fn unlogged_tables(primary: &Connection) -> Result<Option<(&'static str, String)>> {
+    let sql = "SELECT format('%s in database \"%s\" would be empty afterwards.', count(*), current_database()) \
+                 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace <> 'ha'::regnamespace \
+               HAVING count(*) > 0";
+    Ok(primary.value(sql, &[])?.map(|text| ("Unlogged tables", text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cluster::sites::SiteMode;
+    use crate::cluster::sites::tests::view;
+
+    fn facts(mode: SiteMode, members: &str) -> Facts {
+        let group = view(mode, members);
+        let candidate = |member: &MemberStatus| Candidate {
+            name: member.name.clone(),
+            priority: 100,
+            ..Candidate::default()
+        };
+        Facts {
+            candidates: group.members.iter().map(candidate).collect(),
+            group,
+            ..Facts::default()
+        }
+    }
+
+    #[test]
+    fn the_best_standby_streams_votes_and_has_the_slots() {
+        let members = "e1:running e2:unreachable e3:streaming e4:streaming w1:streaming";
+        let mut facts = facts(SiteMode::HomeVotes, members);
+        facts.missing_slots = vec![("e3".to_owned(), "\"s\"".to_owned())];
+        let plan = facts.plan(None);
+        assert_eq!(
+            (plan.subject.as_str(), plan.obstacles.len()),
+            ("switchover to \"e4\"", 0)
+        );
+        for (name, word) in [("e1", "already"), ("e2", "unreachable"), ("e3", "slots \"s\"")] {
+            let obstacles = facts.plan(facts.group.member(name)).obstacles;
+            assert!(
+                obstacles.len() == 1 && obstacles[0].contains(word),
+                "{obstacles:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_remote_target_moves_the_votes_if_its_region_is_ready() {
+        let mut facts = facts(SiteMode::HomeVotes, "e1:running w1:streaming w2:unreachable");
+        facts.regions = vec![json!({"region": "w", "ready": false, "reason": "too few members"})];
+        let plan = facts.plan(facts.group.member("w1"));
+        assert_eq!(plan.steps[0], "Give votes to region \"w\": \"w1\", \"w2\".");
+        assert_eq!(plan.obstacles, ["Region \"w\" is not ready: too few members."]);
+        assert_eq!(facts.plan(None).obstacles.len(), 1);
+    }
+
+    #[test]
+    fn without_a_primary_the_target_needs_a_majority() {
+        for (members, obstacles) in [
+            ("e1:unreachable e2:detached e3:detached", 0),
+            ("e1:unreachable e2:isolated e3:unreachable", 1),
+        ] {
+            let mut facts = facts(SiteMode::None, members);
+            facts.candidates[1].reason = "automatic failover is paused".to_owned();
+            assert_eq!(facts.plan(facts.group.member("e2")).obstacles.len(), obstacles);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! `pg_ha rejoin`: takes back a member that a forced promotion has left behind.
+
+use std::time::{Duration, Instant};
+
+use crate::cluster::connection::Connection;
+use crate::cluster::session::Session;
+use crate::cluster::sites::{GroupView, MemberStatus};
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::{self, Progress};
+
+/// How long the member may be neither working nor in a rewind or re-clone.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long it may be rebuilt.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+/// Without a name, the node is the connected member.
+pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()> {
+    let name = node.unwrap_or(&session.name).to_owned();
+    let session = session.into_group_of(node)?;
+    // Only the member itself knows what it would lose.
+    let mut session = match name == session.name {
+        true => session,
+        false => session.move_to(session.node(&name)?).map_err(|error| {
+            Error::new(format!("could not reach node \"{name}\""))
+                .detail(error.message)
+                .hint("Start its server. If its data is gone, set it up again with \"pg_ha standby\".")
+        })?,
+    };
+    let group = GroupView::read(&session.connection)?;
+    // A member that was left behind sees itself as fenced or isolated, like one that is only cut off.
+    if !group.member(&name).is_some_and(works) {
+        let listed = match lost_commits(&session.connection)? {
+            0 => String::new(),
+            count => format!(" ha.lost_commits lists {count} there."),
+        };
+        output::confirm(
+            &format!("Node \"{name}\" will lose the commits that the primary lacks.{listed}"),
+            yes,
+        )?;
+    }
+    let answer = session
+        .connection
+        .cancelable(|connection| connection.value("SELECT ha.rejoin($1)", &[&name]))?;
+    output::step(&answer.unwrap_or_default());
+    await_member(&mut session, &name)?;
+    say!("Node \"{name}\" is a working member.");
+    Ok(())
+}
+
+fn works(member: &MemberStatus) -> bool {
+    ["running", "streaming", "delayed"].contains(&member.state.as_str())
+}
+
+/// The number of rows in `ha.lost_commits`. An older catalog lacks the view.
+fn lost_commits(connection: &Connection) -> Result<u64> {
+    if !connection.exists("SELECT WHERE to_regclass('ha.lost_commits') IS NOT NULL", &[])? {
+        return Ok(0);
+    }
+    let count = connection.value("SELECT count(*) FROM ha.lost_commits", &[])?;
+    Ok(count.and_then(|count| count.parse().ok()).unwrap_or(0))
+}
+
+fn await_member(session: &mut Session, name: &str) -> Result<()> {
+    let mut progress = Progress::new("waiting");
+    let (began, mut rebuilt_at) = (Instant::now(), Instant::now());
+    session.poll(|connection| {
+        let group = GroupView::read(connection)?;
+        let member = group.member(name).cloned().unwrap_or_default();
+        match member.state.as_str() {
+            _ if works(&member) => return Ok(Some(())),
+            "rewinding" | "cloning" | "starting" | "catching up" => rebuilt_at = Instant::now(),
+            _ => {}
+        }
+        if rebuilt_at.elapsed() > CONTACT_TIMEOUT || began.elapsed() > REBUILD_TIMEOUT {
+            return Err(Error::new(format!(
+                "node \"{name}\" has not rejoined; its state is \"{}\"",
+                member.state
+            ))
+            .detail(member.last_error)
+            .hint("\"pg_ha status\" and its log show why. It goes on trying."));
+        }
+        progress.update(None, &format!("({})", member.state));
+        Ok(None)
+    })
+}

@@ -1,0 +1,106 @@
+//! Failure story: a dry run changes the primary, or promises a switchover or forced promotion that the server refuses.
+
+use anyhow::{Result, ensure};
+use testkit::command::trimmed_output;
+
+use super::operator::{Operator, refused};
+use crate::harness::install::private_copy;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_dry_run",
+        "a dry run of a switchover or a forced promotion changes something, or disagrees with the server",
+        |stage| one_site(stage, None),
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_dry_run_old_servers",
+        "dry runs, status and rejoin need something that servers of release 0.4.0 lack",
+        |stage| one_site(stage, Some("0.4.0")),
+    )
+    .needs(&[Need::Release("0.4.0")])
+    .weight(2)
+    .full_only(),
+];
+
+/// Waits until the dry run on n2 has this exit status, and prints this text.
+fn await_verdict(user: &Operator<'_>, words: &[&str], status: i32, wanted: &str) -> Result<()> {
+    wait::until(
+        &format!("{words:?} exits with {status} and says {wanted:?}"),
+        TIMEOUT,
+        || {
+            let output = user.on("n2", words)?.arg("--dry-run").output()?;
+            let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            Ok(Probe::when(
+                output.status.code() == Some(status) && said.contains(wanted),
+                said,
+            ))
+        },
+    )
+}
+
+/// The servers are of this release, and the command is the present one.
+fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let mut bindir = stage.install.bin.clone();
+    if let Some(release) = release {
+        let copy = stage.install.private_copy(&user.home.join("release"))?;
+        copy.replace_extension(&private_copy::release_files(release)?)?;
+        bindir.clone_from(&copy.bin);
+    }
+    trimmed_output(user.setup("init", "n1", None)?.arg("--bindir").arg(&bindir))?;
+    for name in ["n2", "n3"] {
+        trimmed_output(
+            user.setup("standby", name, Some("n1"))?
+                .arg("--bindir")
+                .arg(&bindir),
+        )?;
+    }
+    let admin = user.superuser("n1", "postgres")?;
+    user.sql(
+        &admin,
+        "SELECT ha.node_set('n2', 'priority', '50'); CREATE UNLOGGED TABLE cache ()",
+    )?;
+    await_verdict(&user, &["switchover"], 0, "switchover to \"n3\" could be done")?;
+    await_verdict(&user, &["promote"], 0, "Unlogged tables: 1 in")?;
+    await_verdict(&user, &["switchover", "n1"], 1, "is the primary already")?;
+    await_verdict(&user, &["switchover", "n9"], 1, "does not exist")?;
+    await_verdict(&user, &["promote", "--force"], 1, "could not be done")?;
+    refused(
+        &mut user.on("n2", &["promote", "--force", "--yes"])?,
+        1,
+        "cannot force",
+    )?;
+
+    user.crash("n3")?;
+    await_verdict(&user, &["switchover", "n3"], 1, "is \"unreachable\"")?;
+    refused(&mut user.on("n1", &["switchover", "n3"])?, 1, "\"n3\"")?;
+    user.crash("n1")?;
+    await_verdict(&user, &["promote"], 1, "No primary works")?;
+    await_verdict(&user, &["promote", "--force"], 0, "Loss: ")?;
+    let epochs = user.sql(
+        &user.superuser("n2", "postgres")?,
+        "SELECT count(*) FROM ha.history",
+    )?;
+    ensure!(epochs == "1", "the dry runs have led to {epochs} epochs");
+
+    user.run("n2", &["promote", "--force", "--yes"])?;
+    refused(
+        &mut user.on("n2", &["rejoin", "n1"])?,
+        1,
+        "could not reach node \"n1\"",
+    )?;
+    trimmed_output(
+        user.program("pg_ha")
+            .args(["start", "-D", "n1", "--bindir"])
+            .arg(&bindir),
+    )?;
+    user.wait_for("n2", &["status"], "DETACHED")?;
+    refused(&mut user.on("n2", &["rejoin", "n1"])?, 1, "needs confirmation")?;
+    user.run("n2", &["rejoin", "n1", "--yes"])?;
+    user.wait_for("n2", &["status"], "standby streaming")?;
+    user.run("n2", &["rejoin", "n1"]).map(drop)
+}
