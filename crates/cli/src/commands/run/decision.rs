@@ -51,7 +51,7 @@ pub(super) type Answer = (Address, Result<PeerState, String>);
 pub(super) enum Decision {
     Start,
     CreateGroup,
-    /// Become a standby or witness of this primary.
+    /// Become a standby or witness in the group of this member.
     Follow(Address),
     /// With the reason.
     Wait(String),
@@ -78,6 +78,40 @@ pub(super) fn decide(own: &PeerState, answers: &[Answer]) -> Decision {
         (Stage::Empty | Stage::Following, Some(_)) | (Stage::Following, None) => follow(own, answers),
         (Stage::Empty | Stage::Plain, None) => found(own, answers),
     }
+}
+
+/// Like [`decide`], for peers that join the group of another site and never found one. `contact` is asked for a member
+/// of that site. Only the first peer copies from there, so that the data crosses the link once.
+pub(super) fn decide_for_site(
+    own: &PeerState,
+    answers: &[Answer],
+    contact: impl FnOnce() -> Option<Address>,
+) -> Decision {
+    match own.stage {
+        Stage::Member | Stage::Copy { .. } => decide(own, answers),
+        Stage::Plain | Stage::Founding => Decision::Refuse(
+            Error::new("the volume holds a server that is no member of the other site's group")
+                .hint("Mount an empty volume, or take PG_HA_STANDBY_OF out."),
+        ),
+        Stage::Empty | Stage::Following => match follow(own, answers) {
+            Decision::Wait(why) if own.address == own.founder => {
+                contact().map_or(Decision::Wait(why), Decision::Follow)
+            }
+            Decision::Wait(_) => Decision::Wait(format!(
+                "{} is to copy the data from the other site first: {}",
+                own.founder,
+                describe(answers)
+            )),
+            decision => decision,
+        },
+    }
+}
+
+/// The peers that lead to a working primary: that one, or if it is at another site, the standbys that stream.
+pub(super) fn guides(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
+    let has_primary = reports(answers).any(|peer| peer.is_primary);
+    reports(answers)
+        .filter(move |peer| peer.is_primary || !has_primary && peer.is_ready && peer.cluster.is_some())
 }
 
 pub(super) fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
@@ -111,10 +145,9 @@ fn follow(own: &PeerState, answers: &[Answer]) -> Decision {
             clusters.partition(|held| Some(*held) == primary.cluster.as_ref());
         same.len() > other.len()
     };
-    let mut primaries = reports(answers).filter(|peer| peer.is_primary);
-    match primaries.find(is_undisputed) {
-        Some(primary) => Decision::Follow(primary.address.clone()),
-        None if reports(answers).any(|peer| peer.is_primary) => {
+    match guides(answers).find(is_undisputed) {
+        Some(guide) => Decision::Follow(guide.address.clone()),
+        None if guides(answers).next().is_some() => {
             Decision::Wait("the peers hold different clusters".to_owned())
         }
         None => Decision::Wait(format!("the group has no primary yet: {}", describe(answers))),
@@ -315,6 +348,25 @@ pub(super) mod tests {
         assert!(matches!(decision, Decision::Follow(primary) if primary.host == "c"));
         let decision = decide(&own, &[silent("b"), answer(member("c", "1", false))]);
         assert!(matches!(decision, Decision::Wait(why) if why.contains("b:5432 does not resolve")));
+    }
+
+    #[test]
+    fn only_the_first_peer_of_a_site_copies_across_the_link_and_none_founds() {
+        let decision = |own, answers: &[Answer]| {
+            decide_for_site(&report(own, Stage::Empty), answers, || Some(address("far")))
+        };
+        let empty = |host| answer(report(host, Stage::Empty));
+        assert!(matches!(decision("a", &[empty("b")]), Decision::Follow(from) if from.host == "far"));
+        assert!(matches!(decision("b", &[empty("a")]), Decision::Wait(_)));
+        let standby = [answer(PeerState {
+            is_ready: true,
+            ..member("c", "1", false)
+        })];
+        for own in ["a", "b"] {
+            assert!(matches!(decision(own, &standby), Decision::Follow(from) if from.host == "c"));
+            let after_a_switch = decide(&report(own, Stage::Empty), &standby);
+            assert!(matches!(after_a_switch, Decision::Follow(from) if from.host == "c"));
+        }
     }
 
     #[test]

@@ -182,6 +182,10 @@ pub(super) struct Member {
     /// Copied volumes are to become a group of their own.
     pub(super) detaches: bool,
     pub(super) region: Option<String>,
+    /// Members of another site, whose group the peers join instead of founding one.
+    pub(super) standby_of: Vec<Address>,
+    /// The declared values of the group's settings about sites, in the order of `sites::SETTINGS`.
+    pub(super) site_settings: [Option<String>; 2],
     /// `None` admits all.
     pub(super) allowed: Option<Vec<Network>>,
     /// Lines for `pg_hba.conf`.

@@ -26,6 +26,7 @@ mod remains;
 mod restart_check;
 mod router;
 mod set_up;
+mod sites;
 mod stop;
 mod volume;
 
@@ -61,7 +62,7 @@ pub(crate) fn run(options: &RunOptions) -> Result<bool> {
     let host_name = nix::unistd::gethostname().unwrap_or_default();
     let host_name = host_name.to_string_lossy();
     if options.prune {
-        return prune::run(&input.superuser()?, &input.peers()?).map(|()| true);
+        return prune::run(&input.superuser()?, &input.peers()?, input.leaving()?.as_deref()).map(|()| true);
     }
     if let Some(order) = input.restarted()? {
         return restart_check::run(&input.peers()?, &order).map(|()| true);

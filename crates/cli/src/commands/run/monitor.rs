@@ -13,6 +13,7 @@ use super::{decision, registration, router};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session;
+use crate::cluster::sites::IS_REMOTE;
 use crate::host::server::Server;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -167,8 +168,20 @@ impl Monitor {
         let has_settled = self
             .streams_since
             .is_some_and(|since| since.elapsed() > ELIGIBILITY_TIMEOUT);
+        let is_remote = || {
+            connection.exists(
+                &format!("SELECT FROM ha.status s WHERE is_local AND {IS_REMOTE}"),
+                &[],
+            )
+        };
         let works = match role {
-            "standby" => streams && (row.text("eligible") == "t" || has_settled || self.worked_at.is_some()),
+            "standby" => {
+                streams
+                    && (row.text("eligible") == "t"
+                        || has_settled
+                        || self.worked_at.is_some()
+                        || is_remote()?)
+            }
             _ => state == "running",
         };
         let routes = row.text("has_router") != "t" || router::takes_clients(&self.state_directory);
@@ -189,10 +202,10 @@ impl Monitor {
             let _ = self.verdict.send(Verdict::Stop(error));
             return Ok(());
         }
-        let mut reports = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-        self.is_confirmed |= own.cluster.is_none() || reports.clone().any(|peer| peer.cluster == own.cluster);
+        let mut reports = decision::reports(&answers);
+        self.is_confirmed |= own.cluster.is_none() || reports.any(|peer| peer.cluster == own.cluster);
         let primary =
-            reports.find(|peer| peer.is_primary && (own.cluster.is_none() || peer.cluster == own.cluster));
+            decision::guides(&answers).find(|peer| own.cluster.is_none() || peer.cluster == own.cluster);
         let Some(primary) = primary.filter(|_| !has_been_ready && self.server.takes_sessions()) else {
             return Ok(());
         };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::founder;
 use super::member::{Address, Founding, Member};
 use super::record::Record;
+use super::{founder, sites};
 use crate::cluster::connection::Connection;
 use crate::cluster::session;
 use crate::terminal::error::{Error, Result};
@@ -120,9 +120,10 @@ pub(super) fn unlisted_members(member: &Member, own: &Connection) -> Result<()> 
         .iter()
         .find(|node| node.name == member.name)
         .map(|node| &node.group);
-    let others = nodes
-        .iter()
-        .filter(|node| Some(&node.group) == group && node.name != member.name);
+    let elsewhere = sites::elsewhere(own, &nodes, &member.peers).unwrap_or_default();
+    let others = nodes.iter().filter(|node| {
+        Some(&node.group) == group && node.name != member.name && !elsewhere.contains(&node.name)
+    });
     for node in
         others.filter(|node| Address::of(&node.dsn).is_none_or(|address| !member.peers.contains(&address)))
     {

@@ -9,7 +9,7 @@ use pg_ha_model::Conninfo;
 use super::member::{
     self, Address, Backups, Founding, LONE_HOST, Login, Member, Restore, Role, list, parse_port,
 };
-use super::{access, command, configuration};
+use super::{access, command, configuration, sites};
 use crate::cluster::connection;
 use crate::host::hba::{LINK_ROLE, Network};
 use crate::host::settings::Settings;
@@ -83,6 +83,15 @@ pub(crate) struct RunOptions {
     /// Region of the node [env: PG_HA_REGION]
     #[arg(long)]
     region: Option<String>,
+    /// HOST[:PORT] of members at another site, whose group the peers join [env: PG_HA_STANDBY_OF]
+    #[arg(long, value_name = "LIST")]
+    standby_of: Option<String>,
+    /// The group's failover_scope: group or region [env: PG_HA_FAILOVER_SCOPE]
+    #[arg(long, value_name = "SCOPE")]
+    failover_scope: Option<String>,
+    /// The group's sync_region: any or other [env: PG_HA_SYNC_REGION]
+    #[arg(long, value_name = "WHICH")]
+    sync_region: Option<String>,
     /// Networks that may log in with a password, separated by commas [env: PG_HA_ALLOW] [default: all]
     #[arg(long, value_name = "LIST")]
     allow: Option<String>,
@@ -107,6 +116,9 @@ pub(crate) struct RunOptions {
     /// Only remove the members that are not among the peers from the group
     #[arg(long)]
     pub(super) prune: bool,
+    /// With --prune, remove no members but these [env: PG_HA_LEAVING]
+    #[arg(long, value_name = "LIST", requires = "prune")]
+    leaving: Option<String>,
     /// Only ask whether the peers keep their majority while these members restart, one at a time and in this order
     #[arg(long, value_name = "LIST", conflicts_with_all = ["check", "prune"])]
     check_restart: Option<String>,
@@ -211,6 +223,43 @@ impl Input<'_> {
         let port = self.port()?;
         let peers = self.parsed(&self.options.peers, "PG_HA_PEERS", |list| addresses(list, port))?;
         Ok(peers.unwrap_or_default())
+    }
+
+    /// The members of `--leaving`.
+    pub(super) fn leaving(&self) -> Result<Option<Vec<Address>>> {
+        let port = self.port()?;
+        self.parsed(&self.options.leaving, "PG_HA_LEAVING", |list| {
+            addresses(list, port)
+        })
+    }
+
+    fn standby_of(&self) -> Result<Vec<Address>> {
+        let parsed = self.parsed(&self.options.standby_of, "PG_HA_STANDBY_OF", |list| {
+            // The text may be a connection string, with a password.
+            addresses(list, 5432).map_err(|_| "expected HOST or HOST:PORT, separated by commas".to_owned())
+        });
+        Ok(parsed?.unwrap_or_default())
+    }
+
+    fn site_settings(&self) -> Result<[Option<String>; 2]> {
+        let parse = |option, setting: &sites::SiteSetting| {
+            let [default, other] = setting.values;
+            self.parsed(option, setting.variable, |text| {
+                match text == default || text == other {
+                    true => Ok(text.to_owned()),
+                    false => Err(format!("expected {default} or {other}")),
+                }
+            })
+        };
+        let scope = parse(&self.options.failover_scope, &sites::SETTINGS[0])?;
+        let sync = parse(&self.options.sync_region, &sites::SETTINGS[1])?;
+        if scope.as_deref() == Some("region") && sync.as_deref() == Some("other") {
+            return Err(Error::new(
+                "PG_HA_FAILOVER_SCOPE=region and PG_HA_SYNC_REGION=other exclude each other",
+            )
+            .detail("Commits cannot wait for a region that has no votes."));
+        }
+        Ok([scope, sync])
     }
 
     /// The members of `--check-restart`.
@@ -372,9 +421,10 @@ impl Input<'_> {
         let (name, address) = self.identity(host_name)?;
         let peers = Some(self.peers()?).filter(|peers| !peers.is_empty());
         let peers = peers.unwrap_or_else(|| vec![address.clone()]);
+        let founds = peers.first() == Some(&address) && self.standby_of()?.is_empty();
         let role = self.parsed(&options.role, "PG_HA_ROLE", |role| match role {
             "data" => Ok(Role::Data),
-            "witness" if peers.first() == Some(&address) => {
+            "witness" if founds => {
                 Err("a witness cannot be the first peer, which founds the group".to_owned())
             }
             "witness" => Ok(Role::Witness),
@@ -423,6 +473,8 @@ impl Input<'_> {
             backups: self.backups()?,
             founding: self.founding(&superuser)?,
             region: self.parsed(&options.region, "PG_HA_REGION", parse_region)?,
+            standby_of: self.standby_of()?,
+            site_settings: self.site_settings()?,
             restore: self.restore()?,
             detaches: detaches.unwrap_or(false),
             allowed,
@@ -433,7 +485,36 @@ impl Input<'_> {
             bindir: self.text(&options.bindir, "PG_HA_BINDIR").map(PathBuf::from),
             superuser,
         };
+        check_standby_of(&member)?;
         refuse_combinations(&member).map(|()| member)
+    }
+}
+
+fn check_standby_of(member: &Member) -> Result<()> {
+    if member.standby_of.is_empty() {
+        return Ok(());
+    }
+    if member.restore.is_some() || member.detaches {
+        return Err(
+            Error::new("cannot use PG_HA_STANDBY_OF with PG_HA_RESTORE_FROM or PG_HA_DETACH")
+                .detail("Those found a group, and the peers are to join that of another site."),
+        );
+    }
+    if member.region.is_none() {
+        return Err(
+            Error::new("PG_HA_STANDBY_OF needs PG_HA_REGION").hint("Give each site a region of its own.")
+        );
+    }
+    match member
+        .standby_of
+        .iter()
+        .find(|address| member.peers.contains(address))
+    {
+        Some(peer) => Err(
+            invalid("PG_HA_STANDBY_OF", &format!("{peer} is one of the peers"))
+                .hint("Name members of the other site."),
+        ),
+        None => Ok(()),
     }
 }
 
@@ -616,6 +697,10 @@ pub(super) mod tests {
             ("PG_HA_OWNER", "app", "only one of PG_HA_OWNER"),
             ("PG_HA_OWNER_PASSWORD", "secret", "only one of PG_HA_OWNER"),
             ("POSTGRES_INITDB_ARGS", "--locale='C", "quote is not closed"),
+            ("PG_HA_STANDBY_OF", "east-0", "needs PG_HA_REGION"),
+            ("PG_HA_STANDBY_OF", "host=a password=secret", "expected HOST"),
+            ("PG_HA_FAILOVER_SCOPE", "site", "group or region"),
+            ("PG_HA_SYNC_REGION", "west", "any or other"),
             ("PG_HA_STOP_DELAY", "-1", "whole seconds"),
         ] {
             let message = member(&[(variable, value)]).err().unwrap().to_string();

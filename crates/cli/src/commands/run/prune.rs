@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::member::{Address, Login};
+use super::sites;
 use crate::cluster::connection::Connection;
 use crate::cluster::node::Node;
 use crate::cluster::operations;
@@ -16,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY: Duration = Duration::from_secs(2);
 
-pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
+/// Other sites keep their members. With `leaving`, so do all that it does not list.
+pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Address]>) -> Result<()> {
     if peers.is_empty() {
         return Err(
             Error::new("--prune needs the list of the members that stay").hint("Use --peers or PG_HA_PEERS.")
@@ -24,7 +26,7 @@ pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
     }
     let began = Instant::now();
     loop {
-        match step(superuser, peers) {
+        match step(superuser, peers, leaving) {
             Ok(true) => return Ok(()),
             Ok(false) if began.elapsed() > TOTAL_TIMEOUT => {
                 return Err(Error::new("the group still has members that are not listed")
@@ -43,11 +45,16 @@ pub(super) fn run(superuser: &Login, peers: &[Address]) -> Result<()> {
 }
 
 /// Moves the primary or removes a member. Returns true if neither is left to do.
-fn step(superuser: &Login, peers: &[Address]) -> Result<bool> {
+fn step(superuser: &Login, peers: &[Address], leaving: Option<&[Address]>) -> Result<bool> {
     let session = superuser.group_session(peers)?;
-    let is_listed = |node: &Node| peers.iter().any(|peer| peer.to_string() == node.address());
+    let lists = |list: &[Address], node: &Node| list.iter().any(|peer| peer.to_string() == node.address());
     let members = session.nodes.iter().filter(|node| node.group == session.group);
-    let (kept, surplus): (Vec<Node>, Vec<Node>) = members.cloned().partition(is_listed);
+    let (kept, surplus): (Vec<Node>, Vec<Node>) = members.cloned().partition(|node| lists(peers, node));
+    let elsewhere = sites::elsewhere(&session.connection, &session.nodes, peers)?;
+    let (surplus, spared): (Vec<Node>, Vec<Node>) = surplus.into_iter().partition(|node| match leaving {
+        Some(leaving) => lists(leaving, node),
+        None => !elsewhere.contains(&node.name),
+    });
     // Another spelling of the hosts would otherwise remove every member.
     if !kept.iter().any(|node| node.name == session.name) {
         return Err(Error::new(format!(
@@ -60,7 +67,12 @@ fn step(superuser: &Login, peers: &[Address]) -> Result<bool> {
         )));
     }
     let Some(leaving) = surplus.first() else {
-        say!("Group \"{}\" has only listed members.", session.group);
+        let others = if spared.is_empty() {
+            ""
+        } else {
+            ", and those of other sites"
+        };
+        say!("Group \"{}\" has only listed members{others}.", session.group);
         return Ok(true);
     };
     let primary = session.into_primary()?;

@@ -14,7 +14,7 @@ use super::logins::{self, LoginTask};
 use super::member::{Login, Member, Role};
 use super::record::Record;
 use super::volume::Volume;
-use super::{certificate, monitor, notices, registration};
+use super::{certificate, monitor, notices, registration, sites};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::host::directory;
@@ -102,6 +102,11 @@ impl Reconciler {
                 .map_err(|error| error.within("could not tell the other nodes of the new certificate"))
         });
         once("PG_HA_REGION", &|| set_region(member, record));
+        for (setting, declared) in sites::SETTINGS.iter().zip(&member.site_settings) {
+            once(setting.variable, &|| {
+                setting.apply(declared.as_deref(), record, || primary(member))
+            });
+        }
         once("PG_HA_PEERS", &|| notices::unlisted_members(member, own));
         if !is_witness {
             once("POSTGRES_DB", &|| require_database(member, own));
@@ -157,7 +162,12 @@ impl Reconciler {
 
 /// A session with the group's primary. A new password may not be in effect yet.
 fn primary(member: &Member) -> Result<Session> {
-    let members = [std::slice::from_ref(&member.address), &member.other_peers()].concat();
+    let members = [
+        std::slice::from_ref(&member.address),
+        &member.other_peers(),
+        &member.standby_of,
+    ]
+    .concat();
     let saved =
         logins::saved(member).map(|password| Login::new(member.superuser.name.clone(), password, None));
     let session = saved.and_then(|login| login.group_session(&members).ok());

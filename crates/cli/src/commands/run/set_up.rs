@@ -9,7 +9,7 @@ use super::log::{self, log};
 use super::member::{Address, Founding, Member, Role};
 use super::peers::{self, SharedState};
 use super::volume::{self, Volume};
-use super::{certificate, configuration, copy, founder, notices, record, remains};
+use super::{certificate, configuration, copy, founder, notices, record, remains, sites};
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::host::{container, machine, password};
 use crate::terminal::error::{Context, Error, Result};
@@ -142,7 +142,11 @@ fn finish(member: &Member, volume: &Volume, shared: &SharedState) -> Result<()> 
 
 /// The decision, with what only this container can tell.
 fn decide(member: &Member, volume: &Volume, own: &PeerState, answers: &[Answer]) -> Decision {
-    match decision::decide(own, answers) {
+    let decision = match member.standby_of.is_empty() {
+        true => decision::decide(own, answers),
+        false => decision::decide_for_site(own, answers, || sites::contact(member).cloned()),
+    };
+    match decision {
         // The others are about to connect to this name, and so is the set-up itself.
         Decision::CreateGroup | Decision::Follow(_) if machine::resolve(&member.address.host).is_err() => {
             Decision::Wait(format!(

@@ -103,11 +103,13 @@ fn hand_over(member: &Member, server: &Server) -> Result<()> {
 
 /// The standbys that may become primary, the best first. They come from the catalog, since the group may have grown
 /// after this member got its list of peers. A switchover, unlike a failover, does not need one that is eligible.
+/// It needs one with a vote, or a container's stop would move the primary to another site.
 fn standbys(connection: &Connection) -> Result<Vec<(String, Address)>> {
     let sql = "SELECT e.node_name FROM ha.explain_failover() e JOIN ha.status s USING (node_name) \
                  JOIN ha.nodes n USING (node_name) \
                 WHERE s.role <> 'witness' AND e.priority > 0 AND NOT s.is_local \
                   AND (n.options ->> 'nofailover')::boolean IS NOT TRUE \
+                  AND (to_jsonb(s) ->> 'votes')::boolean IS NOT FALSE \
                 ORDER BY e.eligible DESC, e.priority DESC, e.bytes_behind, e.node_name";
     let nodes = session::read_nodes(connection)?;
     let rows = connection.query(sql, &[])?;

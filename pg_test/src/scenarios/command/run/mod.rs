@@ -5,6 +5,7 @@ mod changes;
 mod containers;
 mod copies;
 mod founding;
+mod sites;
 
 use std::fs;
 use std::net::TcpStream;
@@ -34,6 +35,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "command_run_regions",
         "containers cannot have a witness, backups or a second region",
         regions,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_run_sites",
+        "containers of a second site found a cluster, copy across the link twice, or prune the first site",
+        sites::second_site,
     )
     .weight(2)
     .full_only(),
