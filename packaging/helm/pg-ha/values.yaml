@@ -102,6 +102,18 @@ monitoring:
 region: ""
 join: ""
 
+# zone or region: each member's region is its pod's label topology.kubernetes.io/zone or /region. Kubernetes 1.35 and
+# later copy these from the node.
+regionFrom: ""
+
+# Makes this release another site of a group: members of its other release, such as db-0.db-members.shop, separated by
+# commas. It needs the same auth values and Secrets, and another name. The region defaults to that name.
+standbyOf: ""
+# The group's settings for sites. failoverScope region: only the primary's region votes. syncRegion other: commits wait
+# for another region. They exclude each other. Empty: as the group has them.
+failoverScope: ""
+syncRegion: ""
+
 # A new group's part in a sharded cluster. The image must have Citus.
 sharding:
   # Makes it the coordinator group, to which the applications connect.

@@ -20,6 +20,23 @@
 {{- if and $sharding.shardOf (not $values.auth.existingSecret) -}}
 {{- fail "sharding.shardOf needs auth.existingSecret, with the password of the coordinator's superuser" -}}
 {{- end -}}
+{{- if $values.standbyOf -}}
+{{- include "pg-ha.siteChecks" . -}}
+{{- end -}}
+{{- if and $values.region $values.regionFrom -}}
+{{- fail "only one of region and regionFrom can be set" -}}
+{{- end -}}
+{{- $homeVotes := eq ($values.failoverScope | default "") "region" -}}
+{{- $remoteSync := eq ($values.syncRegion | default "") "other" -}}
+{{- if and $homeVotes $remoteSync -}}
+{{- fail "failoverScope region and syncRegion other exclude each other" -}}
+{{- end -}}
+{{- if and (or $homeVotes $remoteSync) (not (or $values.region $values.regionFrom $values.standbyOf)) -}}
+{{- fail "failoverScope region and syncRegion other need region or regionFrom" -}}
+{{- end -}}
+{{- if and $homeVotes (or $sharding.coordinator $sharding.shardOf) -}}
+{{- fail "a sharded cluster cannot have failoverScope region" -}}
+{{- end -}}
 {{- if and $owner.existingSecret (not $owner.name) -}}
 {{- fail "owner.existingSecret needs owner.name" -}}
 {{- end -}}
@@ -40,5 +57,28 @@
 {{- if eq (toJson $from) (include "pg-ha.backupSource" .) -}}
 {{- fail "a restored group cannot write to the backups that it comes from; give it a new backup.name" -}}
 {{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* What a release shares with the other site of its group. */}}
+{{- define "pg-ha.siteChecks" -}}
+{{- $values := .Values -}}
+{{- $owner := $values.owner | default dict -}}
+{{- $backup := $values.backup -}}
+{{- if or ($values.restore | default dict).enabled $values.detach -}}
+{{- fail "standbyOf cannot be combined with restore.enabled or detach, which found a group" -}}
+{{- end -}}
+{{- if not $values.auth.existingSecret -}}
+{{- fail "standbyOf needs auth.existingSecret, with the password of the other site's superuser" -}}
+{{- end -}}
+{{- if and $owner.name (not $owner.existingSecret) -}}
+{{- fail "standbyOf needs owner.existingSecret, with the password of the other site's owner" -}}
+{{- end -}}
+{{- if and $backup.enabled (eq $backup.driver "directory") (not $backup.existingClaim) -}}
+{{- fail "standbyOf needs backup.existingClaim or the driver pgbackrest, because both sites use one repository" -}}
+{{- end -}}
+{{- $name := include "pg-ha.name" . -}}
+{{- if regexMatch (printf "(^|,)%s-[0-9]+[.]" $name) $values.standbyOf -}}
+{{- fail (printf "standbyOf names a pod of a release %q; the pods of two sites need different names, so choose another release name or fullnameOverride" $name) -}}
 {{- end -}}
 {{- end }}

@@ -46,6 +46,10 @@
 {{- $sharding := $values.sharding | default dict -}}
 {{- $account := $values.serviceAccount | default dict -}}
 {{- $owner := and $hasData (dig "owner" "name" "" $values.AsMap) -}}
+{{- $region := $values.region -}}
+{{- if and $values.standbyOf (not $region) (not $values.regionFrom) -}}
+{{- $region = $release -}}
+{{- end -}}
 {{- $backup := dict -}}
 {{- if and $hasData $values.backup.enabled -}}
 {{- $backup = include "pg-ha.repository" (dict "use" "backup" "source" (include "pg-ha.backupSource" $root | fromJson)) | fromJson -}}
@@ -102,6 +106,11 @@ spec:
         - name: PG_HA_DETACH
           valueFrom:
             configMapKeyRef: {name: {{ $release }}-peers, key: detach, optional: true}
+        {{- with $values.regionFrom }}
+        - name: PG_HA_REGION
+          valueFrom:
+            fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/{{ . }}']"}
+        {{- end }}
         {{- $words := list }}
         {{- range $values.initdbArgs }}
         {{- $words = append $words (printf "'%s'" (replace "'" "'\\''" .)) }}
@@ -109,7 +118,10 @@ spec:
         {{- $variables := dict
           "PG_HA_ROLE" .role
           "PG_HA_SETTINGS" (include "pg-ha.settings" (dict "root" $root "hasData" $hasData))
-          "PG_HA_REGION" $values.region
+          "PG_HA_REGION" $region
+          "PG_HA_STANDBY_OF" $values.standbyOf
+          "PG_HA_FAILOVER_SCOPE" ($hasData | ternary $values.failoverScope "")
+          "PG_HA_SYNC_REGION" ($hasData | ternary $values.syncRegion "")
           "PG_HA_JOIN" ($hasData | ternary $values.join "")
           "PG_HA_SHARDED" (and $hasData $sharding.coordinator | empty | ternary "" "on")
           "PG_HA_SHARD_OF" ($hasData | ternary $sharding.shardOf "")
@@ -140,7 +152,7 @@ spec:
         {{- end }}
         {{- end }}
         {{- range $values.extraEnv }}
-        {{- if or (get $variables .name) (regexMatch "^(PGDATA|POD_NAMESPACE|POSTGRES_(USER|DB|PASSWORD)(_FILE)?|PG_HA_(NAME|HOST|PORT|PEERS|DETACH))$" .name) }}
+        {{- if or (get $variables .name) (and $values.regionFrom (eq .name "PG_HA_REGION")) (regexMatch "^(PGDATA|POD_NAMESPACE|POSTGRES_(USER|DB|PASSWORD)(_FILE)?|PG_HA_(NAME|HOST|PORT|PEERS|DETACH))$" .name) }}
         {{- fail (printf "extraEnv cannot set %s, which follows from the chart's other values" .name) }}
         {{- end }}
         - {{ toJson . }}

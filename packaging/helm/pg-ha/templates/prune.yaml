@@ -43,9 +43,12 @@ spec:
               if [[ $kept && $ROLLOUT && $ROLLOUT != "$PRESENT_ROLLOUT" && $(pg_ha run --help) == *--check-restart* ]]; then
                 pg_ha run --peers "$kept" --check-restart "$RESTART_ORDER" || exit
               fi
+              # Only this release's own members, since the group may have another site.
+              first=${PG_HA_PEERS%%,*}
               for peer in ${PRESENT_PEERS//,/ }; do
-                lists "$PG_HA_PEERS" "$peer" || exec pg_ha run --prune
+                lists "$PG_HA_PEERS" "$peer" || leaving+=${peer%%.*}.${first#*.},
               done
+              if [[ $leaving ]]; then PG_HA_LEAVING=$leaving exec pg_ha run --prune; fi
           env:
             {{- include "pg-ha.login" . | nindent 12 }}
             - name: PG_HA_PEERS

@@ -29,6 +29,31 @@ const BAD_VALUES: &[(&str, &str)] = &[
     (r#"restore.time="2026-03-01 14:05:00+01""#, "restore.enabled"),
     ("restore.enabled=true,backup.enabled=true", "backup.name"),
     (r#"restore.enabled=true,join="eu""#, "only one of"),
+    (r#"standbyOf="east-0.east-members""#, "auth.existingSecret"),
+    (r#"standbyOf="host=east-0 password=a""#, "standbyOf"),
+    (
+        r#"standbyOf="db-0.db-members.east",auth.existingSecret="a""#,
+        "different names",
+    ),
+    (
+        r#"standbyOf="east-0",auth.existingSecret="a",owner.name="shop""#,
+        "owner.existingSecret",
+    ),
+    (
+        r#"standbyOf="east-0",auth.existingSecret="a",backup.enabled=true"#,
+        "one repository",
+    ),
+    (
+        r#"standbyOf="east-0",auth.existingSecret="a",detach=true"#,
+        "found a group",
+    ),
+    (
+        r#"region="east",failoverScope="region",syncRegion="other""#,
+        "exclude each other",
+    ),
+    (r#"syncRegion="other""#, "need region"),
+    (r#"failoverScope="zone""#, "failoverScope"),
+    (r#"region="east",regionFrom="zone""#, "only one of"),
     (r#"backup.name="../other""#, "name"),
     (r#"owner.name="postgres""#, "superuser"),
     (r#"auth.hba=["local all all reject"]"#, "hba"),
@@ -196,9 +221,25 @@ const EFFECTS: &[(&str, &[&str])] = &[
         r#"affinity={"nodeAffinity":{"a":1}},antiAffinity="required""#,
         &[r#"{"nodeAffinity":{"a":1},"podAntiAffinity":{"requiredDuring"#],
     ),
+    (
+        r#"standbyOf="east-0.east-members.east,east-1",auth.existingSecret="east",failoverScope="region""#,
+        &[
+            "name: PG_HA_STANDBY_OF\n              value: \"east-0.east-members.east,east-1\"",
+            "name: PG_HA_REGION\n              value: \"db\"",
+            "name: PG_HA_FAILOVER_SCOPE\n              value: \"region\"",
+        ],
+    ),
+    (
+        r#"regionFrom="zone",syncRegion="other""#,
+        &[
+            "metadata.labels['topology.kubernetes.io/zone']",
+            "name: PG_HA_SYNC_REGION\n              value: \"other\"",
+        ],
+    ),
     // As with --reuse-values after chart 0.3.0.
     (
         "owner=null,restore=null,detach=null,updateStrategy=null,disruptionBudget=null,serviceAccount=null,affinity=null,\
+         standbyOf=null,regionFrom=null,failoverScope=null,syncRegion=null,\
          initdbArgs=null,extraEnv=null,auth.hba=null,backup.name=null,backup.enabled=true",
         &[
             "kind: PodDisruptionBudget",

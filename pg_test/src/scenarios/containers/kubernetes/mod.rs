@@ -9,6 +9,7 @@ mod guide;
 mod load;
 mod release;
 mod secrets;
+mod sites;
 mod upgrades;
 
 use anyhow::Result;
@@ -30,6 +31,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "kube_member_down",
         "an upgrade beside a broken member stops writes, or cannot repair it",
         upgrades::with_a_member_down,
+    ),
+    on_kubernetes(
+        "kube_second_site",
+        "a release with standbyOf founds a cluster of its own, removes the other's members, or cannot take over",
+        sites::takeover,
     ),
     on_kubernetes(
         "kube_copy",

@@ -88,7 +88,7 @@ pub(super) struct Release<'a> {
     pub(super) cluster: &'a Kubernetes,
     namespace: &'a str,
     name: &'a str,
-    password: String,
+    pub(super) password: String,
 }
 
 impl<'a> Release<'a> {
