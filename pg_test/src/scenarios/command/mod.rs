@@ -5,6 +5,7 @@ mod bad_input;
 mod databases;
 mod dead_region;
 mod dormant;
+mod dry_run;
 mod from_backup;
 mod guides;
 mod hosts;
@@ -21,6 +22,7 @@ mod patroni;
 mod repeated;
 mod residency;
 mod run;
+mod second_site;
 mod setup;
 mod suites;
 mod tls;
@@ -37,6 +39,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     dormant::SCENARIOS,
     uninstall::SCENARIOS,
     patroni::SCENARIOS,
+    second_site::SCENARIOS,
     migration::SCENARIOS,
     residency::SCENARIOS,
     databases::SCENARIOS,
@@ -48,6 +51,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     minor_upgrade::SCENARIOS,
     run::SCENARIOS,
     members::SCENARIOS,
+    dry_run::SCENARIOS,
     access::SCENARIOS,
     dead_region::SCENARIOS,
     bad_input::SCENARIOS,

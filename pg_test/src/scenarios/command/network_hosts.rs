@@ -26,7 +26,7 @@ pub(super) struct NetworkHosts<'a> {
     /// Directories with further programs, each with a colon after it.
     path: OsString,
     servers: Vec<Guard>,
-    switch: Switch,
+    pub(super) switch: Switch,
 }
 
 impl<'a> NetworkHosts<'a> {

@@ -1,0 +1,160 @@
+//! Failure story: a user follows the guide to a second site, and a step fails, crosses the link twice or loses rows.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use testkit::account::POSTGRES;
+use testkit::command::tail;
+use testkit::wide_link::WideLink;
+
+use super::hosts::DATA;
+use super::machines::Machines;
+use super::network_hosts::NetworkHosts;
+use super::operator::refused;
+use super::page::Page;
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "command_second_site",
+    "the guide's way from one site to two, its drill, switch or takeover fails or loses rows",
+    guide,
+)
+.needs(&[Need::Root])
+.run_by(POSTGRES)
+.weight(4)
+.full_only()];
+
+const GUIDE: &str = include_str!("../../../../docs/guides/second-site.md");
+/// Each working member, with a star if it votes.
+const MEMBERS: &str = "SELECT string_agg(node_name || CASE WHEN votes THEN '*' ELSE '' END, ' ' ORDER BY node_name) \
+                         FROM ha.status WHERE state IN ('running', 'streaming')";
+const EAST_VOTES: &str = "n1* n2* n3* w1 w2 w3";
+const ORDERS: &str = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM orders";
+
+fn await_value(hosts: &NetworkHosts<'_>, number: usize, query: &str, wanted: &str) -> Result<()> {
+    let script =
+        format!("found=$(psql -XAt shop -c \"{query}\"); echo \"$found\" >&2; test \"$found\" = '{wanted}'");
+    hosts.until(number, &script)
+}
+
+/// Through the host's router, as the application.
+fn insert(hosts: &NetworkHosts<'_>, number: usize, id: u32) -> Result<()> {
+    let password = hosts
+        .password("shop")
+        .context("the application has no password")?;
+    let psql = format!("PGPASSWORD={password} psql -X -h db{number}.example.com -p 6432 -U shop");
+    let statements =
+        format!("-c 'CREATE TABLE IF NOT EXISTS orders (id int)' -c 'INSERT INTO orders VALUES ({id})'");
+    hosts
+        .run(number, "postgres", &format!("{psql} {statements}"))
+        .map(drop)
+}
+
+fn guide(stage: &Stage) -> Result<()> {
+    let hosts = NetworkHosts::start(stage, 6)?;
+    let link = hosts.switch.split(&[4, 5, 6], &[], Duration::from_millis(10))?;
+    let mut page = Page::parse(&GUIDE.replace("as postgres\n", "as postgres\nexec >>transcript 2>&1\n"))?;
+    let result = two_sites(&hosts, &mut page).and_then(|()| disaster(&hosts, &link, &mut page));
+    result.and_then(|()| page.finish()).map_err(|error| {
+        let describe = |number| {
+            let [said, log] = [("transcript", 70), ("data.log", 25)]
+                .map(|(file, lines)| tail(&hosts.home(number).join(file), lines));
+            format!("\n---- db{number}\n{said}\n{log}")
+        };
+        anyhow!("{error:#}{}", [1, 4].map(describe).concat())
+    })
+}
+
+fn two_sites(hosts: &NetworkHosts<'_>, page: &mut Page) -> Result<()> {
+    let init = format!("pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop");
+    hosts.run(1, "postgres", &init)?;
+    let password = hosts.password("postgres").context("no password was generated")?;
+    let standby = |name: &str| {
+        format!("PGPASSWORD={password} pg_ha standby -D {DATA} --name {name} --from db1.example.com")
+    };
+    hosts.run(2, "postgres", &standby("n2"))?;
+    hosts.run(3, "postgres", &standby("n3"))?;
+    insert(hosts, 1, 1)?;
+
+    page.section(hosts, "Name the first site")?;
+    refused(
+        &mut hosts.shell(4, "postgres", &standby("w1"))?,
+        1,
+        "needs a region",
+    )?;
+    page.section(hosts, "Add the second site")?;
+    hosts.run(4, "postgres", "grep 'base backup of \"n1\"' transcript")?;
+    for number in [5, 6] {
+        hosts.run(number, "postgres", "grep 'base backup of \"w1\"' transcript")?;
+    }
+    await_value(hosts, 1, MEMBERS, EAST_VOTES)?;
+    hosts.until(
+        6,
+        "pg_ha status >status; grep <status -E '^west +w3 .* streaming .* w1 +no'",
+    )?;
+    insert(hosts, 5, 2)?;
+
+    page.section(hosts, "Hold a drill")?;
+    hosts.run(
+        4,
+        "postgres",
+        "pg_ha promote --force --dry-run >drill && exit 1; grep '^!! ' drill",
+    )?;
+    refused(
+        &mut hosts.shell(1, "postgres", "pg_ha uninstall --yes")?,
+        1,
+        "failover_scope",
+    )?;
+    await_value(hosts, 1, "SELECT count(*) FROM ha.history", "1")?;
+    page.section(hosts, "Switch sites")?;
+    hosts.run(4, "postgres", "grep 'Region \"west\" has the votes' transcript")?;
+    await_value(hosts, 1, MEMBERS, EAST_VOTES)?;
+
+    hosts.run(5, "postgres", "pg_ha restart")?;
+    await_value(hosts, 1, MEMBERS, EAST_VOTES)?;
+    hosts.until(1, "pg_ha switchover n1 --if-not-primary")?;
+    await_value(hosts, 1, MEMBERS, EAST_VOTES)
+}
+
+fn disaster(hosts: &NetworkHosts<'_>, link: &WideLink, page: &mut Page) -> Result<()> {
+    await_value(hosts, 4, ORDERS, "1 2")?;
+    link.set_cut(true);
+    insert(hosts, 1, 3)?;
+    hosts.until(
+        1,
+        "pg_ha switchover w1 --dry-run >drill && exit 1; grep 'not ready' drill",
+    )?;
+    // The standbys first, so that n1 has the most WAL.
+    for number in [3, 2, 1] {
+        let postmaster = testkit::server::postmaster(&hosts.home(number).join("data"));
+        let killed = testkit::process::kill_tree(postmaster.context("a server is down")?);
+        testkit::process::wait_until_gone(&killed)?;
+    }
+    hosts.until(
+        4,
+        "pg_ha status >status; grep <status 'cannot reach the region that votes'",
+    )?;
+    hosts.until(4, "pg_ha promote --force --dry-run")?;
+    page.section(hosts, "Lose a site")?;
+    await_value(hosts, 4, MEMBERS, "w1* w2* w3*")?;
+    insert(hosts, 6, 4)?;
+
+    link.set_cut(false);
+    page.section(hosts, "Get the site back")?;
+    await_value(hosts, 4, MEMBERS, "n2 n3 w1* w2* w3*")?;
+    await_value(hosts, 1, "SELECT count(*) > 0 FROM ha.lost_commits", "t")?;
+    await_value(hosts, 1, ORDERS, "1 2 3")?;
+    hosts.until(4, "pg_ha status >returned; grep <returned -E '!!.*n1'")?;
+    refused(
+        &mut hosts.shell(1, "postgres", "pg_ha rejoin")?,
+        1,
+        "ha.lost_commits lists",
+    )?;
+    page.section(hosts, "Discard the lost commits")?;
+    await_value(hosts, 4, MEMBERS, "n1 n2 n3 w1* w2* w3*")?;
+    hosts.until(4, "pg_ha switchover n1 --dry-run")?;
+    hosts.run(4, "postgres", "pg_ha switchover n1")?;
+    let rows = hosts.run(1, "postgres", &format!("psql -XAt shop -c \"{ORDERS}\""))?;
+    ensure!(rows == "1 2 4", "the rows are {rows}");
+    Ok(())
+}
