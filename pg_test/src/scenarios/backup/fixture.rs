@@ -94,15 +94,7 @@ impl Backed {
     ) -> Result<Backed> {
         let cluster = stage.cluster(plan.node(1, |spec| spec.later = true))?;
         let one = cluster.node(1)?;
-        let (install, work) = (Arc::clone(&one.install), one.directory.with_file_name("work"));
-        // The name must survive the shell, the server's placeholders and a configuration file.
-        let repository = work.join(if driver == DIRECTORY {
-            "it's 100%p $(b) \\"
-        } else {
-            "repository"
-        });
-        install.private_directory(&work)?;
-        install.private_directory(&repository)?;
+        let install = &one.install;
         run(install
             .command("pg_resetwal", None)
             .arg("--wal-segsize=1")
@@ -117,6 +109,21 @@ impl Backed {
         if cluster.nodes.len() > 1 {
             group::wait_complete(&cluster)?;
         }
+        Backed::around(cluster, driver)
+    }
+
+    /// Gives a running group a repository. Backups are not configured yet.
+    pub(super) fn around(cluster: Arc<Cluster>, driver: &'static str) -> Result<Backed> {
+        let one = cluster.node(1)?;
+        let (install, work) = (Arc::clone(&one.install), one.directory.with_file_name("work"));
+        // The name must survive the shell, the server's placeholders and a configuration file.
+        let repository = work.join(if driver == DIRECTORY {
+            "it's 100%p $(b) \\"
+        } else {
+            "repository"
+        });
+        install.private_directory(&work)?;
+        install.private_directory(&repository)?;
         let mut test = Backed {
             location: install.inside(&repository).display().to_string(),
             _work: cleanup::guard(Resource::Directory(work.clone())),

@@ -6,6 +6,7 @@ mod fixture;
 mod recovery;
 mod repository;
 mod restore;
+mod sites;
 mod tools;
 
 use crate::runner::scenario::Scenario;
@@ -13,6 +14,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    sites::SCENARIOS,
     restore::SCENARIOS,
     repository::SCENARIOS,
     recovery::SCENARIOS,

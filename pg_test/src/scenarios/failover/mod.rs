@@ -40,6 +40,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     primary_loss::SCENARIOS,
+    sites::takeover::SCENARIOS,
     interrupted::SCENARIOS,
     partial::SCENARIOS,
     least_privilege::SCENARIOS,

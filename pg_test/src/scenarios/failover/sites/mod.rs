@@ -4,6 +4,7 @@
 
 pub(crate) mod relays;
 pub(crate) mod switch;
+pub(crate) mod takeover;
 pub(crate) mod votes;
 
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use anyhow::{Context, Result};
 use testkit::wide_link::WideLink;
 
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::install::run;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -31,6 +33,8 @@ pub(crate) struct Layout {
     /// A cut link does not separate the witness from either site.
     pub(crate) witness: bool,
     pub(crate) routers: bool,
+    /// WAL segments of 1 MB, of which many can cross the link.
+    pub(crate) small_segments: bool,
     /// The round trip between the sites.
     pub(crate) round_trip: Duration,
     /// Group settings. They are set before the members of the west are added.
@@ -45,6 +49,7 @@ impl Layout {
             west,
             witness: false,
             routers: false,
+            small_segments: false,
             round_trip: Duration::from_millis(80),
             settings: &[("failover_scope", "region")],
         }
@@ -108,7 +113,8 @@ impl Sites {
         layout: Layout,
         change: impl FnOnce(Plan) -> Plan,
     ) -> Result<Self> {
-        let cluster = stage.cluster(change(layout.plan()))?;
+        let plan = layout.plan().node(1, |spec| spec.later = layout.small_segments);
+        let cluster = stage.cluster(change(plan))?;
         let with_data = layout.east + layout.west;
         let far: Vec<usize> = (layout.east + 1..=with_data).collect();
         // 254 is the address of `Network::add_clients`, which is in the east.
@@ -121,6 +127,13 @@ impl Sites {
             layout,
         };
         let first = sites.node("e1")?;
+        if layout.small_segments {
+            let mut reset = first.install.command("pg_resetwal", None);
+            run(reset
+                .arg("--wal-segsize=1")
+                .arg(first.install.inside(&first.data())))?;
+            first.start()?;
+        }
         template::use_ready_database(first, &sites.cluster.database)?;
         let dsn = literal(&first.dsn());
         first.exec(&format!("SELECT ha.node_create('e1', {dsn}, region => 'east')"))?;
