@@ -12,6 +12,7 @@ static ROUTER: GucSetting<RouterMode> = GucSetting::<RouterMode>::new(RouterMode
 static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 static READ_PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 static POOL_SIZE: GucSetting<i32> = GucSetting::<i32>::new(20);
+static POOL_LIMIT: GucSetting<i32> = GucSetting::<i32>::new(0);
 static MAX_CLIENTS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static MAX_BACKENDS: GucSetting<i32> = GucSetting::<i32>::new(0);
 static PROXY_NETWORKS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
@@ -152,6 +153,16 @@ fn define_pools() {
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
+        c"ha.router_pool_limit",
+        c"Sets the size of the router's pools for a role or a database.",
+        c"0 means \"ha.router_pool_size\". Set it with ALTER ROLE or ALTER DATABASE.",
+        &POOL_LIMIT,
+        0,
+        262_143,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
         c"ha.router_max_clients",
         c"Sets the maximum number of clients of the router.",
         c"Further clients are rejected.",
@@ -275,6 +286,11 @@ pub(crate) fn router_split_reads() -> bool {
 /// `ha.router_read_your_writes`.
 pub(crate) fn router_read_your_writes() -> bool {
     READ_YOUR_WRITES.get()
+}
+
+/// `ha.router_pool_limit`.
+pub(crate) fn router_pool_limit() -> u32 {
+    POOL_LIMIT.get().unsigned_abs()
 }
 
 /// `ha.router_pin`.

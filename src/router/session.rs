@@ -318,6 +318,10 @@ extern "C-unwind" fn report() {
         used_sequences: USED_SEQUENCES.load(Relaxed) && !directive::is_used(),
         split_reads: guc::router_split_reads(),
         read_your_writes: guc::router_read_your_writes(),
+        // A session's own SET must not change the pool of the others.
+        pool_limit: reported
+            .lasting
+            .map_or_else(|| Some(guc::router_pool_limit()), |report| report.pool_limit),
         ..BackendReport::default()
     };
     // SAFETY: a plain global of this process.

@@ -223,6 +223,8 @@ pub struct BackendReport<'a> {
     pub login: u64,
     /// Changes of the session's [`crate::sequences::SequenceValues`].
     pub sequences: &'a str,
+    /// The `ha.router_pool_limit` that the backend started with. None before release 0.5.0, which lacks the fields below.
+    pub pool_limit: Option<u32>,
 }
 
 impl<'a> BackendReport<'a> {
@@ -246,6 +248,9 @@ impl<'a> BackendReport<'a> {
         if self.catalog != 0 {
             let (catalog, timeout, login) = (self.catalog, self.idle_timeout_ms, self.login);
             _ = write!(text, " {catalog:x} {timeout:x} {login:x} {}", self.sequences);
+            if let Some(limit) = self.pool_limit {
+                _ = write!(text, " {limit:x}");
+            }
         }
         text
     }
@@ -278,6 +283,9 @@ impl<'a> BackendReport<'a> {
             idle_timeout_ms,
             login,
             sequences: fields.next().unwrap_or_default(),
+            pool_limit: fields
+                .next()
+                .and_then(|field| u32::from_str_radix(field, 16).ok()),
         })
     }
 }

@@ -1,8 +1,8 @@
 //! The pools: which client gets which backend, and when backends are opened and closed.
 //!
 //! A pool belongs to one role and database. It has a *subpool* for each server and kind of access. A subpool has at most
-//! [`Limits::pool_size`] backends that are not pinned, and a server at most [`Limits::per_server`] in all. Where the
-//! second limit holds a subpool back, subpools with more backends give some up.
+//! [`Limits::pool_size`] backends that are not pinned, unless it has a limit of its own. A server has at most
+//! [`Limits::per_server`] in all. Where that holds a subpool back, subpools with more backends give some up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -93,6 +93,9 @@ pub struct Routes {
 pub trait Pooled {
     /// When it was opened.
     fn opened_at(&self) -> u64;
+
+    /// The size that the settings of its role and database give to its subpool; 0 means [`Limits::pool_size`].
+    fn pool_limit(&self) -> usize;
 }
 
 /// What the caller must do.
@@ -156,6 +159,8 @@ pub struct Subpool<B, W> {
     pub usage: Usage,
     retained: usize,
     pinned: usize,
+    /// The [`Pooled::pool_limit`] of the backend that was opened last.
+    limit: usize,
     /// No backend is opened before this time.
     retry_at: u64,
     /// Backends that were opened before this time are not used again.
@@ -172,6 +177,7 @@ impl<B, W> Default for Subpool<B, W> {
             usage: Usage::default(),
             retained: 0,
             pinned: 0,
+            limit: 0,
             retry_at: 0,
             retire_before: 0,
         }
@@ -188,9 +194,16 @@ impl<B, W> Subpool<B, W> {
         self.total() - self.pinned
     }
 
+    fn max_size(&self, limits: Limits) -> usize {
+        match self.limit {
+            0 => limits.pool_size,
+            limit => limit,
+        }
+    }
+
     fn wants_more(&self, limits: Limits, now: u64) -> bool {
         self.waiting.len() > self.opening
-            && self.size() < limits.pool_size
+            && self.size() < self.max_size(limits)
             && self.opening < MAX_OPENING
             && now >= self.retry_at
     }
@@ -416,6 +429,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     pub fn opened(&mut self, key: SubpoolKey, backend: B, now: u64) {
         let subpool = self.subpool(key);
         (subpool.opening, subpool.retry_at) = (subpool.opening - 1, 0);
+        subpool.limit = backend.pool_limit();
         // It serves at least one client before another subpool can claim its slot.
         self.place(key, backend, now);
         self.supply(key, now);
@@ -443,7 +457,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         if !is_open
             || born < subpool.retire_before
             || now >= born + micros(LIFETIME)
-            || subpool.size() >= limits.pool_size
+            || subpool.size() >= subpool.max_size(limits)
         {
             self.actions.push(Action::Close(backend));
             self.fill_slot(key, now);
@@ -555,7 +569,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
             let limits = self.limits;
             let subpool = self.subpools.entry(key).or_default();
             let (mut excess, retire_before) = (
-                subpool.size().saturating_sub(limits.pool_size),
+                subpool.size().saturating_sub(subpool.max_size(limits)),
                 subpool.retire_before,
             );
             let closed = subpool.idle.extract_if(.., |(backend, since)| {

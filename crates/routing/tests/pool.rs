@@ -13,6 +13,10 @@ impl Pooled for Backend {
     fn opened_at(&self) -> u64 {
         0
     }
+
+    fn pool_limit(&self) -> usize {
+        0
+    }
 }
 
 fn pools(pool_size: usize, per_server: usize) -> Pools<Backend, usize> {

@@ -50,6 +50,10 @@ impl Pooled for Box<Backend> {
     fn opened_at(&self) -> u64 {
         self.opened_at
     }
+
+    fn pool_limit(&self) -> usize {
+        self.link.pool_limit.unwrap_or(0) as usize
+    }
 }
 
 impl Backend {

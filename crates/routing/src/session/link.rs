@@ -88,6 +88,8 @@ pub struct Link {
     pub fatal: Option<SqlError>,
     /// An administrator has ended it, and not its whole server.
     pub is_terminated: bool,
+    /// [`BackendReport::pool_limit`].
+    pub pool_limit: Option<u32>,
     /// [`BackendReport::login`] as the backend started, and at the last check of a login.
     pub(super) first_login: u64,
     pub(super) last_login: u64,
@@ -117,6 +119,7 @@ impl Default for Link {
             position: 0,
             fatal: None,
             is_terminated: false,
+            pool_limit: None,
             first_login: 0,
             last_login: 0,
             catalog: 0,
@@ -145,7 +148,7 @@ impl Link {
         }
         let report = BackendReport::decode(value).ok_or_else(invalid)?;
         (self.pins, self.catalog) = (report.pins, report.catalog);
-        self.used_sequences = report.used_sequences;
+        (self.used_sequences, self.pool_limit) = (report.used_sequences, report.pool_limit);
         self.is_terminated |= report.is_terminated;
         self.preferences = Preferences {
             split_reads: report.split_reads,

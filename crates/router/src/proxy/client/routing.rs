@@ -227,7 +227,7 @@ impl Client {
         };
         SqlError::new(code, "timed out waiting for a backend")
             .detail(detail)
-            .hint("See ha.status_router, and the settings \"ha.router_wait_timeout\" and \"ha.router_pool_size\".")
+            .hint("See ha.status_router, and the settings \"ha.router_wait_timeout\", \"ha.router_pool_size\" and \"ha.router_pool_limit\".")
     }
 
     /// Begins a transaction on a retained backend. An unpinned client gives it up if that is not allowed now.
