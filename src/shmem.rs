@@ -16,6 +16,7 @@ pub(crate) mod roles;
 pub(crate) mod router;
 pub(crate) mod seen_history;
 pub(crate) mod shard;
+pub(crate) mod shared_listeners;
 pub(crate) mod streams;
 pub(crate) mod subscription;
 pub(crate) mod table_stats;

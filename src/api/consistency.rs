@@ -9,6 +9,7 @@ use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
 use pgrx::{FromDatum, PgSqlErrorCode as Code, name, pg_extern, pg_guard};
 
 use super::arguments::{duration, nonempty, required, text};
+use crate::group::fence::notifications;
 use crate::logical::catalog::write_sets;
 use crate::logical::consistency::advisory::{self, Function, Operation, proxies, serve};
 use crate::logical::consistency::{levels, notify, position, redirect};
@@ -127,6 +128,7 @@ pub unsafe extern "C-unwind" fn ha_redirected_call(call: FunctionCallInfo) -> Da
         let text =
             |index: usize| unsafe { Text::from_datum(arguments[index].value, arguments[index].isnull) };
         let [channel, payload] = [0, 1].map(|index| text(index).map(String::from).unwrap_or_default());
+        notifications::note();
         crate::pg::notify::raise(&channel, &payload);
         notify::send(&channel, &payload);
         return Datum::from(0);

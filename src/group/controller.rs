@@ -22,6 +22,7 @@ mod force_promote;
 mod group_settings;
 mod impairment;
 mod join;
+mod listeners;
 mod log_throttle;
 mod maintenance;
 mod observe;

@@ -2,7 +2,7 @@
 //!
 //! | end of the transaction | first check, which raises an ERROR | second check |
 //! |---|---|---|
-//! | COMMIT with a transaction id | PRE_COMMIT | XACT_EVENT_COMMIT |
+//! | COMMIT with a transaction id or [`notifications`] | PRE_COMMIT | XACT_EVENT_COMMIT |
 //! | PREPARE TRANSACTION | PRE_PREPARE | XACT_EVENT_PREPARE |
 //! | COMMIT PREPARED, ROLLBACK PREPARED | utility hook | after the statement |
 //!
@@ -21,6 +21,7 @@
 
 mod commit_wait;
 mod later_callbacks;
+pub(crate) mod notifications;
 pub(crate) mod reads;
 pub(crate) mod writes;
 
@@ -173,7 +174,12 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     };
     let may_be_distributed = reads::take_may_be_distributed();
     let has_tried_to_write = writes::take_has_tried();
+    let may_notify = notifications::take_may_notify();
     match event {
+        XACT_EVENT_PRE_COMMIT if may_notify => {
+            notifications::before_commit();
+            begin_commit()
+        }
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if xact::wrote() || may_be_distributed => {
             begin_commit()
         }
@@ -249,7 +255,9 @@ fn wait_to_acknowledge(outcome: Outcome) -> bool {
         if !crate::pg::server::postmaster_is_alive() {
             crate::pg::server::exit_without_cleanup();
         }
-        if unconfirmed.is_none() && (commit_wait::is_terminated() || fence::has_lasted(&area.fence)) {
+        // After a switchover the fence stays closed, and the shared listeners wait for this transaction's locks.
+        let is_final = fence::has_lasted(&area.fence) || area.router.listeners.leaving().is_some();
+        if unconfirmed.is_none() && (commit_wait::is_terminated() || is_final) {
             return false;
         }
         commit_wait::begin();
@@ -318,6 +326,9 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         .is_some_and(|copy| (!copy.is_from || sharded::is_member()) && !copy.relation.is_null())
     {
         reads::reject_reads();
+    }
+    if statement.node::<pg_sys::NotifyStmt>().is_some() {
+        notifications::note();
     }
     let Some(kind) = statement.node::<pg_sys::TransactionStmt>().map(|node| node.kind) else {
         writes::before_utility(statement);

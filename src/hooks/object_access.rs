@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
+use crate::group::fence::notifications;
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::catalog::residency_labels;
 use crate::logical::consistency::{admission, redirect};
@@ -99,6 +100,7 @@ unsafe extern "C-unwind" fn on_object_access(
             sequence::function_called(object);
             redirect::function_called(object);
             session::function_called(object);
+            notifications::function_called(object);
             reads::function_called(object);
         }
         _ => {}

@@ -346,3 +346,24 @@ pub(crate) fn terminate_waiting_sessions() {
         }
     }
 }
+
+/// `SET LOCAL lock_timeout = 0`.
+pub(crate) fn disable_timeout() {
+    if timeout().is_none() {
+        return;
+    }
+    super::xact::require();
+    // SAFETY: a setting of this process, in a transaction; nul-terminated literals.
+    unsafe {
+        pg_sys::set_config_option(
+            c"lock_timeout".as_ptr(),
+            c"0".as_ptr(),
+            pg_sys::GucContext::PGC_USERSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::GucAction::GUC_ACTION_LOCAL,
+            true,
+            0,
+            false,
+        );
+    }
+}

@@ -4,6 +4,7 @@
 //! rollbacks, SET LOCAL and changes inside functions all come out right. Other backends pay one test of a flag.
 #![allow(unsafe_code)]
 
+mod channels;
 mod directive;
 mod guard;
 mod liveness;
@@ -11,6 +12,7 @@ mod login;
 mod pins;
 mod sequences;
 mod settings;
+mod shared_listener;
 mod statements;
 
 use std::cell::RefCell;
@@ -33,8 +35,9 @@ use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, large_object, server};
 
-/// The value of `ha.router_backend` for a backend that runs split reads; 1 is any other backend of a router.
+/// The values of `ha.router_backend` for split reads and for a shared listener; 1 is any other backend of a router.
 const GUARDED: c_int = 2;
+const LISTENER: c_int = 3;
 
 /// What must be examined at the end of the transaction.
 const SETTINGS: u8 = 1;
@@ -98,7 +101,7 @@ pub(crate) fn register() {
             &raw mut KIND,
             0,
             0,
-            GUARDED,
+            LISTENER,
             pg_sys::GucContext::PGC_BACKEND,
             flags as c_int,
             None,
@@ -125,8 +128,10 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
             pg_sys::post_parse_analyze_hook = Some(after_analysis);
             pg_sys::ExecutorEnd_hook = Some(on_executor_end);
             wrap_functions();
-            if kind == GUARDED {
-                guard::install();
+            match kind {
+                GUARDED => guard::install(),
+                LISTENER => shared_listener::activate(),
+                _ => {}
             }
         }
     }
@@ -177,6 +182,7 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
         };
         match tag as u8 {
             b'Z' => report(),
+            b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
             b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
             b'E' => {
@@ -285,7 +291,7 @@ pub(crate) fn exempt_from_drain() {
 #[pg_guard]
 extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
-    if reported.lasting.is_none() && fence::awaits_first_opening() {
+    if reported.lasting.is_none() && fence::awaits_first_opening() && !shared_listener::is_active() {
         // A router that has not heard of a crash would show its clients commits that a failover can still lose.
         pgrx::ereport!(
             PgLogLevel::FATAL,
@@ -294,12 +300,19 @@ extern "C-unwind" fn report() {
         );
     }
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
-    let mut state = None;
+    let mut changes = Changes::default();
     // SAFETY: a test of this process's own state.
     if !unsafe { pg_sys::IsTransactionOrTransactionBlock() } {
         statements::set_list(Vec::new());
-        state = examine(&mut pins).filter(|state| state != reported.state.as_deref().unwrap_or(EMPTY_STATE));
+        changes = examine(&mut pins);
+        shared_listener::report();
+    } else if CHANGED.load(Relaxed) & LISTENS != 0 {
+        // After COMMIT AND CHAIN the channels may have changed for good, and the router must not go on with the old ones.
+        pins.set(Pin::Listen, true);
     }
+    let Changes { state, channels } = changes;
+    let state = state.filter(|state| state != reported.state.as_deref().unwrap_or(EMPTY_STATE));
+    let (was_notified, own_notifications) = channels::take_notified();
     pins.set(Pin::Process, IS_ALTERED.load(Relaxed));
     pins.set(Pin::Requested, guc::router_pin());
     // SAFETY: a setting of this process.
@@ -336,6 +349,9 @@ extern "C-unwind" fn report() {
         has_shown_pid: HAS_SHOWN_PID.swap(false, Relaxed),
         login: LOGIN.swap(0, Relaxed),
         sequences: &reported.sequences,
+        was_notified,
+        own_notifications,
+        channels: channels.as_deref(),
         ..lasting
     };
     if reported.lasting != Some(report) {
@@ -350,12 +366,19 @@ extern "C-unwind" fn report() {
     REPORTED.set(reported);
 }
 
-/// Brings the pins up to date. Returns the encoded settings if they may have changed.
-fn examine(pins: &mut Pins) -> Option<String> {
+/// The session's encoded settings and channels, if they may have changed.
+#[derive(Default)]
+struct Changes {
+    state: Option<String>,
+    channels: Option<String>,
+}
+
+/// Brings the pins up to date.
+fn examine(pins: &mut Pins) -> Changes {
     pins::examine_names(pins);
     let changed = CHANGED.swap(0, Relaxed);
     if changed == 0 && !sequences::has_unread() {
-        return None;
+        return Changes::default();
     }
     // If an error comes between, the state is unknown and the backend must stay with its client.
     let was_altered = IS_ALTERED.swap(true, Relaxed);
@@ -374,9 +397,7 @@ fn examine(pins: &mut Pins) -> Option<String> {
             OWN_LOGIN.store(login::digest(), Relaxed);
             LOGIN.store(OWN_LOGIN.load(Relaxed), Relaxed);
         }
-        if changed & LISTENS != 0 {
-            pins.set(Pin::Listen, pins::listens());
-        }
+        let channels = (changed & LISTENS != 0).then(|| channels::examine(pins));
         if changed & LOCKS != 0 {
             pins.set(Pin::AdvisoryLock, pins::holds_advisory_lock());
         }
@@ -391,9 +412,11 @@ fn examine(pins: &mut Pins) -> Option<String> {
             was_altered || settings.as_ref().is_some_and(|read| read.has_seed),
             Relaxed,
         );
-        let state = settings?.state;
-        pins.set(Pin::Settings, state.is_none());
-        state
+        let state = settings.and_then(|read| {
+            pins.set(Pin::Settings, read.state.is_none());
+            read.state
+        });
+        Changes { state, channels }
     }
 }
 
@@ -416,7 +439,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             NodeTag::T_VariableSetStmt if (*node.cast::<pg_sys::VariableSetStmt>()).is_local => {}
             NodeTag::T_VariableSetStmt => note(SETTINGS),
             NodeTag::T_VariableShowStmt | NodeTag::T_FetchStmt | NodeTag::T_NotifyStmt => {}
-            NodeTag::T_ListenStmt | NodeTag::T_UnlistenStmt => note(LISTENS),
+            NodeTag::T_ListenStmt => {
+                note(LISTENS);
+                channels::unmute();
+            }
+            NodeTag::T_UnlistenStmt => note(LISTENS),
             NodeTag::T_LoadStmt => IS_ALTERED.store(true, Relaxed),
             NodeTag::T_PrepareStmt => pins::watch_statement((*node.cast::<pg_sys::PrepareStmt>()).name),
             NodeTag::T_DeclareCursorStmt => {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 use pg_ha_router_api::status::Monitor;
 
 use super::databases::MAX_FURTHER;
+use super::shared_listeners::SharedListeners;
 use crate::pg::latch;
 
 /// The members of a group stop one at a time, but all of a coordinator's drain together for a shard group.
@@ -45,6 +46,7 @@ pub(crate) struct RouterState {
     handover_database: AtomicU32,
     /// The databases whose clients were moved to another group, and then zeros. The controller writes them.
     moved_databases: [AtomicU32; MAX_FURTHER + 1],
+    pub(crate) listeners: SharedListeners,
 }
 
 impl RouterState {

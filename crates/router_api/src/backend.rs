@@ -179,6 +179,12 @@ impl Pins {
         self.0 != 0
     }
 
+    /// The others.
+    pub fn without(mut self, pin: Pin) -> Pins {
+        self.set(pin, false);
+        self
+    }
+
     /// The reasons as a list; None if there is none.
     pub fn describe(self) -> Option<String> {
         let names = PIN_NAMES
@@ -225,6 +231,12 @@ pub struct BackendReport<'a> {
     pub sequences: &'a str,
     /// The `ha.router_pool_limit` that the backend started with. None before release 0.5.0, which lacks the fields below.
     pub pool_limit: Option<u32>,
+    /// A notification has arrived that the client gets from a shared listener.
+    pub was_notified: bool,
+    /// How many of them the session has sent itself.
+    pub own_notifications: u32,
+    /// The session's [list of channels](crate::listen), if it may have changed.
+    pub channels: Option<&'a str>,
 }
 
 impl<'a> BackendReport<'a> {
@@ -239,8 +251,11 @@ impl<'a> BackendReport<'a> {
             self.awaits_switchover,
             self.is_terminated,
             self.has_shown_pid,
+            self.was_notified,
         ];
-        let flags = flags.iter().rfold(0u8, |bits, flag| bits << 1 | u8::from(*flag));
+        let flags = flags
+            .iter()
+            .rfold(0u16, |bits, flag| bits << 1 | u16::from(*flag));
         let state = self.state.unwrap_or_default();
         let mut text = String::with_capacity(128 + state.len() + self.sequences.len());
         // Writing to a string cannot fail.
@@ -249,7 +264,10 @@ impl<'a> BackendReport<'a> {
             let (catalog, timeout, login) = (self.catalog, self.idle_timeout_ms, self.login);
             _ = write!(text, " {catalog:x} {timeout:x} {login:x} {}", self.sequences);
             if let Some(limit) = self.pool_limit {
-                _ = write!(text, " {limit:x}");
+                _ = write!(text, " {limit:x} {:x}", self.own_notifications);
+                if let Some(channels) = self.channels {
+                    _ = write!(text, " :{channels}");
+                }
             }
         }
         text
@@ -267,6 +285,9 @@ impl<'a> BackendReport<'a> {
                 .map_or(Some(0), |field| u64::from_str_radix(field, 16).ok())
         };
         let (catalog, idle_timeout_ms, login) = (optional()?, optional()?, optional()?);
+        let sequences = fields.next().unwrap_or_default();
+        let mut count = || u32::from_str_radix(fields.next()?, 16).ok();
+        let (pool_limit, own_notifications) = (count(), count().unwrap_or(0));
         Some(BackendReport {
             pins: Pins(pins.try_into().ok()?),
             used_sequences: flags & 1 != 0,
@@ -282,10 +303,11 @@ impl<'a> BackendReport<'a> {
             catalog,
             idle_timeout_ms,
             login,
-            sequences: fields.next().unwrap_or_default(),
-            pool_limit: fields
-                .next()
-                .and_then(|field| u32::from_str_radix(field, 16).ok()),
+            sequences,
+            pool_limit,
+            was_notified: flags & 256 != 0,
+            own_notifications,
+            channels: fields.next().and_then(|field| field.strip_prefix(':')),
         })
     }
 }
@@ -327,5 +349,8 @@ mod tests {
         (report.state, report.catalog, report.login, report.sequences) = (None, 10, 11, "-");
         assert_eq!(report.encode(), "5 2 ff  a 0 b -");
         assert_eq!(BackendReport::decode(b"5 2 ff  a 0 b -"), Some(report));
+        (report.pool_limit, report.was_notified, report.channels) = (Some(3), true, Some("n,"));
+        assert_eq!(report.encode(), "5 102 ff  a 0 b - 3 0 :n,");
+        assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
     }
 }

@@ -61,6 +61,27 @@ pub enum Directive<'a> {
     },
     /// Show these in `pg_prepared_statements` until the transaction ends.
     List(Vec<ListedStatement>),
+    /// Listen on this [list of channels](crate::listen) and no others, and send nothing: a shared listener has them too.
+    /// This and the directives below need release 0.5.0.
+    Channels(&'a str),
+    /// Send notifications, and put this [mark](crate::listen::mark_channel) among them.
+    Mark(u64),
+    /// Stop listening for a mark.
+    Unmark {
+        /// Its number.
+        mark: u64,
+        /// From now on a shared listener has all of the session's channels; otherwise it has none.
+        is_shared: bool,
+    },
+    /// To a shared listener: change the channels by these two lists.
+    Listen {
+        /// The channels to listen on.
+        added: &'a str,
+        /// Those to listen on no longer.
+        removed: &'a str,
+    },
+    /// To a shared listener: if the server is handing over, send its last notifications and report that.
+    Drain,
 }
 
 /// A client's row of `pg_prepared_statements`.
@@ -110,6 +131,11 @@ impl<'a> Directive<'a> {
                 }
                 Ok(())
             }
+            Directive::Channels(list) => write!(out, "channels :{list}"),
+            Directive::Mark(mark) => write!(out, "mark {mark:x}"),
+            Directive::Unmark { mark, is_shared } => write!(out, "unmark {mark:x} {is_shared}"),
+            Directive::Listen { added, removed } => write!(out, "listen :{added} :{removed}"),
+            Directive::Drain => write!(out, "drain"),
         }
     }
 
@@ -204,6 +230,17 @@ impl<'a> Directive<'a> {
                 Directive::Prepare { name, expected }
             }
             "list" => Directive::List(words.map(listed).collect::<Option<_>>()?),
+            "channels" => Directive::Channels(words.next()?.strip_prefix(':')?),
+            "mark" => Directive::Mark(number(words.next()?)?),
+            "unmark" => Directive::Unmark {
+                mark: number(words.next()?)?,
+                is_shared: words.next()?.parse().ok()?,
+            },
+            "listen" => Directive::Listen {
+                added: words.next()?.strip_prefix(':')?,
+                removed: words.next()?.strip_prefix(':')?,
+            },
+            "drain" => Directive::Drain,
             _ => return None,
         })
     }
@@ -268,6 +305,17 @@ mod tests {
             prepare(b"", Some((5, ""))),
             prepare(b"s", Some((5, "on,ISO"))),
             Directive::List(Vec::new()),
+            Directive::Channels(""),
+            Directive::Mark(u64::MAX),
+            Directive::Unmark {
+                mark: 7,
+                is_shared: true,
+            },
+            Directive::Listen {
+                added: "",
+                removed: "a,b,",
+            },
+            Directive::Drain,
             Directive::List(vec![long.clone(), long]),
         ] {
             let (mut bytes, mut payload) = (Vec::new(), Vec::new());

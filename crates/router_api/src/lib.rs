@@ -6,6 +6,7 @@ pub mod changes;
 pub mod config;
 pub mod directive;
 pub mod lease;
+pub mod listen;
 pub mod login;
 pub mod message;
 pub mod sequences;

@@ -14,6 +14,7 @@ pub mod scram;
 pub mod session;
 pub mod share;
 pub mod startup;
+pub mod subscribers;
 pub mod time;
 pub mod verdicts;
 pub mod wire;

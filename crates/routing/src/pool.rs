@@ -65,6 +65,14 @@ pub struct Hold {
     pub is_pinned: bool,
 }
 
+impl Hold {
+    /// How a shared listener holds its backend.
+    pub const LISTENER: Hold = Hold {
+        is_retained: true,
+        is_pinned: true,
+    };
+}
+
 /// The limits on backends.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Limits {
@@ -506,12 +514,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     pub fn change(&mut self, key: SubpoolKey, from: Hold, to: Hold, usage: Usage, now: u64) -> bool {
         self.subpool(key).usage.add(usage);
         let pins = to.is_pinned && !from.is_pinned;
-        let pinned = || {
-            self.on_server(key.node)
-                .map(|(_, subpool)| subpool.pinned)
-                .sum::<usize>()
-        };
-        if pins && pinned() >= self.max_pinned(key.node) {
+        if pins && !self.may_pin(key.node) {
             return false;
         }
         self.subpool(key).count(from, to);
@@ -521,13 +524,36 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         true
     }
 
-    /// How many backends of one server may be pinned.
-    fn max_pinned(&self, node: u32) -> usize {
-        (self.per_server(node) * 3 / 4).max(1)
+    /// Whether another backend of a server may be pinned.
+    fn may_pin(&self, node: u32) -> bool {
+        let pinned: usize = self.on_server(node).map(|(_, subpool)| subpool.pinned).sum();
+        pinned < (self.per_server(node) * 3 / 4).max(1)
     }
 
     fn per_server(&self, node: u32) -> usize {
         self.shares.get(&node).copied().unwrap_or(self.limits.per_server)
+    }
+
+    /// Counts a backend that a shared listener opens by itself, as [`Hold::LISTENER`]. False means that there is no room.
+    ///
+    /// It cannot wait in a queue, because its first client holds a backend meanwhile. If the server is then
+    /// [over its limit](Pools::is_over_limit), that client closes its own.
+    pub fn reserve(&mut self, key: SubpoolKey) -> bool {
+        let has_room = self.per_server(key.node) > 1 && self.may_pin(key.node);
+        if has_room {
+            let subpool = self.subpool(key);
+            subpool.held += 1;
+            subpool.count(Hold::default(), Hold::LISTENER);
+        }
+        has_room
+    }
+
+    /// Whether a server has more backends than it should.
+    pub fn is_over_limit(&self, node: u32) -> bool {
+        self.on_server(node)
+            .map(|(_, subpool)| subpool.total())
+            .sum::<usize>()
+            > self.per_server(node)
     }
 
     /// Removes a free backend that has failed.

@@ -10,6 +10,7 @@
 mod aliases;
 mod copies;
 mod link;
+mod listening;
 mod names;
 mod replies;
 mod requests;
@@ -27,6 +28,8 @@ use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
 pub use self::link::{Link, Parameters};
+use self::listening::Listening;
+pub use self::listening::Move;
 use self::names::{Change, Names};
 use self::shape::{Shape, SharedShape};
 pub use self::statements::Registry;
@@ -155,8 +158,11 @@ pub struct Session {
     pub preferences: Preferences,
     /// It has sent Terminate.
     pub is_terminated: bool,
-    /// The process id that the client got at its login, while it knows no other.
-    pub login_pid: Option<u32>,
+    /// The process id that the client takes for its own: that of its login, or the last that `pg_backend_pid()` has shown.
+    pub known_pid: Option<u32>,
+    /// Its channels may move to a shared listener.
+    pub may_share: bool,
+    listening: Listening,
     id: u64,
     /// Names its role and database, within which statements are shared.
     scope: u64,
@@ -210,7 +216,9 @@ impl Session {
         Session {
             preferences: Preferences::default(),
             is_terminated: false,
-            login_pid: None,
+            known_pid: None,
+            may_share: false,
+            listening: Listening::default(),
             id,
             scope,
             state,
@@ -319,6 +327,10 @@ impl Session {
         for name in std::mem::take(&mut link.aliases) {
             wire::put(to_server, b'C', &[b"S", &name, b"\0"]);
         }
+        // A backend must listen only while it has the encoding of a session that does.
+        if !self.listens() {
+            self.attach_channels(link, to_server);
+        }
         let (state, sequences) = (&*self.state, self.sequences.as_str());
         if !link.takes_directives() {
             if affinity < 2 || has_aliases || !self.is_checked() {
@@ -336,6 +348,7 @@ impl Session {
             put_between(&Directive::Handover(sequences), to_server);
             self.expect(Reply::Handover, false, Undo::Nothing);
         }
+        self.attach_channels(link, to_server);
         if affinity > 0 {
             self.preferences = link.preferences;
         }
@@ -376,6 +389,7 @@ impl Session {
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
     pub fn reset(&mut self, link: &mut Link, discard: bool, to_server: &mut Vec<u8>) {
+        self.listening = Listening::default();
         if std::mem::replace(&mut self.status, IDLE) != IDLE {
             self.command("ROLLBACK", Reply::Command, to_server);
         }

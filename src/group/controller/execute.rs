@@ -11,6 +11,7 @@ use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
 use serde_json::json;
 
+use super::listeners::Listeners;
 use super::log_throttle::log_once;
 use super::streams::followers;
 use super::{Controller, application_name};
@@ -112,8 +113,12 @@ impl Controller {
             .is_some_and(|local| local.has_others() && !local.is_witness())
     }
 
-    fn open_fence(&mut self, until: Millis) {
+    pub(super) fn open_fence(&mut self, until: Millis) {
         let Some(area) = shmem::area() else { return };
+        let epoch = self.view.state().map(|state| state.epoch);
+        if !self.routers.listeners.allow_opening(epoch, until) {
+            return self.poll_fast();
+        }
         // Shared memory may have been reinitialized since the sync rule was published, which is not repeated.
         let waits = self
             .view
@@ -139,6 +144,7 @@ impl Controller {
     }
 
     fn close_fence(&mut self, reason: FenceReason) {
+        self.routers.listeners.withdraw_opening();
         let Some(area) = shmem::area() else { return };
         if !self.is_fenced_group() {
             fence::open(&area.fence);
@@ -173,7 +179,7 @@ impl Controller {
             Order::Promote { timeline, .. } => self.promote(ticket, *timeline).map(|()| false),
             Order::Publish(rule) => self.publish(rule).map(|()| true),
             Order::Demote => self.demote().map(|()| false),
-            Order::Switchover => self.restart_as_standby(false).map(|()| false),
+            Order::Switchover => self.hand_over().map(|()| false),
             Order::Rejoin { method, source } => self.plan_rejoin(*method, *source),
         }?;
         if done {
@@ -247,6 +253,7 @@ impl Controller {
         self.publish_status();
         wal::reserve_timeline(current, timeline).map_err(failed)?;
         crate::pg::injection::point!("promotion_prepared");
+        Listeners::take_over();
         restart::promote().map_err(failed)?;
         self.promoting = Some(Promotion {
             ticket,
@@ -288,6 +295,14 @@ impl Controller {
             self.observer.incomplete = Some(Incomplete::Parted);
         }
         self.restart_as_standby(true)
+    }
+
+    fn hand_over(&mut self) -> SqlResult<()> {
+        self.restart_as_standby(false)?;
+        self.routers
+            .listeners
+            .leave(self.view.state().map(|state| state.epoch));
+        Ok(())
     }
 
     /// Restarts this server as a detached standby. `deposed`: no standby needs its remaining WAL.
@@ -427,6 +442,9 @@ impl Controller {
     /// Begins the scheduled restart when it is due.
     pub(super) fn stop_if_due(&mut self) {
         self.watch_restart_command();
+        if self.routers.listeners.delay_stop() {
+            return;
+        }
         // Clients cannot write meanwhile.
         if self.stop_at.is_some() && self.is_switchover_fenced() && self.requests.are_delivered() {
             self.stop_at = self.stop_at.min(Some(Instant::now()));

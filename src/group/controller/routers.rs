@@ -20,6 +20,7 @@ use pg_ha_router_api::status::GroupStatus;
 use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
 use pgrx::prelude::*;
 
+use super::listeners::Listeners;
 use super::log_throttle::log_once;
 use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
@@ -45,6 +46,9 @@ const MAX_GUESTS: usize = 128;
 /// A member's share of reads, unless `ha.node_set` has changed it.
 const DEFAULT_WEIGHT: u32 = 100;
 
+/// Whether a member streams, and its report.
+type StreamAndReport = (bool, Option<RouterReport>);
+
 #[derive(Default)]
 pub(super) struct Routers {
     agent: Option<StandbyWorker>,
@@ -57,10 +61,11 @@ pub(super) struct Routers {
     /// The drain was requested for `ha.move_clients` or for a hold, and ends with it.
     is_pausing: bool,
     shards: Shards,
+    pub(super) listeners: Listeners,
     /// Each guest's last report, and when it came.
     guests: Vec<(Guest, Instant)>,
-    /// The primary, and the members' reports, when the agent was last woken.
-    announced: (Option<u16>, Vec<(bool, Option<RouterReport>)>),
+    /// The chosen and the confirmed primary, and the members' reports, when the agent was last woken.
+    announced: ([Option<NodeId>; 2], Vec<StreamAndReport>),
     /// The last results of [`Routers::digests`].
     progress: u64,
     positions: u64,
@@ -209,11 +214,15 @@ impl Routers {
             hold: own_hold,
             held,
             isolated: sharded::is_isolated(),
+            listeners: self.listeners.reported(),
         });
         let state = view.state();
         let peers = view.peer_status.values().map(|peer| &peer.member_status);
         let current = (
-            state.and_then(GroupState::confirmed).map(|node| node.get()),
+            [
+                state.and_then(GroupState::primary),
+                state.and_then(GroupState::confirmed),
+            ],
             peers
                 .map(|status| (status.state == "streaming", status.router.clone()))
                 .chain([(false, self.report.clone())])
@@ -301,6 +310,10 @@ fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> D
 impl Controller {
     pub(super) fn maintain_routers(&mut self) {
         let (is_stopping, drain_ignores) = (self.is_stopping(), self.requests.awaiting_new_primary());
+        self.routers.listeners.observe(&self.view);
+        if let Some(until) = self.routers.listeners.held_lease() {
+            self.open_fence(until);
+        }
         self.routers.step(&self.view, is_stopping, drain_ignores);
         if self.observer.router != self.routers.report {
             self.observer.router.clone_from(&self.routers.report);

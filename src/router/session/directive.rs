@@ -17,7 +17,8 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{
-    LOGIN, OWN_LOGIN, POSITION, SETTINGS, client_statement, login, note, sequences, settings, statements,
+    LISTENS, LOGIN, OWN_LOGIN, POSITION, SETTINGS, channels, client_statement, login, note, sequences,
+    settings, shared_listener, statements,
 };
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
@@ -101,8 +102,7 @@ fn run(directive: Directive<'_>) {
             sequences,
             is_login,
         } => {
-            // SAFETY: reads this process's transaction state.
-            if unsafe { pg_sys::IsTransactionBlock() } {
+            if is_in_block() {
                 refuse("a session cannot be adopted within a transaction block");
             }
             note(SETTINGS);
@@ -127,7 +127,28 @@ fn run(directive: Directive<'_>) {
         Directive::Await(position) => await_position(position),
         Directive::Prepare { name, expected } => statements::begin_prepare(name, expected),
         Directive::List(list) => statements::set_list(list),
+        Directive::Channels(list) => change_channels(|| channels::adopt(list)),
+        Directive::Mark(mark) => change_channels(|| channels::mark(mark)),
+        Directive::Unmark { mark, is_shared } => change_channels(|| channels::unmark(mark, is_shared)),
+        Directive::Listen { .. } | Directive::Drain if !shared_listener::is_active() || is_in_block() => {
+            refuse("this directive is for a shared listener, outside a transaction block")
+        }
+        Directive::Listen { added, removed } => shared_listener::listen(added, removed),
+        Directive::Drain => shared_listener::drain(),
     }
+}
+
+fn is_in_block() -> bool {
+    // SAFETY: reads this process's transaction state.
+    unsafe { pg_sys::IsTransactionBlock() }
+}
+
+fn change_channels(change: impl FnOnce()) {
+    if is_in_block() || server::in_recovery() {
+        refuse("channels cannot be changed within a transaction block or during recovery");
+    }
+    note(LISTENS);
+    change();
 }
 
 /// Runs the command of a router of release 0.2.0, if the running statement carries one.

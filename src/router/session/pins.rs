@@ -60,32 +60,6 @@ pub(super) fn examine_names(pins: &mut Pins) {
     );
 }
 
-/// Whether `pg_listening_channels()` has a first row.
-///
-/// # Safety
-/// In a transaction.
-pub(super) unsafe fn listens() -> bool {
-    // SAFETY: one call of a set-returning function without arguments. Freeing the context ends the set.
-    unsafe {
-        let mut function = pg_sys::FmgrInfo::default();
-        pg_sys::fmgr_info(pg_sys::F_PG_LISTENING_CHANNELS.into(), &mut function);
-        let mut set = pg_sys::ReturnSetInfo {
-            type_: pg_sys::NodeTag::T_ReturnSetInfo,
-            econtext: pg_sys::CreateStandaloneExprContext(),
-            allowedModes: pg_sys::SetFunctionReturnMode::SFRM_ValuePerCall as i32,
-            ..Default::default()
-        };
-        let mut call = pg_sys::FunctionCallInfoBaseData {
-            flinfo: &raw mut function,
-            resultinfo: (&raw mut set).cast(),
-            ..Default::default()
-        };
-        pg_sys::pg_listening_channels(&mut call);
-        pg_sys::FreeExprContext(set.econtext, true);
-        set.isDone != pg_sys::ExprDoneCond::ExprEndResult
-    }
-}
-
 /// # Safety
 /// In a transaction that has taken no advisory lock itself.
 pub(super) unsafe fn holds_advisory_lock() -> bool {

@@ -179,6 +179,14 @@ pub(super) fn resolve(member: &Member, port: u16) -> io::Result<Vec<SockAddr>> {
     Ok((host, port).to_socket_addrs()?.map(SockAddr::from).collect())
 }
 
+/// What a backend is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Clients(Access),
+    /// A shared listener, which may start on a standby that is about to be promoted.
+    Listener,
+}
+
 /// Whether a connection uses TLS.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Encryption {
@@ -311,12 +319,16 @@ pub(super) fn encrypt(
 fn log_in(
     mut connection: Connection,
     address: &SockAddr,
-    usage: Access,
+    purpose: Purpose,
     pool: &PoolData,
     access: &shared::Access,
     now: u64,
 ) -> Result<Box<Backend>, SqlError> {
-    let kind: &[u8] = if usage == Access::Guarded { b"2" } else { b"1" };
+    let kind: &[u8] = match purpose {
+        Purpose::Listener => b"3",
+        Purpose::Clients(Access::Guarded) => b"2",
+        Purpose::Clients(_) => b"1",
+    };
     let mut out =
         startup::startup_message(&[("user", &pool.user), ("database", &pool.database), (MARKER, kind)]);
     let binding = connection
@@ -363,7 +375,7 @@ fn log_in(
             "the server has not loaded a version of pg_ha that supports the router",
         ));
     }
-    if usage == Access::Primary && link.is_standby() {
+    if purpose == Purpose::Clients(Access::Primary) && link.is_standby() {
         return Err(SqlError::new("57P03", "the server is a standby"));
     }
     if !connection.input.is_empty() {
@@ -405,7 +417,7 @@ fn hba_hint(connection: &Connection, pool: &PoolData) -> String {
 
 pub(super) fn try_open(
     shared: &Shared,
-    usage: Access,
+    purpose: Purpose,
     pool: &PoolData,
     member: &Member,
     is_local: bool,
@@ -428,7 +440,7 @@ pub(super) fn try_open(
         let result = encrypt(connection, mode, || {
             client_tls(member, is_local, shared.host.config().root_certificate.as_deref())
         })
-        .and_then(|connection| log_in(connection, &address, usage, pool, &access, shared.now()));
+        .and_then(|connection| log_in(connection, &address, purpose, pool, &access, shared.now()));
         match result {
             // Another line of pg_hba.conf may apply to the next way.
             Err(error) if error.code == "28000" => {
@@ -458,7 +470,13 @@ pub(super) fn open(
     let topology = shared.host.topology();
     let member = topology.member(subpool.node).cloned().unwrap_or_default();
     let result = match topology.member(subpool.node) {
-        Some(member) => try_open(shared, subpool.access, pool, member, member.id == topology.local),
+        Some(member) => try_open(
+            shared,
+            Purpose::Clients(subpool.access),
+            pool,
+            member,
+            member.id == topology.local,
+        ),
         None => Err(unreachable("it is no longer a member of the group")),
     };
     let mut error = match result {

@@ -5,6 +5,7 @@
 
 mod checkout;
 mod eviction;
+mod notifications;
 mod routing;
 mod welcome;
 
@@ -20,6 +21,7 @@ use pg_ha_routing::wire::{self, SqlError};
 
 use self::checkout::{Checkout, Stage};
 pub(super) use self::eviction::Admission;
+use self::notifications::Subscription;
 use self::routing::Wait;
 use self::welcome::Welcome;
 use super::connection::{Connection, READ_SIZE, Received};
@@ -51,6 +53,8 @@ pub(super) struct Client {
     session: Session,
     checkout: Option<Checkout>,
     wait: Option<Wait>,
+    /// Set while its pool's shared listener has channels for it.
+    subscription: Option<Subscription>,
     welcome: Option<Box<Welcome>>,
     /// It keeps its backend between transactions.
     is_session_mode: bool,
@@ -94,7 +98,7 @@ impl Client {
         wire::put_ready(&mut tail, b'I');
         let primary = context.topology.serving(&pool.database).primary;
         let mut session = Session::new(peer.address.id, pool.id, state.into());
-        session.login_pid = Some(cancel_pid);
+        (session.known_pid, session.may_share) = (Some(cancel_pid), !peer.is_read_only);
         let client = Box::new(Client {
             peer,
             connection,
@@ -102,6 +106,7 @@ impl Client {
             pool,
             checkout: None,
             wait: None,
+            subscription: None,
             welcome: Some(Box::new(Welcome {
                 head,
                 tail,
@@ -181,7 +186,8 @@ impl Client {
                 }
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::Event(ClientEvent::Checked(_) | ClientEvent::Output(_)) | Cause::Again => {}
+            Cause::Event(ClientEvent::Checked(_) | ClientEvent::Output(_) | ClientEvent::Notified)
+            | Cause::Again => {}
         }
         Ok(())
     }
@@ -197,7 +203,8 @@ impl Client {
             {
                 self.on_write_failure(buffer, context)?;
             }
-            let has_moved = self.relay_replies(buffer, context)? | self.settle(context)?;
+            let has_moved = self.relay_replies(buffer, context)? | self.relay_notifications(context)?;
+            let has_moved = has_moved | self.settle(context)?;
             let has_moved = has_moved | self.relay_requests(buffer, context)?;
             if self.session.is_terminated {
                 return Err(End::Gone);
@@ -230,11 +237,16 @@ impl Client {
 
     /// Moves one read from the backend to the client. Returns whether anything has happened.
     fn relay_replies(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
-        let Some(checkout) = self.checkout.as_mut().filter(|_| !self.connection.is_stalled()) else {
+        let must_wait = self.connection.is_stalled() || self.session.refuses_replies();
+        let Some(checkout) = self.checkout.as_mut().filter(|_| !must_wait) else {
             return Ok(false);
         };
         let backend = &mut *checkout.backend;
-        let received = match backend.connection.read(buffer) {
+        let read = match checkout.has_unread_replies {
+            true => Received::Bytes(0),
+            false => backend.connection.read(buffer),
+        };
+        let received = match read {
             Received::Nothing => return Ok(false),
             Received::Closed => return self.lose_backend(context).map(|()| true),
             Received::Bytes(length) => &buffer[..length],
@@ -256,6 +268,7 @@ impl Client {
             Ok(used) => backend.connection.consume(used),
             Err(error) => backend.link.fatal = Some(error),
         }
+        checkout.has_unread_replies = self.session.refuses_replies() && !backend.connection.input.is_empty();
         let is_lost = backend.link.fatal.is_some();
         // Before the client hears of its commit, so that its next read on any connection waits for it.
         match std::mem::take(&mut backend.link.position) {
@@ -295,6 +308,7 @@ impl Client {
         };
         self.wait.is_some_and(|wait| !wait.is_over)
             || self.session.is_congested()
+            || self.awaits_listener()
             || self
                 .checkout
                 .as_ref()

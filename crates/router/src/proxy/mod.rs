@@ -16,6 +16,7 @@ mod event_loop;
 mod login;
 mod other_group;
 mod shared;
+mod shared_listener;
 mod statistics;
 
 use std::io;

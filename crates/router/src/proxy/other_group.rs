@@ -24,7 +24,14 @@ static CHECKS: AtomicUsize = AtomicUsize::new(0);
 const TRIAL_TIME: Duration = Duration::from_secs(3);
 
 fn log_in(shared: &Shared, pool: &PoolData, member: &Member) -> Result<(), SqlError> {
-    backend::try_open(shared, pool::Access::Standby, pool, member, false).map(backend::Backend::close)
+    backend::try_open(
+        shared,
+        backend::Purpose::Clients(pool::Access::Standby),
+        pool,
+        member,
+        false,
+    )
+    .map(backend::Backend::close)
 }
 
 /// Whether the server may answer otherwise in a moment.

@@ -7,7 +7,7 @@ use std::os::fd::RawFd;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use mio::{Poll, Registry, Token, Waker};
@@ -28,6 +28,7 @@ use super::backend::{self, Backend};
 use super::cancel::CancelKeys;
 use super::connection::Connection;
 use super::login::Login;
+use super::shared_listener::SharedListener;
 use super::statistics::ClientCounts;
 use crate::host::{Host, lock};
 
@@ -62,6 +63,8 @@ pub(super) enum ClientEvent {
     Evict,
     /// It must be disconnected if its login would fail now.
     Recheck,
+    /// Its shared listener has news.
+    Notified,
 }
 
 /// The clients that an administrator ends.
@@ -149,6 +152,8 @@ pub(super) struct PoolData {
     pub(super) refused: Mutex<HashSet<u64>>,
     /// Why the last attempt to open a backend failed; empty after a success.
     pub(super) problem: Mutex<String>,
+    /// Its shared listener, while it has one.
+    pub(super) listener: Mutex<Weak<SharedListener>>,
 }
 
 /// Everything under the one lock that each transaction takes, briefly, at its start and at its end.
@@ -375,6 +380,15 @@ impl Shared {
             is_rerouted
         });
         self.broadcast(|| Mail::Changed(is_rerouted));
+        let concerned = self.with_state(|state| match is_rerouted || !state.drains.is_empty() {
+            true => state.data.values().cloned().collect(),
+            false => Vec::new(),
+        });
+        for pool in concerned {
+            if let Some(listener) = lock(&pool.listener).upgrade() {
+                listener.wake();
+            }
+        }
     }
 
     /// Follows a reload of the configuration. Like the server, it keeps the old certificate if the new one cannot be loaded.

@@ -31,6 +31,11 @@ impl Parameters {
         found.map(|(_, value)| &value[..])
     }
 
+    /// The server's encoding and the client's.
+    pub(super) fn encodings(&self) -> [Option<&[u8]>; 2] {
+        [self.get(b"server_encoding"), self.get(b"client_encoding")]
+    }
+
     fn set(&mut self, name: &[u8], value: &[u8]) {
         if name == b"in_hot_standby" {
             self.is_standby = value == b"on";
@@ -96,6 +101,8 @@ pub struct Link {
     /// [`BackendReport::catalog`].
     pub(super) catalog: u64,
     pub(super) state: Arc<str>,
+    /// The encoded list of the channels that it listens on.
+    pub(super) channels: Arc<str>,
     pub(super) preferences: Preferences,
     pub(super) last_client: u64,
     pub(super) used_sequences: bool,
@@ -124,6 +131,7 @@ impl Default for Link {
             last_login: 0,
             catalog: 0,
             state: EMPTY_STATE.into(),
+            channels: Arc::default(),
             preferences: Preferences::default(),
             last_client: 0,
             used_sequences: false,
@@ -164,6 +172,9 @@ impl Link {
         }
         if let Some(state) = report.state.filter(|state| **state != *self.state) {
             self.state = state.into();
+        }
+        if let Some(channels) = report.channels {
+            self.channels = channels.into();
         }
         if report.dropped_statements {
             self.copies.doubt_all();

@@ -32,6 +32,9 @@ impl Session {
         let mut rest = input;
         loop {
             rest = self.reply.pass(rest, to_client);
+            if self.refuses_replies() {
+                break;
+            }
             let Some((tag, length)) = wire::header(rest)? else {
                 break;
             };
@@ -45,6 +48,10 @@ impl Session {
                 break;
             };
             let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
+                _ if tag == b'A' && is_read && link.takes_directives() => {
+                    self.receive_notification(link, body, to_client)?;
+                    false
+                }
                 true => self.receive_for_command(link, tag, body)?,
                 false => self.receive(link, tag, body, to_client)?,
             };
@@ -157,13 +164,6 @@ impl Session {
                 }
             }
             (b'S', _) => return self.receive_parameter(link, body),
-            // A client tells its own notifications by the process id that it knows.
-            (b'A', _) if link.takes_directives() => {
-                if let Some((pid, rest)) = self.login_pid.zip(body.strip_prefix(&link.pid.to_be_bytes())) {
-                    wire::put(to_client, b'A', &[&pid.to_be_bytes(), rest]);
-                    return Ok(false);
-                }
-            }
             (b'G', _) => self.begin_copy_in(),
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
@@ -192,7 +192,8 @@ impl Session {
                     self.progress.transactions += u64::from(self.status == IDLE);
                     self.parameters.follow(&link.parameters, to_client);
                 }
-                return Ok(is_for_client);
+                let is_held = self.status == IDLE && self.pause_for_notifications(link, is_for_client);
+                return Ok(is_for_client && !is_held);
             }
             _ => {}
         }
@@ -235,7 +236,10 @@ impl Session {
             self.state = link.state.clone();
             self.parse_context.take();
         }
-        self.login_pid.take_if(|_| report.has_shown_pid);
+        if report.has_shown_pid {
+            self.known_pid = Some(link.pid);
+        }
+        self.listening.note_report(&report);
         self.preferences = link.preferences;
         self.progress.needs_primary |= report.needs_primary;
         self.progress.awaits_switchover |= report.awaits_switchover;

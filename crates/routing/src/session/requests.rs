@@ -102,7 +102,7 @@ impl Session {
                 break;
             };
             let (references, is_dependent) = self.dependencies(link, &request);
-            self.awaits_replies = is_dependent;
+            self.awaits_replies = is_dependent || (self.listening.holds_requests() && !self.is_unsynced);
             if self.is_congested() {
                 continue;
             }

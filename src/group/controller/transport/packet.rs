@@ -124,10 +124,13 @@ pub(crate) struct RouterReport {
     /// It has sharded data and cannot reach the other groups, as a new standby at first.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) isolated: bool,
+    /// The routers' shared listeners on its server. Releases before 0.5.0 neither send nor read it.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) listeners: u32,
 }
 
-fn is_zero(count: &usize) -> bool {
-    *count == 0
+fn is_zero<T: Default + PartialEq>(count: &T) -> bool {
+    *count == T::default()
 }
 
 /// The identity that a new member is given.

@@ -11,6 +11,7 @@ use pg_ha_replication::protocol::codec::Logical;
 use serde::de::DeserializeOwned;
 
 use super::{ApplierError, Dispatcher, Progress};
+use crate::group::fence::notifications;
 use crate::logical::catalog::tokens::{
     self as catalog, Confirmed, Grants, LeaseRequest, Move, Position, TokenRequest,
 };
@@ -46,6 +47,7 @@ fn parse<T: DeserializeOwned>(logical: &Logical<'_>) -> Result<T, ApplierError> 
 /// Raises a notification of the open transaction.
 pub(super) fn raise_notification(logical: &Logical<'_>) -> Result<(), ApplierError> {
     let (channel, payload): (String, String) = parse(logical)?;
+    notifications::note();
     match notify::queue_usage() < MAX_QUEUE_USAGE {
         true => notify::raise(&channel, &payload),
         false => pgrx::warning!(

@@ -67,6 +67,8 @@ pub(super) struct Checkout {
     pub(super) usage: Usage,
     pub(super) transaction_began: u64,
     pub(super) query_began: u64,
+    /// The backend's input has messages that the session has left for after a pause.
+    pub(super) has_unread_replies: bool,
     /// Cancel requests on their way. The client keeps the backend meanwhile, or they could hit another client.
     cancels: u8,
     /// A cancel request that waits for the end of the router's own command.
@@ -120,6 +122,7 @@ impl Client {
         backend.link.is_tainted |= is_unchecked || self.session.is_outdated(&backend.link, backend.opened_at);
         let is_outdated = backend.link.is_tainted;
         self.node = subpool.node;
+        self.forget_catch_up();
         self.checkout = Some(Checkout {
             backend,
             subpool,
@@ -128,6 +131,7 @@ impl Client {
             usage: Usage::default(),
             transaction_began: context.now,
             query_began: context.now,
+            has_unread_replies: false,
             cancels: 0,
             deferred_cancel: None,
         });
@@ -214,7 +218,8 @@ impl Client {
 
     /// Ends a stage whose replies are all there. Returns whether it has.
     pub(super) fn settle(&mut self, context: &mut EventLoop) -> Result<bool, End> {
-        let Some(checkout) = &mut self.checkout else {
+        let awaits_listener = self.awaits_listener();
+        let Some(checkout) = self.checkout.as_mut().filter(|_| !awaits_listener) else {
             return Ok(false);
         };
         if !self.session.runs_command()
@@ -315,6 +320,7 @@ impl Client {
 
     /// Gives up a backend that has gone, or must not be used any more.
     pub(super) fn lose_backend(&mut self, context: &mut EventLoop) -> Result<(), End> {
+        let paused = self.abandon_pause(context);
         let Some(checkout) = &mut self.checkout else {
             return Ok(());
         };
@@ -355,6 +361,7 @@ impl Client {
         };
         self.release(false, context);
         result?;
+        paused?;
         self.send_to_client(context)
     }
 

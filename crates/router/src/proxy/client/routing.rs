@@ -42,6 +42,7 @@ impl Client {
     fn split_read(&self, request: &[u8]) -> Option<ReadRequest> {
         let may_split = self.session.preferences.split_reads
             && self.session.is_checked()
+            && !self.session.listens()
             && !(self.is_session_mode || self.needs_primary || self.peer.is_read_only);
         let read = may_split.then(|| self.session.read_request(request))??;
         (!lock(&self.pool.refused).contains(&read.fingerprint)).then_some(read)
@@ -327,6 +328,9 @@ impl Client {
             if self.checkout.is_none() && !self.request_backend(subpool, true, context) {
                 return Ok(false);
             }
+        }
+        if self.catch_up() {
+            return Ok(false);
         }
         if let Some(checkout) = self
             .checkout
