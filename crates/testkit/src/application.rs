@@ -1,6 +1,6 @@
 //! Real applications from PyPI, unmodified and at pinned versions: a Wagtail site (Django migrations), "I hate money"
-//! (Alembic migrations), Synapse, procrastinate and Patroni. Each has a virtual environment in the cache, which its first use
-//! creates. The packages from npm share one directory there. Redmine and MediaWiki are Debian's.
+//! (Alembic migrations), Synapse, procrastinate, PgQueuer and Patroni. Each has a virtual environment in the cache, which its
+//! first use creates. The packages from npm share one directory there. Redmine and MediaWiki are Debian's.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -66,6 +66,15 @@ pub fn procrastinate(directory: &Path) -> Result<PathBuf> {
         include_str!("../applications/procrastinate_queue.py"),
     )?;
     Ok(environment("procrastinate", include_str!("../applications/procrastinate.txt"))?.join("python"))
+}
+
+/// Writes `pgqueuer_queue.py` into `directory`, and returns the Python that can run it.
+pub fn pgqueuer(directory: &Path) -> Result<PathBuf> {
+    fs::write(
+        directory.join("pgqueuer_queue.py"),
+        include_str!("../applications/pgqueuer_queue.py"),
+    )?;
+    Ok(environment("pgqueuer", include_str!("../applications/pgqueuer.txt"))?.join("python"))
 }
 
 /// The major version of Node.js that the packages from npm are tested with. Debian's is too old for them.

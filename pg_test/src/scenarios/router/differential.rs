@@ -10,6 +10,7 @@
 //! - an unnamed statement that is bound again after its first use, and literals that depend on the time of parsing.
 
 mod generator;
+mod notifications;
 
 use anyhow::{Context, Result, ensure};
 
@@ -35,6 +36,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             let seeds: Vec<u64> = (101..=124).chain(new).collect();
             scenario(stage, &seeds, 1000)
         },
+    )
+    .full_only(),
+    Scenario::new(
+        "router_differential_notifications",
+        "listeners get other notifications through the router than on a direct connection, or at other times",
+        notifications::scenario,
     )
     .full_only(),
 ];
@@ -266,7 +273,19 @@ fn transcript(wire: &mut Wire, mut readies: usize) -> Result<Vec<String>> {
         && let Some((tag, mut body)) = wire.receive()?
     {
         match tag {
-            b'K' => continue,
+            b'K' => {
+                wire.key = body;
+                continue;
+            }
+            // A client only has to tell its own notifications from the others.
+            b'A' => {
+                let sender: &[u8] = if wire.key.starts_with(&body[..4]) {
+                    b"own "
+                } else {
+                    b"other "
+                };
+                body.splice(..4, sender.iter().copied());
+            }
             b'E' | b'N' => {
                 // The server describes the parameters before it finds that the statement is no longer valid.
                 lines.pop_if(|last| tag == b'E' && last.starts_with("t "));

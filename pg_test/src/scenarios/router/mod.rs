@@ -4,6 +4,9 @@ mod differential;
 mod drivers;
 mod eviction;
 mod failover;
+mod job_queues;
+mod listener_switchover;
+mod listeners;
 mod login;
 mod login_cache;
 mod lost_host;
@@ -33,6 +36,8 @@ use crate::runner::scenario::{Scenario, Stage};
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    job_queues::SCENARIOS,
+    listener_switchover::SCENARIOS,
     release::SCENARIOS,
     unconfirmed::SCENARIOS,
     wagtail::SCENARIOS,
@@ -40,6 +45,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     differential::SCENARIOS,
     lost_host::SCENARIOS,
     pooling::SCENARIOS,
+    listeners::SCENARIOS,
     reads::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,

@@ -31,6 +31,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         session_mode,
     )
     .full_only(),
+    Scenario::new(
+        "router_pool_limit",
+        "a role with a small pool takes the application's backends",
+        pool_limit,
+    )
+    .full_only(),
 ];
 
 const WAITING: &str = "SELECT sum(clients_waiting) FROM ha.status_router";
@@ -245,5 +251,45 @@ fn session_mode(stage: &Stage) -> Result<()> {
     ensure!(other != pid, "the pause has kept the backend");
     node.exec(&format!("SELECT pg_terminate_backend({other})"))?;
     ensure!(b.expect("ERROR 57P01")?.status.is_none());
+    Ok(())
+}
+
+fn pool_limit(stage: &Stage) -> Result<()> {
+    const LOCK: &str = "SELECT pg_advisory_xact_lock_shared(1)";
+    const BLOCKED: &str = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'";
+    let cluster = single(stage, Plan::nodes(1).with("ha.router_pool_size", "3"))?;
+    let node = cluster.node(1)?;
+    node.exec("CREATE ROLE reports LOGIN; CREATE ROLE app LOGIN")?;
+    let mut holder = Wire::connect(node.port, "postgres", &cluster.database, &[])?;
+    // Six clients of a role want a backend at once.
+    let mut expect_size = |role: &str, size: usize| {
+        holder.run("SELECT pg_advisory_lock(1)")?;
+        let clients = (0..6).map(|_| Wire::connect(node.router_port(), role, &cluster.database, &[]));
+        let mut clients = clients.collect::<Result<Vec<_>>>()?;
+        clients
+            .iter_mut()
+            .try_for_each(|client| client.send(&[&query(LOCK)]))?;
+        node.eventually(BLOCKED, &size.to_string())?;
+        node.eventually(WAITING, &(6 - size).to_string())?;
+        holder.run("SELECT pg_advisory_unlock(1)")?;
+        clients
+            .iter_mut()
+            .try_for_each(|client| client.expect("").map(drop))
+    };
+    node.exec("ALTER ROLE reports SET ha.router_pool_limit = 1")?;
+    expect_size("reports", 1)?;
+    expect_size("app", 3)?;
+    node.exec(&format!(
+        "ALTER DATABASE {} SET ha.router_pool_limit = 5",
+        cluster.database
+    ))?;
+    expect_size("app", 5)?;
+    expect_size("reports", 1)?;
+    node.exec("ALTER ROLE reports SET ha.router_pool_limit = 0")?;
+    expect_size("reports", 3)?;
+
+    let mut client = Wire::connect(node.router_port(), "reports", &cluster.database, &[])?;
+    client.check("SET ha.router_pool_limit = 9", "ERROR 42501")?;
+    client.check("ALTER ROLE reports SET ha.router_pool_limit = 9", "ERROR 42501")?;
     Ok(())
 }

@@ -257,14 +257,6 @@ fn pins(cluster: &Cluster, node: &Node) -> Result<()> {
             "DEALLOCATE p",
         ),
         (
-            "SELECT run('LISTEN n')",
-            "LISTEN",
-            "SELECT pg_listening_channels()",
-            "n",
-            "",
-            "UNLISTEN *",
-        ),
-        (
             "SELECT privileged()",
             "settings",
             "SHOW deadlock_timeout",

@@ -120,6 +120,19 @@ impl Wire {
         Ok(Some((tag, body)))
     }
 
+    /// Waits for the next message, which must be a notification. Returns its payload.
+    pub(super) fn notification(&mut self) -> Result<String> {
+        let (tag, body) = self.receive()?.context("the connection ended")?;
+        ensure!(
+            tag == b'A',
+            "expected a notification, got {} {}",
+            char::from(tag),
+            body.escape_ascii()
+        );
+        let payload = body[4..].split(|byte| *byte == 0).nth(1).unwrap_or_default();
+        Ok(String::from_utf8_lossy(payload).into_owned())
+    }
+
     pub(super) fn answer(&mut self) -> Result<Answer> {
         let mut answer = Answer::default();
         while let Some((tag, body)) = self.receive()? {
