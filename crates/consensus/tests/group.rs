@@ -13,7 +13,7 @@ use pg_ha_consensus::{
     force,
 };
 use pg_ha_model::group::{
-    Command, GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole, SyncRule, WalEnd,
+    Command, GroupState, Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, SyncRule, WalEnd,
 };
 use pg_ha_model::{Lsn, NodeId, PgTimestamp, Timeline};
 
@@ -515,4 +515,38 @@ fn a_large_snapshot_is_shortened_for_a_member_that_cannot_reassemble() {
     assert_eq!(*group.state(three), expected);
 
     assert_eq!(fragment::shrink(&snapshot(8192).2), None);
+}
+
+#[test]
+fn a_demoted_leader_hands_its_office_on() {
+    let (mut group, [one, two, three]) = three();
+    group.ticks(100);
+    assert_eq!(group.leader(), Some(two));
+    for (id, region) in [(one, "east"), (two, "west"), (three, "east")] {
+        let change = MemberChange::Region(region.to_owned());
+        group.decide(
+            two,
+            Command::SetMember {
+                node: id.node,
+                change,
+            },
+        );
+    }
+    // Without a tick, so that the leader has no chance to leave first.
+    let decide = |group: &mut Group, command: Command| {
+        let output = group.members.get_mut(&two).unwrap().propose(&command).unwrap();
+        group.perform(two, output);
+        group.deliver_all();
+    };
+    let (name, value) = ("failover_scope".to_owned(), "region".to_owned());
+    decide(&mut group, Command::SetSetting { name, value });
+    let confirmation = group.state(one).confirm_voters().unwrap();
+    decide(&mut group, confirmation);
+    decide(&mut group, Command::DemoteVoter(two));
+    assert_eq!(
+        (group.leader(), group.state(two).voters().count()),
+        (Some(two), 2)
+    );
+    group.ticks(5);
+    assert_eq!(group.leader(), Some(three));
 }
