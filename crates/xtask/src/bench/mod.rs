@@ -35,6 +35,7 @@ mod saturation;
 mod session;
 mod sharding;
 mod site;
+mod sites;
 mod size;
 mod soak;
 mod traffic;
@@ -65,7 +66,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 24] = [
+const STANDALONE: [(&str, Part); 25] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -91,6 +92,9 @@ const STANDALONE: [(&str, Part); 24] = [
     ("size", |site, _| size::run(site)),
     ("distance", |site, _| distance::run(site)),
     ("traffic", |site, _| traffic::run(site)),
+    ("sites", |site, arguments| {
+        sites::run(site, arguments.only.as_deref())
+    }),
     ("sysbench", |site, _| product::sysbench(site)),
     ("lease", |site, _| failover::lease::run(site)),
     ("saturation", |site, _| saturation::run(site)),
