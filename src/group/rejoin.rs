@@ -13,6 +13,8 @@ pub(crate) mod obstacles;
 pub(super) mod pgdata;
 pub(crate) mod report;
 mod rewind;
+pub(crate) mod rewind_source;
+mod rewind_wal;
 mod staging;
 mod startup_status;
 mod subprocess;

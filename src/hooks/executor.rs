@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence::writes;
+use crate::group::rejoin::rewind_source;
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
 use crate::logical::consistency::admission;
@@ -82,6 +83,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         next(query, flags);
         if trigger_filter::applies(&*query, flags) {
             filter_triggers(query);
+        }
+        if rewind_source::is_listing(&*query) {
+            filter_listing(query);
         }
     }
 }
@@ -180,4 +184,12 @@ unsafe extern "C-unwind" fn admit(query: *mut pg_sys::QueryDesc) {
 unsafe extern "C-unwind" fn renew_snapshot(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; nothing else refers to the query during the hook.
     unsafe { own_snapshot::renew(&mut *query) };
+}
+
+/// # Safety
+/// The executor has just started this query.
+#[pg_guard]
+unsafe extern "C-unwind" fn filter_listing(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise.
+    unsafe { rewind_source::filter(&*query) };
 }

@@ -4,6 +4,7 @@
 pub mod command_line;
 pub mod nearby;
 pub mod progress;
+pub mod shared_wal;
 pub mod source;
 
 use pg_ha_model::Timeline;

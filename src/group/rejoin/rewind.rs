@@ -7,10 +7,14 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::diverged_wal::fork;
+use pg_ha_model::Conninfo;
+
 use super::journal::{self, Rejoin};
 use super::staging::REWIND;
 use super::subprocess::{self, Program, ProgramError};
 use super::supervisor::Supervisor;
+use super::{rewind_source, rewind_wal};
 use crate::pg::server;
 
 /// The message that pg_rewind prints, with `--progress`, right before it changes the first file.
@@ -25,9 +29,14 @@ pub(super) fn dry_run(supervisor: &mut Supervisor, rejoin: &Rejoin) -> Result<St
     // By then pg_rewind has read all that it needs locally. The rest of a dry run fetches data only to discard them,
     // which takes as long as the rewind.
     let is_enough = || journal::output().is_some_and(|output| output.contains(POINT_OF_NO_RETURN));
-    let outcome = run(supervisor, rejoin, &["--dry-run", "--progress"], || {
-        !server::shutdown_signal_pending() && !is_enough()
-    });
+    REWIND.move_data_in()?;
+    let outcome = run(
+        supervisor,
+        rejoin,
+        &rejoin.source.dsn,
+        &["--dry-run", "--progress"],
+        || !server::shutdown_signal_pending() && !is_enough(),
+    );
     let outcome = match outcome {
         Err(_) if is_enough() && !server::shutdown_signal_pending() => {
             Ok(subprocess::last_output(&rejoin.source.dsn))
@@ -39,12 +48,25 @@ pub(super) fn dry_run(supervisor: &mut Supervisor, rejoin: &Rejoin) -> Result<St
     outcome
 }
 
-/// Rewinds.
+/// Rewinds. Of the source's WAL it copies only what this server lacks.
 pub(super) fn perform(supervisor: &mut Supervisor, rejoin: &Rejoin) -> Result<String, ProgramError> {
+    let mut source = Conninfo::parse(&rejoin.source.dsn)?;
+    REWIND.move_data_in()?;
+    let own = rewind_wal::link()?;
+    if let Some(own) = own {
+        let options = source.get("options").unwrap_or_default();
+        let options = format!("{options} -c {}={own}", rewind_source::SETTING);
+        source.set("options", &options)?;
+    }
     let mut asked_to_end: Option<Instant> = None;
-    run(supervisor, rejoin, &["--progress"], || {
+    let outcome = run(supervisor, rejoin, &source.to_conninfo(), &["--progress"], || {
         !server::shutdown_signal_pending() || asked_to_end.get_or_insert_with(Instant::now).elapsed() < GRACE
-    })
+    });
+    match own.filter(|_| outcome.is_ok() && has_begun()) {
+        Some(own) => rewind_wal::install(own, fork(&journal::output().unwrap_or_default()))?,
+        None => rewind_wal::unlink()?,
+    }
+    outcome
 }
 
 /// Whether the last run had begun to change files. True if its output cannot be read.
@@ -55,12 +77,12 @@ pub(super) fn has_begun() -> bool {
 fn run(
     supervisor: &mut Supervisor,
     rejoin: &Rejoin,
+    dsn: &str,
     how: &[&str],
     keep_running: impl FnMut() -> bool,
 ) -> Result<String, ProgramError> {
-    REWIND.move_data_in()?;
     let mut command = Command::new(server::program("pg_rewind"));
-    let source = subprocess::without_secrets(&rejoin.source.dsn, &mut command)?;
+    let source = subprocess::without_secrets(dsn, &mut command)?;
     command
         .args(how)
         // A server that was not shut down cleanly is re-cloned instead.

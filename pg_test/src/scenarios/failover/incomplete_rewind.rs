@@ -211,7 +211,7 @@ fn configuration(node: &Node) -> Result<Vec<String>> {
 }
 
 fn has_empty_wal(node: &Node) -> Result<bool> {
-    for entry in fs::read_dir(node.data().join("pg_wal"))? {
+    for entry in fs::read_dir(node.data().join("pg_ha_rewind/pg_wal"))? {
         let entry = entry?;
         let is_segment = entry.file_name().len() == 24;
         if is_segment && entry.metadata().context("it was removed")?.len() == 0 {

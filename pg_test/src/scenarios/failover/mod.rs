@@ -26,6 +26,7 @@ pub(crate) mod region_preference;
 pub(crate) mod regions;
 pub(crate) mod requests;
 pub(crate) mod restart;
+pub(crate) mod rewind_size;
 pub(crate) mod rolling_restart;
 pub(crate) mod silent_member;
 pub(crate) mod single_member;
@@ -68,6 +69,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
     rebuild::SCENARIOS,
+    rewind_size::SCENARIOS,
     health::SCENARIOS,
     unlike_members::SCENARIOS,
     own_files::SCENARIOS,
