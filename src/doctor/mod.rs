@@ -40,7 +40,7 @@ use pg_ha_replication::origin::forwarding;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 
 use crate::logical::catalog::subscriptions::{self, Subscription};
-use crate::logical::catalog::{origins, tombstones};
+use crate::logical::catalog::{dormancy, origins, tombstones};
 use crate::logical::clock;
 use crate::logical::compare::foreign_keys;
 use crate::logical::conflict_rules as rules;
@@ -124,6 +124,9 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
         subscribers,
         origins: origins::count()?.max(origins_needed(subscriptions)?),
     });
+    if dormancy::state() == dormancy::State::Dormant && !crate::group::sharded::is_member() {
+        prerequisites::excuse_failover_only(&mut checks);
+    }
     checks.extend(archive::all()?);
     if !is_witness {
         checks.extend(backup::all());

@@ -9,6 +9,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use super::{milliseconds, text};
 
 static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
+static FAILOVER_ONLY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::new(RestartMethod::exec);
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static ROLE_CHANGE_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
@@ -30,6 +31,7 @@ enum RestartMethod {
 
 pub(super) fn define() {
     define_local_parameters();
+    define_failover_only();
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
         c"Rejects reads of user tables on a primary that cannot reach a quorum of its group.",
@@ -131,6 +133,22 @@ fn define_local_parameters() {
         GucContext::Sighup,
         GucFlags::default(),
     );
+}
+
+fn define_failover_only() {
+    GucRegistry::define_bool_guc(
+        c"ha.failover_only",
+        c"Lets a node run without the settings that only multi-master needs.",
+        c"Multi-master cannot wake until wal_level is logical and track_commit_timestamp is on.",
+        &FAILOVER_ONLY,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+}
+
+/// `ha.failover_only`.
+pub(crate) fn failover_only() -> bool {
+    FAILOVER_ONLY.get()
 }
 
 /// `ha.local_parameters`, unless it is empty.

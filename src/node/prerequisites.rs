@@ -12,6 +12,9 @@ use crate::shmem::databases;
 /// The name of the check on the state directory.
 pub(crate) const STATE_DIRECTORY: &str = "ha.state_directory";
 
+/// The settings that only multi-master needs, and that cost a server which runs without it.
+const MULTI_MASTER: [(&str, &str); 2] = [("wal_level", "logical"), ("track_commit_timestamp", "on")];
+
 /// The result of one check. Members send their failed checks to the primary in this form.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Check {
@@ -86,6 +89,38 @@ pub(crate) fn server_checks(load: ReplicationLoad) -> Vec<Check> {
     checks
 }
 
+/// Takes the failed checks of [`MULTI_MASTER`] out of a list, if `ha.failover_only` allows the server to fail them.
+pub(crate) fn excuse_failover_only(checks: &mut Vec<Check>) {
+    if crate::guc::failover_only() {
+        checks.retain(|check| check.ok || MULTI_MASTER.iter().all(|(name, _)| check.name != *name));
+    }
+}
+
+/// The settings of [`MULTI_MASTER`] that this server does not run with, as a phrase.
+pub(crate) fn missing_for_multi_master() -> Option<String> {
+    let is_missing = |(name, wanted): &(&str, &str)| server::setting(name).as_deref() != Some(*wanted);
+    let missing = MULTI_MASTER.into_iter().filter(is_missing);
+    let lines: Vec<String> = missing
+        .map(|(name, wanted)| format!("{name} = {wanted}"))
+        .collect();
+    (!lines.is_empty()).then(|| lines.join(" and "))
+}
+
+/// Fails if this server cannot run multi-master before a restart.
+pub(crate) fn require_multi_master() -> SqlResult<()> {
+    let Some(missing) = missing_for_multi_master() else {
+        return Ok(());
+    };
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot use multi-master with this server's settings",
+    )
+    .detail(format!("It needs {missing}."))
+    .hint(
+        "Set each with ha.parameter_set(), and then call ha.restart(). \"pg_ha join\" does both by itself.",
+    ))
+}
+
 /// The additional prerequisites in a group with several members.
 pub(crate) fn member_checks() -> Vec<Check> {
     let here = SettingLookup(&server::setting);
@@ -122,10 +157,7 @@ pub(crate) fn can_prepare() -> Check {
 
 /// The prerequisites of a provider. The settings are this server's or a peer's.
 pub(crate) fn provider_checks(settings: &SettingLookup<'_>, slots: usize, senders: usize) -> Vec<Check> {
-    let mut checks = vec![
-        settings.exactly("wal_level", "logical"),
-        settings.exactly("track_commit_timestamp", "on"),
-    ];
+    let mut checks = Vec::from(MULTI_MASTER.map(|(name, wanted)| settings.exactly(name, wanted)));
     checks.extend(settings.output_plugin());
     checks.push(settings.at_least("max_replication_slots", slots.max(1)));
     checks.push(settings.at_least("max_wal_senders", senders.max(1)));

@@ -51,7 +51,9 @@ pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
         subscribers: 0,
         origins: 0,
     };
-    prerequisites::require(prerequisites::server_checks(load), None)?;
+    let mut checks = prerequisites::server_checks(load);
+    prerequisites::excuse_failover_only(&mut checks);
+    prerequisites::require(checks, None)?;
     require_configured(&name)?;
 
     if identity::is_pending() {
@@ -149,6 +151,7 @@ pub(crate) fn cluster_create(name: String, dsn: String, region: Option<String>) 
         region,
         info: None,
     })?;
+    prerequisites::require_multi_master()?;
     sequence::interleave_all()?;
     sets::add_all_tables()?;
     schema_mode::set(true)?;

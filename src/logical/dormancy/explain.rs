@@ -10,9 +10,9 @@ use crate::logical::catalog::dormancy::{self, State};
 use crate::logical::catalog::{derived, extensions};
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
-use crate::node::capacity;
 use crate::node::local::local_node;
 use crate::node::peer::groups;
+use crate::node::{capacity, prerequisites};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{spi, subxact};
 
@@ -104,6 +104,10 @@ fn obstacles() -> SqlResult<Vec<Consequence>> {
 /// The consequences, in the order of their effects' names.
 pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
     let mut found = obstacles()?;
+    if let Some(missing) = prerequisites::missing_for_multi_master() {
+        let restart = format!("The members first restart, one at a time, with {missing}");
+        found.push(consequence("changes", restart, None));
+    }
     if dormancy::state() != State::Awake {
         let stride = lone::stride(guc::sequence_stride())?;
         let interleaved =

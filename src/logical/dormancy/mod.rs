@@ -24,6 +24,7 @@ use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
 use crate::node::peer::groups;
+use crate::node::prerequisites;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{held_locks, latch, permissions, session, spi, xact};
@@ -60,7 +61,7 @@ pub(crate) fn wake_for_join(go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> 
 fn wake_as(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
     match dormancy::state() {
         State::Awake => Ok(()),
-        _ => reach(goal, patience, go_on),
+        _ => prerequisites::require_multi_master().and_then(|()| reach(goal, patience, go_on)),
     }
 }
 

@@ -47,6 +47,9 @@ pub(crate) struct InitOptions {
     /// Make the group the coordinator of a sharded cluster; Citus must be installed
     #[arg(long, conflicts_with = "consistency")]
     sharded: bool,
+    /// Leave out the settings that only multi-master needs, which slow writes down; the first join restarts the group
+    #[arg(long, conflicts_with_all = ["manual_schema", "consistency", "sharded"])]
+    failover_only: bool,
 }
 
 pub(crate) fn run(options: &InitOptions) -> Result<()> {
@@ -84,6 +87,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         Settings::default(),
     )?;
     local.locks = Some(settings::LOCKS);
+    local.is_failover_only = options.failover_only;
     let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {
         backups::check(location, &local.destination.path)?;

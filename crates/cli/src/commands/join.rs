@@ -7,7 +7,7 @@ use crate::setup::destination::Destination;
 use crate::setup::local::Local;
 use crate::setup::options::MemberOptions;
 use crate::setup::source::{self, Source};
-use crate::setup::{join, member};
+use crate::setup::{failover_only, join, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -51,6 +51,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     if common.dry_run {
         foresee_refusals(&source, &local)?;
     }
+    let source = failover_only::end(options, source)?;
     common.step(
         &format!("join through \"{}\" and copy the database", source.node.name),
         || {

@@ -58,6 +58,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         Some(source.major),
         inherited,
     )?;
+    local.is_failover_only = crate::setup::failover_only::is_on(source.connection())?;
     if local.destination.server.is_some() {
         // It inherits no settings, and would pause its replay with fewer locks than `init` has given the primary.
         let (name, _) = settings::LOCKS;

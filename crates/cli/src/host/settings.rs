@@ -25,6 +25,11 @@ pub(crate) const MINIMUMS: [(&str, u32); 4] = [
 /// 10,000 with a key and a sequence.
 pub(crate) const LOCKS: (&str, u32) = ("max_locks_per_transaction", 256);
 
+/// The settings that only multi-master needs, and the one that lets a server do without them.
+pub(crate) const MULTI_MASTER: [(&str, &str); 2] =
+    [("wal_level", "logical"), ("track_commit_timestamp", "on")];
+pub(crate) const FAILOVER_ONLY: &str = "ha.failover_only";
+
 /// Settings that say which server this is and where its files are. A new member never inherits them.
 pub(crate) const NOT_INHERITED: [&str; 17] = [
     "data_directory",

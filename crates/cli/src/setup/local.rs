@@ -45,6 +45,8 @@ pub(crate) struct Local<'a> {
     chosen: Settings,
     /// A further minimum: our own for a server that founds a group, and the primary's for an adopted standby.
     pub(crate) locks: Option<(&'static str, u32)>,
+    /// It does without the settings that only multi-master needs.
+    pub(crate) is_failover_only: bool,
     /// The settings that a new server gets in its `postgresql.conf`.
     inherited: Settings,
     /// Issues the server's certificate, unless the cluster has no authority.
@@ -87,6 +89,7 @@ impl<'a> Local<'a> {
             authority: None,
             citus: None,
             locks: None,
+            is_failover_only: false,
         };
         local.keep_command_line()?;
         for (name, value) in &options.settings {
@@ -223,13 +226,16 @@ impl<'a> Local<'a> {
                 settings.set(name, &settings::list_with(&list, "pg_ha"));
             }
         }
-        settings.set("wal_level", "logical");
-        for name in [
-            "track_commit_timestamp",
-            "wal_log_hints",
-            "hot_standby",
-            "hot_standby_feedback",
-        ] {
+        if !self.is_failover_only {
+            for (name, value) in settings::MULTI_MASTER {
+                settings.set(name, value);
+            }
+        } else {
+            settings.set(settings::FAILOVER_ONLY, "on");
+            let level = current("wal_level").filter(|level| level == "logical");
+            settings.set("wal_level", level.as_deref().unwrap_or("replica"));
+        }
+        for name in ["wal_log_hints", "hot_standby", "hot_standby_feedback"] {
             settings.set(name, "on");
         }
         for (name, minimum) in settings::MINIMUMS.into_iter().chain(self.locks) {

@@ -5,6 +5,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod destination;
+pub(crate) mod failover_only;
 pub(crate) mod from_backup;
 pub(crate) mod join;
 pub(crate) mod local;

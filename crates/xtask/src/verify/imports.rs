@@ -195,6 +195,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "destination",
             "local",
             "source",
+            "failover_only",
             "from_backup",
             "member",
             "join",

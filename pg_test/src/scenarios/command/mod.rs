@@ -6,6 +6,7 @@ mod databases;
 mod dead_region;
 mod dormant;
 mod dry_run;
+mod failover_only;
 mod from_backup;
 mod guides;
 mod hosts;
@@ -37,6 +38,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     dormant::SCENARIOS,
+    failover_only::SCENARIOS,
     uninstall::SCENARIOS,
     patroni::SCENARIOS,
     second_site::SCENARIOS,
