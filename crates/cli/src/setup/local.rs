@@ -238,6 +238,12 @@ impl<'a> Local<'a> {
         for name in ["wal_log_hints", "hot_standby", "hot_standby_feedback"] {
             settings.set(name, "on");
         }
+        // A standby's feedback keeps the primary from pruning row versions until the next one comes. After PostgreSQL's
+        // 10 s, a row that is updated often has thousands.
+        let name = "wal_receiver_status_interval";
+        if !self.options.sets(name) && matches!(current(name).as_deref(), Some("10" | "1")) {
+            settings.set(name, "1s");
+        }
         for (name, minimum) in settings::MINIMUMS.into_iter().chain(self.locks) {
             if let Some(value) = current(name).and_then(|value| value.parse::<u32>().ok()) {
                 let explicit = self.options.sets(name);
