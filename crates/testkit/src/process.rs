@@ -73,7 +73,12 @@ pub fn own_time(pid: u32) -> Option<Duration> {
 /// The CPU time of a server since its start, including processes that have exited.
 pub fn processor_time(postmaster: u32) -> Duration {
     let running: Duration = children(postmaster).into_iter().filter_map(own_time).sum();
-    running + Stat::of(postmaster).map_or(Duration::ZERO, |stat| stat.time(Stat::TIME_WITH_REAPED_CHILDREN))
+    running + time_with_reaped_children(postmaster)
+}
+
+/// The CPU time of a process, and of its children that have exited.
+pub fn time_with_reaped_children(pid: u32) -> Duration {
+    Stat::of(pid).map_or(Duration::ZERO, |stat| stat.time(Stat::TIME_WITH_REAPED_CHILDREN))
 }
 
 /// A server's walsenders and pg_ha workers.

@@ -23,14 +23,17 @@ pub(super) fn seconds(pid: u32) -> Result<f64> {
     Ok(time.as_secs_f64())
 }
 
-/// The CPU seconds so far of all threads of a process and of its living children.
-pub(super) fn family(parent: u32) -> f64 {
-    let threads = |pid: u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
-    std::iter::once(parent)
-        .chain(process::children(parent))
-        .flat_map(threads)
+/// The CPU seconds so far of the living threads of a process.
+pub(super) fn threads(pid: u32) -> f64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    threads
         .filter_map(|thread| seconds(thread.ok()?.file_name().to_str()?.parse().ok()?).ok())
         .sum()
+}
+
+/// The CPU seconds so far of all threads of a process and of its living children.
+pub(super) fn family(parent: u32) -> f64 {
+    threads(parent) + process::children(parent).into_iter().map(threads).sum::<f64>()
 }
 
 /// The CPU seconds of a whole server so far.

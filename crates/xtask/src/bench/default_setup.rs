@@ -1,5 +1,7 @@
 //! The servers of the overhead benchmarks: members as the `pg_ha` command sets them up, and plain servers to compare.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
 use testkit::command::run;
 use testkit::instance::{Instance, free_port};
@@ -26,6 +28,36 @@ pub(super) fn plain(site: &Site<'_>, name: &str, wal_level: &str) -> Result<Inst
     server.start(FIRST_PORT)?;
     server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     Ok(server)
+}
+
+/// A plain primary whose commits wait for one of its two standbys, and then those. With a certificate, which includes its
+/// key, they replicate over TLS.
+pub(super) fn plain_group(site: &Site<'_>, certificate: Option<&Path>) -> Result<Vec<Instance>> {
+    let mut servers = vec![plain(site, "stock1", "replica")?];
+    if let Some(file) = certificate.map(Path::display) {
+        servers[0].configure(&format!(
+            "ssl = on\nssl_cert_file = '{file}'\nssl_key_file = '{file}'\n"
+        ))?;
+        servers[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
+    }
+    for name in ["stock2", "stock3"] {
+        servers[0].sql(
+            DATABASE,
+            &format!("SELECT pg_create_physical_replication_slot('{name}', true)"),
+        )?;
+        let follows = format!(
+            "primary_conninfo = '{} sslmode={}'\nprimary_slot_name = '{name}'\n",
+            servers[0].dsn(DATABASE),
+            certificate.map_or("disable", |_| "require")
+        );
+        let mut standby = servers[0].copy(site.user, name, &follows)?;
+        std::fs::write(standby.paths.data.join("standby.signal"), "")?;
+        standby.start(FIRST_PORT)?;
+        servers.push(standby);
+    }
+    servers[0].configure("synchronous_standby_names = 'ANY 1 (*)'\n")?;
+    servers[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
+    Ok(servers)
 }
 
 /// Runs `pg_ha init`, or `pg_ha standby` if there is a primary.

@@ -81,6 +81,9 @@ pub(super) struct Cluster<'a> {
     /// Patroni's etcd, and its port.
     store: Option<(Service, u16)>,
     pub(super) directory: PathBuf,
+    /// Further settings for the members that are added from now on, and further options for `pg_ha init`.
+    pub(super) settings: Vec<(&'static str, String)>,
+    pub(super) init_options: &'static [&'static str],
     next_port: u16,
     _directory: Guard,
 }
@@ -98,6 +101,8 @@ impl<'a> Cluster<'a> {
             store: None,
             _directory: cleanup::guard(Resource::Directory(directory.clone())),
             directory,
+            settings: Vec::new(),
+            init_options: &[],
             next_port: 7300,
         };
         if manager.is_patroni() {
@@ -119,7 +124,7 @@ impl<'a> Cluster<'a> {
         self.directory.join("server.pem")
     }
 
-    fn make_certificate(&self) -> Result<()> {
+    pub(super) fn make_certificate(&self) -> Result<()> {
         let mut openssl = self.site.user.command("openssl");
         openssl.args(
             "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=localhost".split(' '),
@@ -203,6 +208,11 @@ impl<'a> Cluster<'a> {
         self.await_standbys(group)
     }
 
+    fn all_settings(&self) -> impl Iterator<Item = (&str, &str)> {
+        let further = self.settings.iter().map(|(name, value)| (*name, value.as_str()));
+        SETTINGS.into_iter().chain(further)
+    }
+
     fn set_up(&self, group: usize, member: &Member) -> Result<()> {
         let mut command = self.program("pg_ha");
         match (self.groups[group].first(), self.groups[0].first()) {
@@ -211,9 +221,9 @@ impl<'a> Cluster<'a> {
                 command.args(["join", "--from", &dsn(first.port)])
             }
             (None, Some(coordinator)) => command.args(["shard", "add", "--from", &dsn(coordinator.port)]),
-            (None, None) if self.manager == Manager::Unsharded => {
-                command.args(["init", "--dbname", DATABASE])
-            }
+            (None, None) if self.manager == Manager::Unsharded => command
+                .args(["init", "--dbname", DATABASE])
+                .args(self.init_options),
             (None, None) => command.args(["init", "--sharded", "--dbname", DATABASE]),
         };
         command.arg("-D").arg(&member.data);
@@ -225,7 +235,7 @@ impl<'a> Cluster<'a> {
             "--port",
             &member.port.to_string(),
         ]);
-        for (name, value) in SETTINGS {
+        for (name, value) in self.all_settings() {
             command.args(["-c", &format!("{name}={value}")]);
         }
         let sockets = format!("unix_socket_directories={}", self.directory.display());
@@ -235,7 +245,7 @@ impl<'a> Cluster<'a> {
     fn configure_patroni(&self, group: usize, member: &Member) -> Result<()> {
         let (_, store) = self.store.as_ref().context("etcd does not run")?;
         let [server, api] = [member.port, member.port + 1].map(|port| format!("127.0.0.1:{port}"));
-        let mut parameters: serde_json::Value = SETTINGS.into_iter().collect();
+        let mut parameters: serde_json::Value = self.all_settings().collect();
         parameters["unix_socket_directories"] = self.directory.to_string_lossy().into();
         parameters["ssl"] = "on".into();
         for setting in ["ssl_cert_file", "ssl_key_file"] {
@@ -309,11 +319,16 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    pub(super) fn revive(&mut self, group: usize, member: usize) -> Result<()> {
+    pub(super) fn start_member(&mut self, group: usize, member: usize) -> Result<()> {
         let mut revived = self.groups[group].remove(member);
         let started = self.run(&mut revived);
         self.groups[group].insert(member, revived);
-        started.and_then(|()| self.await_standbys(group))
+        started
+    }
+
+    pub(super) fn revive(&mut self, group: usize, member: usize) -> Result<()> {
+        self.start_member(group, member)?;
+        self.await_standbys(group)
     }
 
     /// Returns when the group has another primary.
@@ -339,7 +354,7 @@ impl<'a> Cluster<'a> {
         trimmed_output(&mut command).map(drop)
     }
 
-    fn query(&self, port: u16, sql: &str) -> Result<String> {
+    pub(super) fn query(&self, port: u16, sql: &str) -> Result<String> {
         let options = ["-XqAt", "--set=ON_ERROR_STOP=1", "-d", &dsn(port), "-c", sql];
         trimmed_output(self.program("psql").args(options))
     }

@@ -12,6 +12,7 @@ mod distance;
 mod drain;
 mod failover;
 mod figures;
+mod group_cost;
 mod groups;
 mod idle;
 mod idle_cluster;
@@ -28,6 +29,7 @@ mod pair;
 mod parallel;
 mod product;
 mod region;
+mod rejoin;
 mod replication;
 mod report;
 mod router;
@@ -66,7 +68,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 25] = [
+const STANDALONE: [(&str, Part); 27] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -75,6 +77,8 @@ const STANDALONE: [(&str, Part); 25] = [
         let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
         overhead::run(site, rounds)
     }),
+    ("group_cost", |site, _| group_cost::run(site)),
+    ("rejoin", |site, _| rejoin::run(site)),
     ("instructions", |site, _| instructions::run(site)),
     ("idle", |site, _| {
         idle::run(site.prefix, site.user, site.directory)

@@ -13,7 +13,6 @@ use crate::process;
 pub(super) const ROUNDS: usize = 12;
 const TRANSACTIONS: usize = 10_000;
 const CLIENTS: usize = 2;
-const PORT: u16 = 7700;
 
 struct Subject {
     name: &'static str,
@@ -26,24 +25,7 @@ struct Subject {
 /// The measured configurations: those of one server, and those with standbys. pg_ha is the last of each.
 fn subjects(site: &Site<'_>) -> Result<[Vec<Subject>; 2]> {
     let plain = |name, wal_level| default_setup::plain(site, name, wal_level);
-    let mut stock = vec![plain("stock1", "replica")?];
-    for name in ["stock2", "stock3"] {
-        stock[0].sql(
-            DATABASE,
-            &format!("SELECT pg_create_physical_replication_slot('{name}', true)"),
-        )?;
-        let follows = format!(
-            "primary_conninfo = '{}'\nprimary_slot_name = '{name}'\n",
-            stock[0].dsn(DATABASE)
-        );
-        let mut standby = stock[0].copy(site.user, name, &follows)?;
-        std::fs::write(standby.paths.data.join("standby.signal"), "")?;
-        standby.start(PORT)?;
-        stock.push(standby);
-    }
-    stock[0].configure("synchronous_standby_names = 'ANY 1 (*)'\n")?;
-    stock[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
-
+    let stock = default_setup::plain_group(site, None)?;
     let mut members = vec![default_setup::member(site, "member1", None)?];
     for name in ["member2", "member3"] {
         members.push(default_setup::member(site, name, members.first())?);
