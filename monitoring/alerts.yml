@@ -46,6 +46,20 @@ groups:
         annotations:
           summary: "Standby {{ $labels.member }} is more than 256 MB behind its primary."
           runbook: "docs/guides/alerts.md#pghastandbylag"
+      - alert: PgHaRegionBehind
+        expr: max by (cluster, namespace, scope, region) (pg_ha_region_behind_seconds) > 60
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A takeover by region {{ $labels.region }} would lose more than a minute of commits. Check the link, and see ha.status_regions."
+          runbook: "docs/guides/alerts.md#pgharegionbehind"
+      - alert: PgHaRegionNotReady
+        expr: min by (cluster, namespace, scope, region) (pg_ha_region_ready) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Region {{ $labels.region }} is not ready to take over. See the reason in ha.status_regions."
+          runbook: "docs/guides/alerts.md#pgharegionnotready"
       - alert: PgHaSubscriptionDown
         expr: pg_ha_subscription_up == 0 and pg_ha_subscription_enabled == 1
         for: 2m

@@ -11,6 +11,8 @@ tests:
       - { series: 'patroni_is_paused{scope="g",name="n1"}', values: 0x9 1x120 }
       - { series: 'pg_ha_member_streaming{scope="g",name="n1",member="n2"}', values: 1x9 0x120 }
       - { series: 'pg_ha_member_lag_bytes{scope="g",name="n1",member="n2"}', values: 1000x9 300000000x120 }
+      - { series: 'pg_ha_region_behind_seconds{scope="g",name="n1",region="west"}', values: 0x9 90x120 }
+      - { series: 'pg_ha_region_ready{scope="g",name="n1",region="west"}', values: 1x9 0x120 }
       - { series: 'pg_ha_subscription_up{scope="g",name="n1",subscription="s"}', values: 1x9 0x120 }
       - { series: 'pg_ha_subscription_enabled{scope="g",name="n1",subscription="s"}', values: 1x9 1x120 }
       - { series: 'pg_ha_subscription_up{scope="g",name="n1",subscription="off"}', values: 0x9 0x120 }
@@ -77,6 +79,20 @@ tests:
             exp_annotations:
               summary: "Standby n2 is more than 256 MB behind its primary."
               runbook: "docs/guides/alerts.md#pghastandbylag"
+      - alertname: PgHaRegionBehind
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: critical, scope: g, region: west }
+            exp_annotations:
+              summary: "A takeover by region west would lose more than a minute of commits. Check the link, and see ha.status_regions."
+              runbook: "docs/guides/alerts.md#pgharegionbehind"
+      - alertname: PgHaRegionNotReady
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, region: west }
+            exp_annotations:
+              summary: "Region west is not ready to take over. See the reason in ha.status_regions."
+              runbook: "docs/guides/alerts.md#pgharegionnotready"
       - alertname: PgHaSubscriptionDown
         eval_time: 80m
         exp_alerts:
