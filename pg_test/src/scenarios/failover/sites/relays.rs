@@ -361,10 +361,15 @@ fn cut_off(stage: &Stage) -> Result<()> {
         &primary.database,
     ]);
     let consumer = Service::spawn(&mut command, &primary.directory.join("consumer"))?;
+    // Only the commit is certain to lie beyond the west's position.
+    let has_consumed = |id: i64| -> Result<bool> {
+        let output = consumer.output()?;
+        let rest = output.split_once(&format!("id[bigint]:{id} "));
+        Ok(rest.is_some_and(|(_, rest)| rest.contains("COMMIT")))
+    };
     let wait_consumed = |id: i64| {
         wait::until(&format!("the consumer has row {id}"), TIMEOUT, || {
-            let output = consumer.output()?;
-            Ok(Probe::when(output.contains(&format!("id[bigint]:{id} ")), output))
+            Ok(Probe::when(has_consumed(id)?, consumer.output()?))
         })
     };
     primary.exec("INSERT INTO acknowledged VALUES (1)")?;
@@ -382,10 +387,7 @@ fn cut_off(stage: &Stage) -> Result<()> {
         "SELECT waits_for FROM ha.status_slots WHERE slot_name = 'consumer'",
         "{w1}",
     )?;
-    ensure!(
-        !consumer.output()?.contains("id[bigint]:2 "),
-        "the consumer is ahead of the west"
-    );
+    ensure!(!has_consumed(2)?, "the consumer is ahead of the west");
     primary.exec("CHECKPOINT")?;
     wait_consumed(2)?;
     wait_finding(primary, "a takeover would lose the commits of the last ")?;
