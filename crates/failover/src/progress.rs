@@ -68,6 +68,10 @@ pub(crate) struct Progress {
     replay: Lag,
     /// Set while it is far behind: when its lag was last more than small.
     behind_at: Option<Millis>,
+    /// Its first flush position that was observed.
+    first: Option<Lsn>,
+    /// It has been seen to advance, or to have all WAL. One that is stalled from the start never is.
+    pub(crate) is_proven: bool,
 }
 
 impl Progress {
@@ -83,6 +87,7 @@ impl Progress {
     fn observe_flush(&mut self, at: Millis, flushed: Lsn, end: Lsn) {
         self.standstill.observe(at, flushed, flushed < end);
         self.flush.observe(at, flushed, end);
+        self.is_proven |= flushed >= end || flushed > *self.first.get_or_insert(flushed);
         let limit = self.behind_at.map_or(STALL_TIME, |_| SMALL_LAG);
         if self.flush.time >= limit {
             self.behind_at = Some(at);

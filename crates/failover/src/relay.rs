@@ -89,12 +89,14 @@ impl MemberView {
     pub(crate) fn sound_standby(&self, node: NodeId) -> Option<&Status> {
         let (view, primary) = (self.failover_view()?, self.primary_status()?);
         let status = &self.peers.get(&node).filter(|_| self.is_up(node))?.status;
-        // It may not have noticed yet that it has diverged, and would pass that WAL on.
-        let ends = status.end.zip(primary.end);
+        let (end, current) = status.end.zip(primary.end)?;
         let is_sound = status.epoch == primary.epoch
             && status.condition == Condition::Attached
+            // It may not have noticed yet that it has diverged, and would pass that WAL on.
+            && is_in_history(end, current.timeline, &primary.timelines)
+            // A standby whose WAL is gone seems to stream for a moment at each attempt.
             && status.streams
-            && ends.is_none_or(|(end, current)| is_in_history(end, current.timeline, &primary.timelines))
+            && self.progress.get(&node).is_some_and(|progress| progress.is_proven)
             && self.stall(node).is_none()
             && !view.is_out_of_order(node);
         is_sound.then_some(status)

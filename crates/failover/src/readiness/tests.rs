@@ -38,6 +38,7 @@ pub(crate) fn two_sites(me: u32) -> MemberView {
             own.note_status(node(number), status);
         }
         own.state = Some(state);
+        own.observe_progress();
         own
     })
 }

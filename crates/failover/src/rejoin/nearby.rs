@@ -29,10 +29,7 @@ impl MemberView {
         let state = self.state.as_ref().filter(|state| state.confirmed().is_some())?;
         let relay = state.relay_of(state.region_of(node)?);
         let is_fit = |other: &NodeId| {
-            let is_complete = self
-                .sound_standby(*other)
-                .is_some_and(|status| status.end.is_some());
-            is_complete && !self.impairments.contains_key(other) && may_use(*other)
+            self.sound_standby(*other).is_some() && !self.impairments.contains_key(other) && may_use(*other)
         };
         neighbours(state, node)
             .filter(is_fit)
@@ -77,7 +74,8 @@ impl CloneQueue {
             };
             let (bytes, replayed, advanced_at) = self.progress.entry(*node).or_insert((0, Lsn(0), view.now));
             // Only a new maximum counts, so a copy that keeps failing makes no progress.
-            if copied(*node) > *bytes || status.replayed > *replayed && !status.streams {
+            let is_catching_up = status.end.is_none() || !status.streams;
+            if copied(*node) > *bytes || is_catching_up && status.replayed > *replayed {
                 (*bytes, *replayed) = (copied(*node).max(*bytes), status.replayed.max(*replayed));
                 *advanced_at = view.now;
             }

@@ -161,3 +161,21 @@ fn consumers_wait_for_a_region_until_it_is_silent_and_again_once_it_has_caught_u
     run(&mut view, 200, ALL);
     assert_eq!(awaited(&view), [node(4)]);
 }
+
+#[test]
+fn a_stream_that_has_brought_nothing_does_not_count() {
+    let mut view = two_sites(2);
+    view.progress.clear();
+    write(&mut view, 1000, &[1, 2, 3]);
+    run(&mut view, 500, ALL);
+    assert_eq!(
+        (wanted(&view), view.nearby_source(node(4), |_| true)),
+        (None, None)
+    );
+    write(&mut view, 1, &[6]);
+    run(&mut view, 100, ALL);
+    assert_eq!(
+        (wanted(&view), view.nearby_source(node(4), |_| true)),
+        (Some(6), Some(node(6)))
+    );
+}
