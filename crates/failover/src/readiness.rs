@@ -10,6 +10,7 @@ use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::blocked_port::BLOCKED_PORT;
 use crate::candidate::FailoverView;
+use crate::progress::STALL_TIME;
 use crate::state_table::Condition;
 use crate::view::MemberView;
 
@@ -120,6 +121,13 @@ impl MemberView {
         data_members(state, region)
             .filter_map(|member| end_of(member.id.node))
             .max()
+    }
+
+    /// Whether a region has all that the primary had a moment ago.
+    pub(crate) fn has_caught_up(&self, region: &str) -> bool {
+        let end = self.region_end(region);
+        let mut announced = self.announcements.0.iter();
+        announced.any(|(at, position)| Some(*position) <= end && self.now.since(*at) < STALL_TIME)
     }
 
     /// Why a region could not take over from a working primary now, without loss. None: it could, or it has the primary.

@@ -31,8 +31,10 @@ pub(crate) struct Cascade {
     unserved_since: Option<Millis>,
     /// The relay that works but could not serve this member, and when that was found.
     avoided: Option<(NodeId, Millis)>,
-    /// When each remote region last confirmed WAL. None: logical consumers do not wait for it.
-    confirmed_at: BTreeMap<String, Option<Millis>>,
+    /// The remote regions that logical consumers wait for, and when each last confirmed WAL.
+    confirmed_at: BTreeMap<String, Millis>,
+    /// When this member first saw a working primary.
+    watched_since: Option<Millis>,
     /// When this member last proposed a relay.
     proposed_at: Option<Millis>,
 }
@@ -146,28 +148,24 @@ impl MemberView {
 
     /// Every member keeps track, so that a new primary does not wait again for a region that is long gone.
     fn observe_confirmations(&mut self) {
-        let known = std::mem::take(&mut self.cascade.confirmed_at);
-        let Some(state) = self
-            .state
-            .as_ref()
-            .filter(|state| state.failover_scope() == FailoverScope::Region)
-        else {
-            return;
-        };
-        let is_relayed = |region: &&str| state.relay_of(region).is_some_and(|node| state.is_remote(node));
         let has_primary = self.primary_status().is_some();
-        let confirmed_at = region_names(state).into_iter().filter(is_relayed).map(|region| {
-            let senders = || self.receivers(state, region);
-            let heard = senders().filter_map(|node| Some(self.peers.get(&node)?.at)).max();
-            let at = match known.get(region).copied().unwrap_or(Some(self.now)) {
+        if has_primary {
+            self.cascade.watched_since.get_or_insert(self.now);
+        }
+        let known = std::mem::take(&mut self.cascade.confirmed_at);
+        let Some(state) = &self.state else { return };
+        let confirmed_at = relays(state).filter_map(|(region, _)| {
+            let receivers = self.receivers(state, region);
+            let heard = receivers.filter_map(|node| Some(self.peers.get(&node)?.at)).max();
+            let at = match known.get(region) {
                 Some(_) if !has_primary => Some(self.now),
                 Some(at) => heard
-                    .max(Some(at))
+                    .max(Some(*at))
                     .filter(|at| self.now.since(*at) < HOLDBACK_TIMEOUT),
                 // The consumers are ahead, and must not stand still until the region has caught up.
-                None => heard.filter(|_| senders().any(|node| !self.lags(node))),
+                None => heard.filter(|_| self.has_caught_up(region)),
             };
-            (region.to_owned(), at)
+            Some((region.to_owned(), at?))
         });
         self.cascade.confirmed_at = confirmed_at.collect();
     }
@@ -185,16 +183,18 @@ impl MemberView {
         let Some(state) = &self.state else {
             return Vec::new();
         };
-        let awaited = self.cascade.confirmed_at.iter();
-        awaited
-            .filter(|(region, at)| at.is_some() && state.region_of(self.me) != Some(region.as_str()))
-            .filter_map(|(region, _)| {
-                let relay = state.relay_of(region)?;
+        // A member that has just started does not know yet which regions keep up.
+        let watched_since = self.cascade.watched_since;
+        let is_new = watched_since.is_none_or(|since| self.now.since(since) < HOLDBACK_TIMEOUT);
+        relays(state)
+            .filter(|(region, _)| is_new || self.cascade.confirmed_at.contains_key(*region))
+            .filter(|(region, _)| state.region_of(self.me) != Some(*region))
+            .map(|(region, relay)| {
                 let others = self.receivers(state, region).filter(|node| *node != relay);
-                Some(Holdback {
+                Holdback {
                     standbys: std::iter::once(relay).chain(others).collect(),
                     required: 1,
-                })
+                }
             })
             .collect()
     }
@@ -247,6 +247,18 @@ impl MemberView {
             (current, best) => current.or(best),
         }
     }
+}
+
+/// The remote regions that have a relay.
+fn relays(state: &GroupState) -> impl Iterator<Item = (&str, NodeId)> {
+    let is_used = state.failover_scope() == FailoverScope::Region;
+    let regions = is_used.then(|| region_names(state)).into_iter().flatten();
+    regions.filter_map(|region| {
+        Some((
+            region,
+            state.relay_of(region).filter(|node| state.is_remote(*node))?,
+        ))
+    })
 }
 
 /// A delayed standby does not stream until it has replayed the WAL that it has.

@@ -179,3 +179,17 @@ fn a_stream_that_has_brought_nothing_does_not_count() {
         (Some(6), Some(node(6)))
     );
 }
+
+#[test]
+fn consumers_do_not_wait_for_a_new_region_that_is_far_behind() {
+    let mut view = two_sites(2);
+    write(&mut view, 1000, &[1, 2, 3]);
+    run(&mut view, 11_000, ALL);
+    set_entry(&mut view, RELAYS, "4");
+    write(&mut view, 1, &[4]);
+    run(&mut view, 200, ALL);
+    assert_eq!(view.relay_holdbacks(), []);
+    write(&mut view, 999, &[4]);
+    run(&mut view, 200, ALL);
+    assert_eq!(view.relay_holdbacks().len(), 1);
+}
