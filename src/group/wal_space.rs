@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use pg_ha_failover::wal_space::{DiskGuard, Space};
-use pg_ha_model::text;
+use pg_ha_model::{NodeId, slot_name, text};
 
 use super::rejoin::REWIND_SLOT;
 use super::slot_sync::archive::ARCHIVE_SLOT;
@@ -63,11 +63,26 @@ pub(super) fn size_setting(name: &str) -> Option<u64> {
     Some(server::setting(name)?.parse::<u64>().ok()? << 20)
 }
 
+/// The slots of the members that stream from a relay. They have no reader, and the controller advances them.
+fn slots_of_cascading_members() -> Vec<String> {
+    let Some(group) = shmem::area().map(|area| area.group.read(|group| *group)) else {
+        return Vec::new();
+    };
+    let members = || group.members.iter().take(group.count as usize);
+    let is_relay = |node_id: u32| members().any(|member| member.node_id == node_id && member.is_remote);
+    members()
+        .filter(|member| is_relay(member.upstream))
+        .filter_map(|member| NodeId::new(member.node_id).ok())
+        .map(slot_name::of_standby)
+        .collect()
+}
+
 /// One for each slot that retains WAL. Empty if the disk's size is not known.
 pub(crate) fn outlooks() -> Vec<Outlook> {
     let Some(space) = space() else { return Vec::new() };
     let (end, redo) = (wal::end().lsn, wal::checkpoint().unwrap_or_default().redo);
     let rate = shmem::area().map_or(0, |area| area.wal_rate.load(Relaxed));
+    let cascading = slots_of_cascading_members();
     let outlook = |slot: Holder| {
         let retained = end.bytes_since(slot.restart);
         let below = |limit: Option<u64>| Some(limit?.saturating_sub(retained));
@@ -93,7 +108,7 @@ pub(crate) fn outlooks() -> Vec<Outlook> {
         // Nothing reads the slots of a standby, nor these two.
         let needs_reader =
             !server::in_recovery() && ![REWIND_SLOT, ARCHIVE_SLOT].contains(&slot.name.as_str());
-        let is_idle = needs_reader && slot.reader.is_none();
+        let is_idle = needs_reader && slot.reader.is_none() && !cascading.contains(&slot.name);
         let is_behind =
             is_idle || slot.name != REWIND_SLOT && redo.bytes_since(slot.restart) > 2 * wal::segment_size();
         let time_left = bytes_left.checked_div(rate).map(Duration::from_secs);

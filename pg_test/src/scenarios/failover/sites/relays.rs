@@ -318,6 +318,7 @@ fn relay_lost(stage: &Stage) -> Result<()> {
         "SELECT bool_and(restart_lsn >= '{end}') FROM pg_replication_slots WHERE slot_name ~ 'standby'"
     );
     primary.eventually(&advanced, "t")?;
+    primary.eventually("SELECT count(*) FROM ha.status_slots WHERE behind", "0")?;
     writer.check(&sites.cluster, 0)?;
     for node in sites.site(WEST) {
         node.expect("SELECT count(*) FROM ha.events WHERE kind = 'rejoin'", "0")?;
