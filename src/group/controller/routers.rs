@@ -368,6 +368,8 @@ impl Controller {
             let runs = matches!(described.state.as_str(), "running" | "failing");
             // The primary of a stale generation may not know yet that it is one.
             let is_current = local.membership.left_behind.is_none();
+            // A member that waits after a takeover has rows that the group has lost.
+            described.noloadbalance |= !is_current && local.rules.view().takes_over_by_region();
             if state.confirmed() == Some(member.id.node) && runs && writable && is_current {
                 primary = Some(id);
             }
