@@ -1,6 +1,5 @@
 //! One group on two sites: regions `east` (e1, e2, ...) and `west` (w1, w2, ...), and perhaps a witness `x1` in region
 //! `elsewhere`. Each member has a network namespace, and a delayed link that can be cut joins the sites.
-#![allow(dead_code)]
 
 pub(crate) mod relays;
 pub(crate) mod switch;

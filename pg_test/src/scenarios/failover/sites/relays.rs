@@ -165,12 +165,26 @@ fn cut_link(stage: &Stage) -> Result<()> {
     writer.wait_for_more(50)?;
     sites.wait_steady()?;
     wait_cascade(&sites)?;
-    writer.check(&sites.cluster, 0)?;
-    let clones = clone_sources(&sites.with_data())?;
-    ensure!(clones.is_empty(), "there were base backups of {clones:?}");
     for node in sites.site(WEST) {
         node.expect("SELECT count(*) FROM ha.events WHERE kind = 'rejoin'", "0")?;
     }
+
+    // With the link up, the relay may be ahead of the voters. It needs a rewind only if its report comes too late.
+    let old = sites.primary()?;
+    old.kill_server()?;
+    group::other_primary(&sites.cluster, old)?;
+    writer.wait_for_more(50)?;
+    old.start()?;
+    sites.wait_steady()?;
+    wait_cascade(&sites)?;
+    writer.check(&sites.cluster, 0)?;
+    let clones = clone_sources(&sites.with_data())?;
+    ensure!(clones.is_empty(), "there were base backups of {clones:?}");
+    let mut rewinds = 0;
+    for node in sites.site(WEST) {
+        rewinds += node.number("SELECT count(*) FROM ha.events WHERE kind = 'rejoin'")?;
+    }
+    stage.measured(format!("{rewinds} rewinds in the west after a failover"));
     wait_healthy(sites.primary()?)
 }
 
