@@ -277,7 +277,9 @@ pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandErr
         }
         Command::CancelSwitchover { epoch } => {
             check_epoch(state, *epoch)?;
-            if state.switchover.take().is_none() && state.switch_target().is_none() {
+            // Once the primary is deposed, a switch of regions can no longer be abandoned.
+            let is_widening = state.switch_target().is_some() && state.confirmed().is_some();
+            if state.switchover.take().is_none() && !is_widening {
                 return Err(CommandError::WrongState("no switchover is in progress"));
             }
             regions::end_switch(state);

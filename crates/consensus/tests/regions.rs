@@ -161,6 +161,34 @@ fn a_switch_ends_with_a_cancel_or_a_failover() {
 }
 
 #[test]
+fn a_switch_cannot_be_canceled_once_the_primary_is_deposed() {
+    let mut state = two_sites();
+    decide(&mut state, &set("failover_scope", "region")).unwrap();
+    let (epoch, target) = (state.epoch, id(3).node);
+    decide(&mut state, &Command::BeginRegionSwitch { epoch, target }).unwrap();
+    decide(
+        &mut state,
+        &Command::BeginSwitchover {
+            epoch,
+            target: Some(target),
+        },
+    )
+    .unwrap();
+    decide(
+        &mut state,
+        &Command::Depose {
+            epoch,
+            wanted: None,
+            reason: String::new(),
+        },
+    )
+    .unwrap();
+    let epoch = state.epoch;
+    assert!(decide(&mut state, &Command::CancelSwitchover { epoch }).is_err());
+    assert_eq!(state.switch_target(), Some(target));
+}
+
+#[test]
 fn a_witness_votes_with_its_region_or_always() {
     let mut state = two_sites();
     decide(&mut state, &set("failover_scope", "region")).unwrap();

@@ -551,7 +551,11 @@ fn begin(request: Request, core: Option<&RaftDriver>) -> RequestPlan {
         // A time of infinity cancels the schedule, or else a switch of regions that is still moving votes.
         Request::Switchover {
             at: Some(i64::MAX), ..
-        } if state.schedule.is_none() && state.switch_target().is_some() && state.switchover.is_none() => {
+        } if state.schedule.is_none()
+            && state.switch_target().is_some()
+            && state.switchover.is_none()
+            && state.confirmed().is_some() =>
+        {
             RequestPlan::Propose(Command::CancelSwitchover { epoch: state.epoch }, Goal::NoSwitch)
         }
         Request::Switchover {
