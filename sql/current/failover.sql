@@ -22,6 +22,14 @@ CREATE OR REPLACE FUNCTION ha.explain_failover(OUT node_name name, OUT eligible 
 AS '$libdir/pg_ha', $function$explain_failover_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.explain_failover() TO pg_monitor;
 
+CREATE OR REPLACE FUNCTION ha.explain_promotion(OUT kind text, OUT message text)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 6
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$explain_promotion_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.explain_promotion() TO pg_monitor;
+
 CREATE VIEW ha.history AS
  SELECT history_read.epoch,
     history_read.node_name,
@@ -32,6 +40,16 @@ CREATE VIEW ha.history AS
     history_read.generation
    FROM ha.history_read() history_read(epoch, node_name, timeline, start_lsn, started_at, reason, generation);
 GRANT SELECT ON ha.history TO pg_monitor;
+
+CREATE VIEW ha.lost_commits AS
+ SELECT l.xid,
+    l.lsn,
+    l.committed_at,
+    l.top_xid,
+    d.datname AS database
+   FROM ha.lost_commits_read() l(xid, lsn, committed_at, top_xid, database_oid)
+     LEFT JOIN pg_database d ON d.oid = l.database_oid;
+GRANT SELECT ON ha.lost_commits TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.parameter_set(name text, value text)
  RETURNS void
@@ -101,6 +119,17 @@ CREATE OR REPLACE FUNCTION ha.standby_create(node_name name, dsn text, priority 
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$standby_create_wrapper$function$;
+
+CREATE VIEW ha.status_regions AS
+ SELECT region_states.region,
+    region_states.votes,
+    region_states.relay,
+    region_states.bytes_behind,
+    region_states.time_behind,
+    region_states.reason IS NULL AS ready,
+    region_states.reason
+   FROM ha.region_states() region_states(region, votes, relay, bytes_behind, time_behind, reason, is_remote);
+GRANT SELECT ON ha.status_regions TO pg_monitor;
 
 CREATE VIEW ha.status_restart AS
  SELECT restart_states."position",

@@ -902,6 +902,14 @@ CREATE OR REPLACE FUNCTION ha.lock_request(request text)
 AS '$libdir/pg_ha', $function$lock_request_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.lock_request(text) TO ha_replication;
 
+CREATE OR REPLACE FUNCTION ha.lost_commits_read(OUT xid xid, OUT lsn pg_lsn, OUT committed_at timestamp with time zone, OUT top_xid xid, OUT database_oid oid)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$lost_commits_read_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.lost_commits_read() TO pg_monitor;
+
 CREATE OR REPLACE FUNCTION ha.maintain_triggers()
  RETURNS event_trigger
  LANGUAGE plpgsql
@@ -951,6 +959,14 @@ BEGIN
     END LOOP;
 END
 $function$;
+
+CREATE OR REPLACE FUNCTION ha.member_place(node_name text, OUT upstream text, OUT votes boolean)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 1
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$member_place_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.member_place(text) TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.member_progress(node_name text, OUT progress text, OUT bytes_done bigint, OUT bytes_total bigint, OUT last_error text)
  RETURNS SETOF record
@@ -1143,6 +1159,14 @@ CREATE OR REPLACE FUNCTION ha.rebalance_read()
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$rebalance_read_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.rebalance_read() TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.region_states(OUT region text, OUT votes boolean, OUT relay text, OUT bytes_behind bigint, OUT time_behind interval, OUT reason text, OUT is_remote boolean)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 2
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$region_states_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.region_states() TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.remember_delete()
  RETURNS trigger

@@ -43,9 +43,12 @@ CREATE VIEW ha.status AS
     member_progress.progress,
     member_progress.bytes_done,
     member_progress.bytes_total,
-    member_progress.last_error
+    member_progress.last_error,
+    member_place.upstream,
+    member_place.votes
    FROM ha.node_states() node_states(node_name, group_name, region, role, state, is_local, epoch, timeline, lsn, lag_bytes, last_seen, version_num, extension_version, replay_lag, sync_state, lease_remaining, clock_skew)
-     LEFT JOIN LATERAL ha.member_progress(node_states.node_name) member_progress(progress, bytes_done, bytes_total, last_error) ON true;
+     LEFT JOIN LATERAL ha.member_progress(node_states.node_name) member_progress(progress, bytes_done, bytes_total, last_error) ON true
+     LEFT JOIN LATERAL ha.member_place(node_states.node_name) member_place(upstream, votes) ON true;
 GRANT SELECT ON ha.status TO pg_monitor;
 
 CREATE VIEW ha.status_router AS
