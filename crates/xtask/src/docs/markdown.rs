@@ -129,7 +129,9 @@ fn size_limit(path: &Path) -> Option<usize> {
     if path == Path::new("README.md") {
         Some(README_LIMIT)
     } else {
-        (!path.starts_with("docs/reference")).then_some(PAGE_LIMIT)
+        // These are searched rather than read from top to bottom.
+        let is_exempt = path.starts_with("docs/reference") || path == Path::new("CHANGELOG.md");
+        (!is_exempt).then_some(PAGE_LIMIT)
     }
 }
 
@@ -190,5 +192,6 @@ mod tests {
         assert_eq!(problems("docs/a.md", PAGE_LIMIT), 0);
         assert_eq!(problems("docs/a.md", PAGE_LIMIT + 1), 1);
         assert_eq!(problems("docs/reference/a.md", PAGE_LIMIT + 1), 0);
+        assert_eq!(problems("CHANGELOG.md", PAGE_LIMIT + 1), 0);
     }
 }
