@@ -1,7 +1,7 @@
 //! Groups under faults, by the thousand.
 //!
 //! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
-//! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
+//! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, `PG_HA_TAKEOVERS=N` how many with a forced promotion, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, partial, run, sites};
+use pg_ha_simulation::failover::{Breakage, Summary, partial, run, sites, takeover};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -85,6 +85,36 @@ fn two_sites_keep_their_promises_and_come_back() {
         seeds.end - seeds.start < 50 || total.switches > 0 && total.abandoned_switches > 0,
         "some switches must succeed, and some must fail"
     );
+}
+
+/// A takeover by force destroys no acknowledged commit, and the old site returns.
+#[test]
+fn takeovers_keep_or_list_every_commit() {
+    let outcomes = on_all_processors(seeds("PG_HA_TAKEOVERS", 80), |seed| takeover::run(seed, None));
+    let failed: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.is_err()).collect();
+    for (seed, outcome) in failed.iter().take(3) {
+        println!("PG_HA_SEED={seed}: {}", outcome.as_ref().unwrap_err());
+    }
+    let promotions: usize = outcomes
+        .iter()
+        .filter_map(|(_, outcome)| outcome.as_ref().ok())
+        .sum();
+    println!("{} histories, {promotions} forced promotions", outcomes.len());
+    let seeds: Vec<u64> = failed.iter().map(|(seed, _)| *seed).collect();
+    assert!(seeds.is_empty(), "these seeds fail: {seeds:?}");
+}
+
+#[test]
+fn flawed_takeovers_are_found_out() {
+    use takeover::Flaw;
+    for (flaw, finding) in [
+        (Flaw::NoClaim, "takes over"),
+        (Flaw::NoStartDelay, "the old site has acknowledged"),
+        (Flaw::NoLastCopy, "neither kept nor listed"),
+    ] {
+        let is_found = |seed| takeover::run(seed, Some(flaw)).is_err_and(|what| what.contains(finding));
+        assert!((0..40).any(is_found), "{flaw:?} went unnoticed");
+    }
 }
 
 type Run = fn(u64, Breakage) -> Result<Summary, String>;

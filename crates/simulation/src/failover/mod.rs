@@ -16,7 +16,7 @@
 //!
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
 //! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile. [`sites`] has histories
-//! on two sites.
+//! on two sites, and [`takeover`] those with a forced promotion.
 
 mod breakage;
 mod check;
@@ -29,6 +29,7 @@ pub mod partial;
 mod server;
 mod settings;
 pub mod sites;
+pub mod takeover;
 mod tampering;
 
 use std::collections::{BTreeMap, BTreeSet};
