@@ -211,21 +211,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         }
     }
     if shmem::is_group_of_several() && !is_further {
-        let members = known
-            .iter()
-            .filter(|node| node.group_name == local.group_name)
-            .count();
-        checks.extend(member::all(&local, members)?);
-        checks.extend(runtime::member());
-        checks.extend(progress::own());
-        checks.extend(forced_promotion::own());
-        // The primary would show them once for each member.
-        checks.extend(
-            (scope == Scope::Group)
-                .then(regions::checks)
-                .into_iter()
-                .flatten(),
-        );
+        checks.extend(member_checks(scope, &local, &known)?);
     }
     if scope >= Scope::Connections {
         checks.extend(subscriptions.iter().map(slot_check));
@@ -249,6 +235,21 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     if !subscriptions.is_empty() && !pg_server::in_recovery() {
         checks.extend(tombstone_checks()?);
         checks.extend(tables.run(|| run_and_unlock(foreign_keys::check))?);
+    }
+    Ok(checks)
+}
+
+/// The checks of a member of a group of several.
+fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Check>> {
+    let members = known.iter().filter(|node| node.group_name == local.group_name);
+    let mut checks = Vec::new();
+    checks.extend(member::all(local, members.count())?);
+    checks.extend(runtime::member());
+    checks.extend(progress::own());
+    checks.extend(forced_promotion::own());
+    // The primary would show them once for each member.
+    if scope == Scope::Group {
+        checks.extend(regions::checks());
     }
     Ok(checks)
 }
