@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_consensus::Applied;
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{Command, GroupState, RestartPlan, StepState};
+use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, StepState};
 
 use crate::node::events::{self, Severity};
 
@@ -62,37 +62,11 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
                 epoch.number
             ),
         ),
-        Command::AddLearner(member) => {
-            names.0.insert(member.id.node, member.name.clone());
-            ("member_added", format!("member \"{}\" was added", member.name))
-        }
-        Command::PromoteLearner(id) => (
-            "member_votes",
-            format!("node {} is now a voter", names.of(id.node)),
-        ),
-        Command::DemoteVoter(id) => (
-            "member_votes",
-            format!(
-                "node {} no longer votes: it is outside the primary's region",
-                names.of(id.node)
-            ),
-        ),
         Command::BeginRegionSwitch { target, .. } => (
             "switchover",
             format!(
                 "giving votes to the region of node {} for a switchover",
                 names.of(*target)
-            ),
-        ),
-        Command::RemoveMember(id) => (
-            "member_removed",
-            format!("node {} was removed", names.of(id.node)),
-        ),
-        Command::RenewMember(id) => (
-            "member_renewed",
-            format!(
-                "node {} has lost its state and rejoins as a learner",
-                names.of(id.node)
             ),
         ),
         Command::FinishSync { rule, .. } => (
@@ -138,7 +112,41 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         } if key == RestartPlan::KEY => {
             return record_restart_failure(plan, names);
         }
-        Command::SetEntry { key, value, .. } if key == pg_ha_model::group::RELAYS => {
+        _ => return record_member_event(command, names),
+    };
+    events::record(kind, Severity::Info, &message, serde_json::json!({}));
+}
+
+/// Records a change of a member's membership, its vote or its role as a relay.
+fn record_member_event(command: &Command, names: &mut MemberNames) {
+    let (kind, message) = match command {
+        Command::AddLearner(member) => {
+            names.0.insert(member.id.node, member.name.clone());
+            ("member_added", format!("member \"{}\" was added", member.name))
+        }
+        Command::PromoteLearner(id) => (
+            "member_votes",
+            format!("node {} is now a voter", names.of(id.node)),
+        ),
+        Command::DemoteVoter(id) => (
+            "member_votes",
+            format!(
+                "node {} no longer votes: it is outside the primary's region",
+                names.of(id.node)
+            ),
+        ),
+        Command::RemoveMember(id) => (
+            "member_removed",
+            format!("node {} was removed", names.of(id.node)),
+        ),
+        Command::RenewMember(id) => (
+            "member_renewed",
+            format!(
+                "node {} has lost its state and rejoins as a learner",
+                names.of(id.node)
+            ),
+        ),
+        Command::SetEntry { key, value, .. } if key == RELAYS => {
             let listed = value.as_deref().unwrap_or_default().split(',');
             let nodes = listed.filter_map(|number| NodeId::new(number.parse().ok()?).ok());
             let relays: Vec<String> = nodes.map(|node| names.of(node)).collect();
