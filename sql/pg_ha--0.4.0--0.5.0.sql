@@ -1000,7 +1000,7 @@ COMMENT ON VIEW ha.lost_commits IS
     'on a member that has returned after a forced promotion: the transactions and subtransactions that it had '
     'committed and the new primary lacks. The list stays after the member has been rewound';
 COMMENT ON COLUMN ha.lost_commits.xid IS
-    'the transaction or subtransaction; until the rewind, the rows that it wrote have it as their xmin';
+    'the transaction or subtransaction; the rows that it wrote have it as their xmin. NULL once this member has rejoined';
 COMMENT ON COLUMN ha.lost_commits.lsn IS 'where the commit record begins in this member''s former WAL';
 COMMENT ON COLUMN ha.lost_commits.committed_at IS 'when it was committed; the client may never have been told so';
 COMMENT ON COLUMN ha.lost_commits.top_xid IS 'the top-level transaction; the same as xid unless that is a subtransaction';

@@ -20,19 +20,21 @@ fn explain_promotion() -> TableIterator<'static, (name!(kind, Text), name!(messa
 fn lost_commits_read() -> TableIterator<
     'static,
     (
-        name!(xid, pg_sys::TransactionId),
+        name!(xid, Option<pg_sys::TransactionId>),
         name!(lsn, i64),
         name!(committed_at, Option<TimestampWithTimeZone>),
-        name!(top_xid, pg_sys::TransactionId),
+        name!(top_xid, Option<pg_sys::TransactionId>),
         name!(database_oid, pg_sys::Oid),
     ),
 > {
-    TableIterator::new(or_raise(lost_commits::read()).map(or_raise).map(|row| {
+    let are_readable = lost_commits::are_readable();
+    let id = move |xid: u32| are_readable.then(|| pg_sys::TransactionId::from(xid));
+    TableIterator::new(or_raise(lost_commits::read()).map(or_raise).map(move |row| {
         (
-            pg_sys::TransactionId::from(row.xid),
+            id(row.xid),
             row.lsn.0.cast_signed(),
             TimestampWithTimeZone::try_from(row.committed_at.0).ok(),
-            pg_sys::TransactionId::from(row.top_xid),
+            id(row.top_xid),
             pg_sys::Oid::from(row.database),
         )
     }))

@@ -214,18 +214,30 @@ pub(crate) fn summary() -> Option<Summary> {
     open().ok().flatten().map(|(summary, _)| summary)
 }
 
+/// Whether this member still has the rows of its lost commits. Once it has rejoined, the ids in the list are those of
+/// other transactions.
+pub(crate) fn are_readable() -> bool {
+    matches!(membership::load(), Ok(Some(own)) if own.left_behind.is_some())
+}
+
 /// The rows of `ha.lost_commits`. They are read as they are needed.
 pub(crate) fn read() -> SqlResult<impl Iterator<Item = SqlResult<LostTransaction>>> {
     let unreadable = |error| Report::from(Error::io("read", &path())(error));
     let mut list = open().map_err(unreadable)?;
     match &list {
-        None if matches!(membership::load(), Ok(Some(own)) if own.left_behind.is_some()) => {
+        None if are_readable() => {
             return Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "this member has not listed its lost commits yet",
             )
             .detail("It must run as a standby, have replayed its WAL, and have reached the new primary.")
             .hint("Try again in a moment. See ha.doctor() if this lasts."));
+        }
+        Some((summary, _)) if summary.commits > 0 && !are_readable() => {
+            Report::new(Code::ERRCODE_WARNING, "this member no longer has the rows of its lost commits")
+                .detail("It has rejoined its group, where their ids belong to other transactions.")
+                .hint("If another member keeps them, ha.status on the primary shows it as detached.")
+                .warn();
         }
         Some((summary, _)) if !summary.is_complete => {
             Report::new(Code::ERRCODE_WARNING, "the list of lost commits is incomplete")

@@ -215,7 +215,11 @@ fn takeover(stage: &Stage) -> Result<()> {
     new.exec("SELECT ha.rejoin('e1')")?;
     sites.wait_steady()?;
     old.eventually("SELECT id FROM acknowledged WHERE id < 0", "-1")?;
-    old.expect("SELECT count(*) FROM ha.lost_commits", &commits)?;
+    // The new primary has used the same ids, so they would select other rows.
+    old.expect(
+        "SELECT count(*), count(xid), count(top_xid) FROM ha.lost_commits",
+        &format!("{commits} | 0 | 0"),
+    )?;
     writer.check_on(&sites.cluster, &sites.with_data(), 0)?;
     expect_no_clone(&sites)
 }
