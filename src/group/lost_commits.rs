@@ -234,10 +234,13 @@ pub(crate) fn read() -> SqlResult<impl Iterator<Item = SqlResult<LostTransaction
             .hint("Try again in a moment. See ha.doctor() if this lasts."));
         }
         Some((summary, _)) if summary.commits > 0 && !are_readable() => {
-            Report::new(Code::ERRCODE_WARNING, "this member no longer has the rows of its lost commits")
-                .detail("It has rejoined its group, where their ids belong to other transactions.")
-                .hint("If another member keeps them, ha.status on the primary shows it as detached.")
-                .warn();
+            Report::new(
+                Code::ERRCODE_WARNING,
+                "this member no longer has the rows of its lost commits",
+            )
+            .detail("It has rejoined its group, where their ids belong to other transactions.")
+            .hint("If another member keeps them, ha.status on the primary shows it as detached.")
+            .warn();
         }
         Some((summary, _)) if !summary.is_complete => {
             Report::new(Code::ERRCODE_WARNING, "the list of lost commits is incomplete")

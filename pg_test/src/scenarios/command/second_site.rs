@@ -145,6 +145,7 @@ fn disaster(hosts: &NetworkHosts<'_>, link: &WideLink, page: &mut Page) -> Resul
     await_value(hosts, 1, "SELECT count(*) > 0 FROM ha.lost_commits", "t")?;
     await_value(hosts, 1, ORDERS, "1 2 3")?;
     hosts.until(4, "pg_ha status >returned; grep <returned -E '!!.*n1'")?;
+    hosts.until(1, "pg_ha status >returned; grep <returned 'has left n1 behind'")?;
     refused(
         &mut hosts.shell(1, "postgres", "pg_ha rejoin")?,
         1,

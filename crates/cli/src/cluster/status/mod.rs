@@ -370,7 +370,16 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
     let absent = members.iter().filter(|node| is_absent(node)).count();
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
-    if local["state"] == "isolated" && mode == SiteMode::HomeVotes && local["votes"] == false {
+    let names_promotion = |node: &Value| {
+        let error = node["last_error"].as_str();
+        error.is_some_and(|error| error.contains("a forced promotion has started generation"))
+    };
+    if local["state"] == "detached" && nodes.iter().any(names_promotion) {
+        add(
+            &format!("a forced promotion has left {name} behind; the other rows show the group before it"),
+            "Another member is the primary now: run pg_ha status there.",
+        );
+    } else if local["state"] == "isolated" && mode == SiteMode::HomeVotes && local["votes"] == false {
         add(
             &format!("{name} cannot reach the region that votes; the other rows show what it heard last"),
             "That region may be working: run pg_ha status there.\n\
