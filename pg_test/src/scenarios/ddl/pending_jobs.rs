@@ -233,7 +233,7 @@ fn build_is_named(stage: &Stage) -> Result<()> {
         "SET ha.ddl_lock_timeout = '3s'; ALTER TABLE t DROP w",
         &["55P03"],
         &[
-            "an index of table \"t\"",
+            "an index of table \"public.t\"",
             &format!("transaction of process {reader}"),
             "pg_stat_activity",
         ],
