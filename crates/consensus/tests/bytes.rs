@@ -241,12 +241,13 @@ proptest! {
     ) {
         let commands = commands();
         let mut bytes = encode_command(which.get(&commands));
+        prop_assert!(decode_command(&bytes[..cut.index(bytes.len())]).is_err());
         let offset = at.index(bytes.len());
         bytes[offset] = value;
         let _ = decode_command(&bytes);
-        prop_assert!(decode_command(&bytes[..cut.index(bytes.len())]).is_err());
         let states = states();
         let mut bytes = encode_state(which.get(&states));
+        prop_assert!(decode_state(&bytes[..cut.index(bytes.len())]).is_err());
         let offset = at.index(bytes.len());
         bytes[offset] = value;
         if let Ok(state) = decode_state(&bytes) {
@@ -255,7 +256,6 @@ proptest! {
                 let _ = apply(&mut state.clone(), command);
             }
         }
-        prop_assert!(decode_state(&bytes[..cut.index(bytes.len())]).is_err());
     }
 
     #[test]
