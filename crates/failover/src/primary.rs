@@ -17,6 +17,9 @@ use crate::view::MemberView;
 /// For how long commits wait for a standby that is alive but confirms nothing, rather than go on with fewer copies. It
 /// is the primary's own allowance for a slow disk.
 const LAST_STANDBY_TIMEOUT: Millis = Millis(10_000);
+/// The same while a process of the primary is stalled. Its walsenders may be too, and then a failover is coming, which needs
+/// a standby in the rule. This is longer than the primary takes to find that it cannot start sessions.
+const STALLED_PRIMARY_TIMEOUT: Millis = Millis(30_000);
 
 /// What a primary remembers between its steps.
 #[derive(Debug, Default)]
@@ -168,9 +171,13 @@ impl Primary {
             true => state.settings.lease_duration,
             false => Millis(view.heartbeat().0 * 2),
         };
+        let longest_stall = match view.impairments.get(&view.me).is_some_and(|own| own.stalled) {
+            true => STALLED_PRIMARY_TIMEOUT,
+            false => LAST_STANDBY_TIMEOUT,
+        };
         let since = last.or(self.started.filter(|_| wants_stream));
         since.is_some_and(|since| view.now.since(since) <= timeout)
-            && view.stall(node).is_none_or(|stall| stall < LAST_STANDBY_TIMEOUT)
+            && view.stall(node).is_none_or(|stall| stall < longest_stall)
     }
 
     /// Which standbys commits should wait for.
@@ -307,6 +314,7 @@ mod tests {
     use crate::Controller;
     use crate::candidate::tests::{member, node, with_view};
     use crate::event::Input;
+    use crate::impairment::Impairment;
     use crate::message::Standby;
     use pg_ha_model::Timeline;
     use pg_ha_model::group::{RaftRole, SyncPolicy};
@@ -408,6 +416,45 @@ mod tests {
                 Some(Millis(9200)),
                 "it has confirmed something"
             );
+        });
+    }
+
+    #[test]
+    fn a_stalled_primary_keeps_its_stalled_standbys_for_a_failover() {
+        let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+        let primary_state = PrimaryState::Confirmed {
+            node: node(1),
+            timeline: Timeline(1),
+        };
+        with_view(&group, primary_state, &[], |view| {
+            let required_after = |seconds: u64, is_stalled: bool| {
+                let (mut own, mut primary) = (MemberView::new(node(1), Millis(0)), Primary::default());
+                own.state = Some(view.state.clone());
+                own.server.role = ServerRole::Primary;
+                own.server.end = WalEnd {
+                    timeline: Timeline(1),
+                    lsn: Lsn(600),
+                };
+                let impairment = Impairment {
+                    reason: "its walwriter is stopped".to_owned(),
+                    cannot_vote: false,
+                    cannot_serve: false,
+                    stalled: true,
+                };
+                own.impairments
+                    .extend(is_stalled.then_some((node(1), impairment)));
+                let standbys = [node(2), node(3)];
+                let flushed = Lsn(500);
+                own.server.standbys = standbys.map(|node| Standby { node, flushed }).into();
+                own.observe_progress();
+                own.now = Millis(seconds * 1000);
+                own.observe_progress();
+                primary.streaming.extend(standbys.map(|node| (node, own.now)));
+                let rule = SyncRule::of(SyncPolicy::Quorum, node(1), &standbys, 1);
+                primary.wanted(&own, view.state, Some(&rule)).required
+            };
+            assert_eq!([9, 11].map(|seconds| required_after(seconds, false)), [1, 0]);
+            assert_eq!([29, 31].map(|seconds| required_after(seconds, true)), [1, 0]);
         });
     }
 
