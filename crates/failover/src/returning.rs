@@ -45,7 +45,7 @@ impl Returning {
 pub enum Encounter {
     /// Nothing that a takeover has to do with.
     Ordinary,
-    /// The sender has missed a takeover, and must be told so.
+    /// The sender has missed a takeover, and must learn of it.
     SenderIsStale,
     /// The receiver has missed one, and is asked to return on these terms.
     ReceiverIsStale(Readmission),

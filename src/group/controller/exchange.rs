@@ -181,7 +181,7 @@ impl LocalMember {
         }
     }
 
-    /// What a member, or a sender that is rejected as stale, is told of this generation.
+    /// What a member, or a sender that is rejected as stale, learns of this generation.
     pub(super) fn generation_report(&self, to: Option<NodeId>) -> Option<GenerationReport> {
         GenerationReport::new(self.state()?, self.rules.view(), to)
     }

@@ -1,6 +1,6 @@
 //! `pg_ha switchover --dry-run` and `pg_ha promote --dry-run`: what the change would do, and what stands in its way.
 //!
-//! They only read. The server decides anew when the change is requested.
+//! They only read. The server decides again when the change is requested.
 
 mod forced;
 mod planned;
