@@ -9,7 +9,7 @@ use pg_ha_model::Epoch;
 pub(crate) struct SharedListeners {
     /// The backends that listen for a router, and have not sent their last notification.
     pub(crate) count: AtomicU32,
-    /// The server has been told to promote, and its fence has not opened since.
+    /// The promotion of the server was requested, and its fence has not opened since.
     pub(crate) is_taking_over: AtomicBool,
     /// The server hands over, and will accept no more commits. It was the primary of the epoch below.
     is_leaving: AtomicBool,

@@ -303,7 +303,7 @@ impl Controller {
     }
 }
 
-/// What the caller is told of a plan. `source`: the member that they are to be copied from, if they are.
+/// The description of a plan for the caller. `source`: the member that they are to be copied from, if they are.
 fn announcement(state: &GroupState, order: &[NodeId], source: Option<NodeId>) -> String {
     let mut message = match source {
         Some(source) => format!(

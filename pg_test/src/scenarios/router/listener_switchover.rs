@@ -94,7 +94,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         .context("after a crash")
 }
 
-/// Sends numbers, each with a row, until it is told to stop. Only a direct client may lose its connection.
+/// Sends numbers, each with a row, until it is stopped. Only a direct client may lose its connection.
 fn send(cluster: &Cluster, sender: usize, is_done: &AtomicBool) -> Result<()> {
     let node = cluster.node(sender % 3 + 1)?;
     let mut routed = (sender < 3).then(|| connect(cluster, node)).transpose()?;
