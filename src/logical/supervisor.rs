@@ -259,6 +259,10 @@ pub(crate) fn run() {
 
 fn clear_pid(_: usize) {
     if let Some(database) = shmem::database() {
+        // It may be terminated before it has noticed that the node was dropped. Its successor waits for a new node.
+        if matches!(identity::on_disk(), Ok(None)) {
+            shmem::publish_nodes(&[]);
+        }
         database.supervisor_pid.store(0, Release);
         databases::first().inspect(|first| first.wake_supervisor());
     }
