@@ -343,7 +343,10 @@ impl Controller {
         }
         for event in received {
             match event {
-                PeerEvent::Connected(_) => {}
+                PeerEvent::Connected(id) => {
+                    // The response tells a member that has restarted from a copy of it.
+                    self.last_request.remove(&id.node);
+                }
                 PeerEvent::Response(id, answer) => self.handle_response(id, &answer, actions),
                 PeerEvent::Down(id, health) => {
                     let polls = self.is_polled_by(id.node);

@@ -5,6 +5,8 @@
 //! format's version. No uncompressed stream or copy starts with a zero byte, so a reader needs no other notice.
 #![forbid(unsafe_code)]
 
+pub mod control;
+
 use zstd::stream::raw::{Decoder, Encoder, InBuffer, Operation, OutBuffer};
 
 const PREAMBLE: [u8; 2] = [0, 1];

@@ -41,6 +41,8 @@ pub struct Envelope {
     pub to: MemberId,
     /// The encoded message.
     pub bytes: Vec<u8>,
+    /// It is a heartbeat or the response to one, which may wait for the next packet.
+    pub is_heartbeat: bool,
 }
 
 /// Records that must be durable before [`Consensus::persisted`] is called with `number`.

@@ -222,7 +222,11 @@ impl Consensus {
                 .ok_or(ConsensusError::NoLeader)?;
             let bytes = message::encode_proposal(&self.header(to).ok_or(ConsensusError::NoLeader)?, &bytes);
             return Ok(Output {
-                send: vec![Envelope { to, bytes }],
+                send: vec![Envelope {
+                    to,
+                    bytes,
+                    is_heartbeat: false,
+                }],
                 ..Output::default()
             });
         }
@@ -536,7 +540,15 @@ impl Consensus {
             };
             let Some(header) = self.header(to) else { continue };
             if let Some(bytes) = message::encode_raft(&header, &message) {
-                output.send.push(Envelope { to, bytes });
+                let is_heartbeat = matches!(
+                    message.get_msg_type(),
+                    MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
+                );
+                output.send.push(Envelope {
+                    to,
+                    bytes,
+                    is_heartbeat,
+                });
             }
         }
     }

@@ -89,20 +89,10 @@ impl Heartbeat {
             has_slot_copies: view.server.role == ServerRole::Standby && view.server.has_slot_copies,
             streams: view.server.streams,
         };
-        let due = self.last_status.as_ref().is_none_or(|(at, last)| {
-            let news = |status: &Status| {
-                (
-                    status.epoch,
-                    status.condition,
-                    status.report.map(|report| (report.epoch, report.end)),
-                    status.drained,
-                    status.primary_health,
-                    status.upstream,
-                    status.has_slot_copies,
-                )
-            };
-            view.now.since(*at) >= view.heartbeat() || news(last) != news(&status)
-        });
+        let due = self
+            .last_status
+            .as_ref()
+            .is_none_or(|(at, last)| view.now.since(*at) >= view.heartbeat() || status.has_news_since(last));
         if due {
             self.last_status = Some((view.now, status.clone()));
             for to in state
@@ -116,6 +106,24 @@ impl Heartbeat {
             }
         }
         Some(status)
+    }
+}
+
+impl Status {
+    /// Whether the others must hear of this status at once, because it differs from the last in more than positions.
+    pub fn has_news_since(&self, last: &Status) -> bool {
+        let news = |status: &Status| {
+            (
+                status.epoch,
+                status.condition,
+                status.report.map(|report| (report.epoch, report.end)),
+                status.drained,
+                status.primary_health,
+                status.upstream,
+                status.has_slot_copies,
+            )
+        };
+        news(self) != news(last)
     }
 }
 

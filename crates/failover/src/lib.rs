@@ -7,6 +7,7 @@
 //! - [`state_table`]: one action for each condition of the server and each role in the Raft log.
 //! - [`lease`]: the primary's time-limited permission to commit.
 //! - [`health`]: failure detection.
+//! - `pacing`: how often members exchange packets while nothing changes.
 //! - [`progress`]: whether a standby that answers also advances.
 //! - [`candidate`]: the choice of the next primary, with a reason for each member.
 //! - [`sync_set`]: the standbys that commits wait for.
@@ -42,6 +43,7 @@ pub mod lease;
 mod lost_state;
 pub mod message;
 mod outbox;
+mod pacing;
 mod primary;
 pub mod profile;
 pub mod progress;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pg_ha_consensus::ConsensusError;
-use pg_ha_failover::{Action, Controller as Rules, Input, Message, Probe};
+use pg_ha_failover::{Action, Controller as Rules, Input, Message, Probe, Status};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, MemberId, MemberKind, RaftRole};
 
@@ -29,24 +29,49 @@ pub(super) const DEFAULT_HEARTBEAT: Duration = Duration::from_millis(200);
 
 /// The failover messages that wait for each peer.
 #[derive(Default)]
-pub(super) struct FailoverQueues(BTreeMap<NodeId, VecDeque<Vec<u8>>>);
+pub(super) struct FailoverQueues(BTreeMap<NodeId, FailoverQueue>);
+
+#[derive(Default)]
+struct FailoverQueue {
+    messages: VecDeque<Vec<u8>>,
+    /// They are more than a repetition of the last status.
+    is_urgent: bool,
+    last_status: Option<Box<Status>>,
+}
 
 impl FailoverQueues {
     pub(super) fn push(&mut self, to: NodeId, message: &Message) {
-        let waiting = self.0.entry(to).or_default();
-        if waiting.len() >= MAX_QUEUED {
-            waiting.pop_front();
+        let queue = self.0.entry(to).or_default();
+        let is_repetition = match message {
+            Message::Status(status) => {
+                let last = queue.last_status.replace(status.clone());
+                last.is_some_and(|last| !status.has_news_since(&last))
+            }
+            _ => false,
+        };
+        queue.is_urgent |= !is_repetition;
+        if !queue.is_urgent {
+            // This status supersedes the one that waits.
+            queue.messages.clear();
+        } else if queue.messages.len() >= MAX_QUEUED {
+            queue.messages.pop_front();
         }
-        waiting.push_back(message.encode());
+        queue.messages.push_back(message.encode());
     }
 
     pub(super) fn has_messages(&self, to: NodeId) -> bool {
-        self.0.get(&to).is_some_and(|waiting| !waiting.is_empty())
+        self.0.get(&to).is_some_and(|queue| !queue.messages.is_empty())
+    }
+
+    pub(super) fn has_urgent_messages(&self, to: NodeId) -> bool {
+        self.0.get(&to).is_some_and(|queue| queue.is_urgent)
     }
 
     /// Empties a peer's queue, and returns the messages for its next packet.
     pub(super) fn take(&mut self, to: NodeId) -> Vec<Vec<u8>> {
-        let mut messages = self.0.remove(&to).unwrap_or_default();
+        let queue = self.0.entry(to).or_default();
+        queue.is_urgent = false;
+        let mut messages = std::mem::take(&mut queue.messages);
         while messages.len() > 1 && messages.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
             messages.pop_front();
         }

@@ -135,11 +135,10 @@ impl Controller {
         let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
             return Ok(());
         };
-        let recent = Millis(
-            u64::try_from(self.heartbeat().as_millis())
-                .unwrap_or(u64::MAX)
-                .saturating_mul(2),
-        );
+        let Some(interval) = self.view.rules().map(|rules| rules.request_interval(sender.node)) else {
+            return Ok(());
+        };
+        let recent = Millis(interval.0.saturating_mul(2));
         match self.view
             .clone_detectors
             .entry(sender)

@@ -1,7 +1,7 @@
 //! The Raft driver: queues outgoing messages for the transport, makes records durable at once, and collects the applied
 //! entries.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES, Reassembler};
 use pg_ha_consensus::{Applied, Consensus, ConsensusError, Options, Output, Record};
@@ -32,6 +32,8 @@ pub(super) struct RaftDriver {
     consensus: Consensus,
     /// Messages for each peer, oldest first.
     outbox: BTreeMap<MemberId, VecDeque<Vec<u8>>>,
+    /// The peers whose queue has more than heartbeats.
+    urgent: BTreeSet<MemberId>,
     /// The fragments received from each peer.
     inbox: BTreeMap<NodeId, Reassembler>,
     /// Applied entries that the controller has not processed yet.
@@ -92,6 +94,7 @@ impl RaftDriver {
         let mut core = RaftDriver {
             consensus,
             outbox: BTreeMap::new(),
+            urgent: BTreeSet::new(),
             inbox: BTreeMap::new(),
             applied: Vec::new(),
             begun,
@@ -152,6 +155,11 @@ impl RaftDriver {
         self.outbox.get(&peer).is_some_and(|waiting| !waiting.is_empty())
     }
 
+    /// Whether they are more than heartbeats.
+    pub(super) fn has_urgent_messages(&self, peer: MemberId) -> bool {
+        self.urgent.contains(&peer) && self.has_messages(peer)
+    }
+
     /// Takes the messages for a peer that fit into one packet. `reassembles`: the peer accepts fragments.
     ///
     /// Returns None, and drops the message, if the next one cannot be made to fit.
@@ -175,6 +183,9 @@ impl RaftDriver {
             }
             taken.extend(waiting.pop_front());
         }
+        if waiting.is_empty() {
+            self.urgent.remove(&peer);
+        }
         Some(taken)
     }
 
@@ -192,6 +203,9 @@ impl RaftDriver {
                 let waiting = self.outbox.entry(envelope.to).or_default();
                 if waiting.len() >= MAX_QUEUED {
                     waiting.pop_front();
+                }
+                if !envelope.is_heartbeat {
+                    self.urgent.insert(envelope.to);
                 }
                 waiting.push_back(envelope.bytes);
             }

@@ -1,6 +1,6 @@
 //! Packet exchange: building, sending and handling the requests and responses between controllers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pg_ha_failover::{Action, Message};
 use pg_ha_model::group::MemberId;
@@ -35,27 +35,33 @@ impl Controller {
         })
     }
 
-    /// Sends a request to each idle peer that has queued messages or is due for a heartbeat.
+    /// Sends a request to each idle peer that has queued messages or is due for a heartbeat. While the group is steady,
+    /// repeated statuses and Raft's heartbeats wait for the next packet.
     pub(super) fn send_pending(&mut self) {
-        let pause = self.heartbeat();
-        let due: Vec<MemberId> = self
-            .peers
-            .values()
-            .filter(|peer| peer.is_idle())
-            .map(|peer| peer.id)
-            .filter(|id| {
-                self.has_pending(*id)
-                    || self
-                        .last_request
-                        .get(&id.node)
-                        .is_none_or(|at| at.elapsed() >= pause)
-            })
-            .collect();
+        let Some(local) = &self.view.local else { return };
+        let rules = local.rules.view();
+        let is_steady = rules.is_steady() && Instant::now() >= self.fast_poll_until;
+        let is_due = |id: &MemberId| {
+            let (has_messages, interval) = match is_steady {
+                true => (
+                    self.outbox.has_urgent_messages(id.node) || local.core.has_urgent_messages(*id),
+                    Duration::from_millis(rules.request_interval(id.node).0),
+                ),
+                false => (
+                    self.outbox.has_messages(id.node) || local.core.has_messages(*id),
+                    local.heartbeat(),
+                ),
+            };
+            let last = self.last_request.get(&id.node);
+            has_messages || last.is_none_or(|at| at.elapsed() >= interval)
+        };
+        let idle = self.peers.values().filter(|peer| peer.is_idle());
+        let due: Vec<MemberId> = idle.map(|peer| peer.id).filter(is_due).collect();
         for id in due {
             let Some(packet) = self.build_packet(id) else {
                 continue;
             };
-            let bytes = packet.encode();
+            let bytes = self.encode(&packet);
             self.last_request.insert(id.node, Instant::now());
             if let Some(peer) = self.peers.get_mut(&id.node) {
                 peer.send_request(&bytes);
@@ -63,13 +69,20 @@ impl Controller {
         }
     }
 
-    fn has_pending(&self, id: MemberId) -> bool {
-        self.outbox.has_messages(id.node)
-            || self
-                .view
-                .local
-                .as_ref()
-                .is_some_and(|local| local.core.has_messages(id))
+    /// A packet's bytes. Those for another region are compressed if the group has a setting about regions.
+    fn encode(&self, packet: &Packet) -> Vec<u8> {
+        let state = self.view.state().filter(|state| state.uses_regions());
+        let is_far = state
+            .zip(packet.sender().zip(packet.addressee()))
+            .is_some_and(|(state, (me, to))| {
+                let peer = self.view.peer_status.get(&to.node);
+                state.region_of(me.node) != state.region_of(to.node)
+                    && peer.is_some_and(|peer| peer.member_status.knows_regions)
+            });
+        match is_far {
+            true => packet.encode_compressed(),
+            false => packet.encode(),
+        }
     }
 
     /// Builds a packet with the pending messages and reports for a member.
@@ -119,7 +132,7 @@ impl Controller {
             match content.split_first() {
                 Some((&FROM_PEER, bytes)) => {
                     let answer = self.handle_request(bytes, actions);
-                    mailbox::respond(taken, &answer.encode());
+                    mailbox::respond(taken, &self.encode(&answer));
                 }
                 Some((&FROM_SESSION, bytes)) => {
                     let core = self.view.local.as_ref().map(|local| &local.core);

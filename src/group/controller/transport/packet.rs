@@ -1,8 +1,10 @@
 //! The control packet. Requests and responses have the same format, so messages flow both ways over a connection,
 //! whichever side opened it.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use pg_ha_compression::control::{self, PacketCodec};
 use pg_ha_failover::slots::SlotPosition;
 use pg_ha_model::group::{GroupState, MemberId};
 use pg_ha_model::{Lsn, Timeline};
@@ -13,6 +15,7 @@ use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::pg::slot::logical::LogicalSlot;
+use crate::shmem::layout::MAX_MAIL_BYTES;
 use crate::shmem::mailbox::request::MemberFault;
 
 /// The version of the packet format. A controller rejects other versions with an error message.
@@ -23,8 +26,23 @@ pub(crate) const VERSION: u32 = 1;
 pub(crate) enum DecodeError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    #[error("it could not be decompressed: {0}")]
+    Compression(#[from] pg_ha_compression::Error),
     #[error("its format version is {0}, but this server supports version {VERSION}")]
     Version(u32),
+}
+
+/// Runs `work` with this process's codec, which only a group with several regions needs.
+fn with_codec(
+    work: impl FnOnce(&mut PacketCodec) -> Result<Vec<u8>, pg_ha_compression::Error>,
+) -> Result<Vec<u8>, pg_ha_compression::Error> {
+    thread_local! {
+        static CODEC: RefCell<Option<PacketCodec>> = const { RefCell::new(None) };
+    }
+    CODEC.with_borrow_mut(|codec| match codec {
+        Some(codec) => work(codec),
+        None => work(codec.insert(PacketCodec::new()?)),
+    })
 }
 
 /// The status that a member sends with every packet.
@@ -297,8 +315,17 @@ impl Packet {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
+    /// Releases before 0.5.0 cannot read this form.
+    pub(crate) fn encode_compressed(&self) -> Vec<u8> {
+        let plain = self.encode();
+        with_codec(|codec| codec.compress(&plain)).unwrap_or(plain)
+    }
+
     pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, DecodeError> {
-        let packet: Packet = serde_json::from_slice(bytes)?;
+        let packet: Packet = match control::is_compressed(bytes) {
+            true => serde_json::from_slice(&with_codec(|codec| codec.decompress(bytes, MAX_MAIL_BYTES))?)?,
+            false => serde_json::from_slice(bytes)?,
+        };
         if packet.version != VERSION {
             return Err(DecodeError::Version(packet.version));
         }
