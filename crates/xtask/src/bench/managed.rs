@@ -246,6 +246,8 @@ impl<'a> Cluster<'a> {
         let (_, store) = self.store.as_ref().context("etcd does not run")?;
         let [server, api] = [member.port, member.port + 1].map(|port| format!("127.0.0.1:{port}"));
         let mut parameters: serde_json::Value = self.all_settings().collect();
+        // Patroni takes some of them, such as max_connections, only from its store.
+        let shared = parameters.clone();
         parameters["unix_socket_directories"] = self.directory.to_string_lossy().into();
         parameters["ssl"] = "on".into();
         for setting in ["ssl_cert_file", "ssl_key_file"] {
@@ -260,7 +262,7 @@ impl<'a> Cluster<'a> {
             "etcd3": {"host": format!("127.0.0.1:{store}")},
             "watchdog": {"mode": "off"},
             "bootstrap": {
-                "dcs": {"synchronous_mode": true, "postgresql": {"use_pg_rewind": true}},
+                "dcs": {"synchronous_mode": true, "postgresql": {"use_pg_rewind": true, "parameters": shared}},
                 "initdb": [{"encoding": "UTF8"}, {"locale": "C"}],
             },
             "postgresql": {

@@ -20,8 +20,10 @@ use crate::console::Step;
 
 /// pgbench's scales. `--small` runs a tenth of the first.
 const SCALES: [usize; 2] = [10, 100];
-/// For each unit of the scale: `shared_buffers` in MB, and the transactions between the last checkpoint and the crash.
+/// For each unit of the scale: `shared_buffers` in MB, mostly idle connections, and the transactions between the last
+/// checkpoint and the crash.
 const BUFFERS: usize = 30;
+const CONNECTIONS: usize = 3;
 const TRANSACTIONS: usize = 400;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -55,10 +57,28 @@ fn start_load(cluster: &Cluster<'_>, port: u16) -> Result<Service> {
     )
 }
 
+/// Connections that each run a query every ten seconds, and end with their server.
+fn connect_others(cluster: &Cluster<'_>, port: u16, count: usize) -> Result<Service> {
+    let script = cluster.directory.join("idle.sql");
+    std::fs::write(&script, "SELECT 1;\n\\sleep 10 s\n")?;
+    let mut pgbench = cluster.program("pgbench");
+    let source = format!("{} connect_timeout=60 application_name=idle", dsn(port));
+    pgbench.args(["-n", "-T3600", "-c", &count.to_string(), "-f"]);
+    let log = cluster.directory.join(format!("idle{port}.log"));
+    let service = Service::spawn(pgbench.arg(script).arg(source), &log)?;
+    let connected =
+        format!("SELECT count(*) = {count} FROM pg_stat_activity WHERE application_name = 'idle'");
+    wait_for(cluster, port, &connected)?;
+    Ok(service)
+}
+
 /// The write gap, and the seconds from the old primary's start until it has caught up.
 fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
     let mut cluster = Cluster::start(site, manager, &[])?;
-    cluster.settings = vec![("shared_buffers", format!("{}MB", BUFFERS * scale))];
+    cluster.settings = vec![
+        ("shared_buffers", format!("{}MB", BUFFERS * scale)),
+        ("max_connections", (100 + CONNECTIONS * scale).to_string()),
+    ];
     cluster.add_group(3)?;
     let ports: Vec<u16> = cluster.groups[0].iter().map(|member| member.port).collect();
     let old = ports[0];
@@ -80,6 +100,7 @@ fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
         format!("{} password={PASSWORD}", writer::conninfo(&hosts, DATABASE)),
         1,
     );
+    let _first_others = connect_others(&cluster, old, CONNECTIONS * scale)?;
     let _first_load = start_load(&cluster, old)?;
     wait_for(
         &cluster,
@@ -93,6 +114,7 @@ fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
     let gap = writer.take_longest_gap();
 
     let new = ports[cluster.primary(0)?];
+    let _second_others = connect_others(&cluster, new, CONNECTIONS * scale)?;
     let _second_load = start_load(&cluster, new)?;
     // The old primary may stream for a moment before it is rewound. It gets this table only afterwards.
     cluster.query(new, "CREATE TABLE after_failover ()")?;
@@ -132,8 +154,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         ));
     }
     let method = "a primary with two standbys, four busy TPC-B writers and the client of the failover benchmark. For each \
-                  unit of pgbench's scale, a server has 30 MB of `shared_buffers`, and 400 transactions follow the last \
-                  checkpoint. Then all processes of the primary are killed. It is started again once the client writes, \
+                  unit of pgbench's scale, a server has 30 MB of `shared_buffers` and 3 mostly idle connections, and 400 transactions follow the last \
+                  checkpoint. Then all processes of the primary are killed. It is started again once the clients are back, \
                   and the group is whole when it has been rewound and has caught up with the load. Patroni runs in its \
                   synchronous mode, and both replicate over TLS. Medians of alternating rounds.";
     Ok(section(Page::Scale, "rejoin", "A crash at size", method, &rows))
