@@ -15,19 +15,43 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct SiteChange {
     target: String,
     region: String,
+    /// The region's members that answered before the change.
+    present: Vec<String>,
 }
 
 impl SiteChange {
     /// None unless the target is in a region without votes.
     pub(super) fn to(session: &Session, target: Option<&str>) -> Result<Option<SiteChange>> {
         let group = GroupView::read(&session.connection)?;
-        let target = target.and_then(|name| group.member(name));
-        Ok(target
-            .filter(|target| group.is_remote(&target.region))
-            .map(|target| SiteChange {
-                target: target.name.clone(),
-                region: target.region.clone(),
-            }))
+        Ok(target.and_then(|name| SiteChange::within(&group, name)))
+    }
+
+    fn within(group: &GroupView, target: &str) -> Option<SiteChange> {
+        let target = group
+            .member(target)
+            .filter(|target| group.is_remote(&target.region))?;
+        let present = group
+            .in_region(&target.region)
+            .filter(|member| !member.is_absent());
+        Some(SiteChange {
+            target: target.name.clone(),
+            region: target.region.clone(),
+            present: present.map(|member| member.name.clone()).collect(),
+        })
+    }
+
+    /// The names of the members that are about to get a vote, or to lose theirs.
+    fn unsettled(&self, group: &GroupView) -> String {
+        // A takeover leaves all members behind for a moment. Only those that took part in it return at once.
+        let is_coming = |member: &MemberStatus| match member.is_left_behind {
+            true => self.present.contains(&member.name) && !member.awaits_rejoin(),
+            false => !member.is_absent(),
+        };
+        let is_unsettled = |member: &&MemberStatus| match member.region == self.region {
+            true => !member.votes && is_coming(member),
+            false => member.votes && group.is_remote(&member.region),
+        };
+        sites::names(group.members.iter().filter(is_unsettled))
     }
 
     /// Runs `request`, and meanwhile reports each member of the region that gets its vote.
@@ -62,12 +86,7 @@ impl SiteChange {
         output::step(&format!("- wait until region \"{}\" votes alone", self.region));
         let began = Instant::now();
         let unsettled = session.poll(|connection| {
-            let group = GroupView::read(connection)?;
-            let is_unsettled = |member: &&MemberStatus| match member.region == self.region {
-                true => !member.votes && !member.is_absent(),
-                false => member.votes && group.is_remote(&member.region),
-            };
-            let unsettled = sites::names(group.members.iter().filter(is_unsettled));
+            let unsettled = self.unsettled(&GroupView::read(connection)?);
             Ok((unsettled.is_empty() || began.elapsed() > VOTES_TIMEOUT).then_some(unsettled))
         })?;
         match unsettled.is_empty() {
@@ -77,5 +96,30 @@ impl SiteChange {
             )),
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::sites::SiteMode;
+    use crate::cluster::sites::tests::view;
+
+    #[test]
+    fn a_takeover_waits_only_for_the_neighbours_that_return_by_themselves() {
+        let before = "e1:unreachable w1:isolated w2:isolated w3:isolated w4:unreachable";
+        let change = SiteChange::within(&view(SiteMode::HomeVotes, before), "w1").unwrap();
+        let after = "w1:running w2:detached w3:detached w4:detached e1:detached";
+        let mut group = view(SiteMode::HomeVotes, after);
+        for member in &mut group.members[1..] {
+            (member.is_left_behind, member.votes) = (true, false);
+        }
+        assert_eq!(change.unsettled(&group), "\"w2\", \"w3\"");
+        group.members[2].last_error =
+            "member \"w3\" keeps 1 commit that the new primary lacks, until ha.rejoin() is called".to_owned();
+        group.members[1].is_left_behind = false;
+        assert_eq!(change.unsettled(&group), "\"w2\"");
+        group.members[1].votes = true;
+        assert_eq!(change.unsettled(&group), "");
     }
 }

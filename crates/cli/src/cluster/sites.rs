@@ -68,7 +68,8 @@ pub(crate) struct MemberStatus {
 
 impl MemberStatus {
     fn parse(row: &Value) -> MemberStatus {
-        let is_left_behind = row["state"] == "detached" && row["epoch"].is_null();
+        // A member that merely has no stream is "detached" too, but has been heard in this generation.
+        let is_left_behind = row["state"] == "detached" && row["last_seen"].is_null();
         MemberStatus {
             name: text(&row["node_name"]),
             region: text(&row["region"]),
@@ -85,6 +86,11 @@ impl MemberStatus {
 
     pub(crate) fn is_absent(&self) -> bool {
         self.is_left_behind || ["unreachable", "unknown"].contains(&self.state.as_str())
+    }
+
+    /// Whether it stays in an earlier generation until a user has decided on its lost commits.
+    pub(crate) fn awaits_rejoin(&self) -> bool {
+        self.is_left_behind && self.last_error.contains("until ha.rejoin() is called")
     }
 
     pub(crate) fn has_data(&self) -> bool {
@@ -195,6 +201,15 @@ pub(crate) mod tests {
             mode,
             members: members.split(' ').enumerate().map(member).collect(),
         }
+    }
+
+    #[test]
+    fn a_detached_member_is_left_behind_until_it_is_heard() {
+        let is_left_behind = |last_seen: Option<&str>| {
+            let row = serde_json::json!({"state": "detached", "epoch": 2, "last_seen": last_seen});
+            MemberStatus::parse(&row).is_left_behind
+        };
+        assert!(is_left_behind(None) && !is_left_behind(Some("2027-01-01T12:00:00+00:00")));
     }
 
     #[test]
