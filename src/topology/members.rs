@@ -8,12 +8,12 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::{further_database, member_id, witness};
-use crate::group::entries;
+use crate::group::{entries, lost_commits};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
 use crate::node::peer::connection::parse_dsn;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{server, spi, xact};
 use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
 use crate::shmem::{self, fence};
@@ -148,6 +148,7 @@ pub(crate) fn remove_member(node: &Node) -> SqlResult<()> {
     if node.kind == "former" {
         return Ok(());
     }
+    check_lost_commits(node)?;
     request::call_controller(
         &Request::RemoveMember {
             node_id: node.node_id.unsigned_abs(),
@@ -155,6 +156,40 @@ pub(crate) fn remove_member(node: &Node) -> SqlResult<()> {
         QUORUM_TIMEOUT,
     )
     .map(drop)
+}
+
+/// Protects a member that a forced promotion has left behind. Once it is dropped it forgets its lost commits, and is
+/// rewound if it is added again. One that does not answer can be dropped, because it may be gone for good.
+fn check_lost_commits(node: &Node) -> SqlResult<()> {
+    let name = &node.node_name;
+    let was_forced = shmem::area().is_some_and(|area| area.group.read(|group| group.generation) > 1);
+    let row = status::nodes().into_iter().find(|row| row.node_name == *name);
+    let is_left_behind = |row: &status::NodeRow| row.state == "detached" && row.last_seen.is_none();
+    let Some(row) = row.filter(|row| was_forced && node.has_data() && is_left_behind(row)) else {
+        return Ok(());
+    };
+    if let Some(error) = row
+        .last_error
+        .filter(|error| error.ends_with(lost_commits::AWAITS_REJOIN))
+    {
+        return Err(Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cannot drop node \"{name}\" because it alone has lost commits"),
+        )
+        .detail(sentence(&error))
+        .hint(format!(
+            "See ha.lost_commits there, and copy the rows that you need. Then run \"pg_ha rejoin {name}\", or stop its \
+             server, and try again."
+        )));
+    }
+    Report::new(
+        Code::ERRCODE_WARNING,
+        format!("node \"{name}\" may have commits that the primary lacks"),
+    )
+    .detail("A forced promotion has left it behind, and it has not returned since.")
+    .hint("If you need those commits, keep its files. Adding that server to the group again discards them.")
+    .warn();
+    Ok(())
 }
 
 /// Sends a changed option to the group, for `ha.node_set`. Does nothing for a node of another group.

@@ -88,14 +88,15 @@ impl Controller {
     pub(super) fn plan_restart(&self, node_name: Option<&str>, reinit: bool, patient: bool) -> RequestResult {
         let local = self.view.local.as_ref().ok_or_else(requests::no_member)?;
         let state = local.state().ok_or_else(requests::no_member)?;
+        let verb = if reinit { "reinitialize" } else { "restart" };
+        let action = node_name.map_or(format!("{verb} the group"), |name| {
+            format!("{verb} member \"{name}\"")
+        });
+        local.require_returned(&action, node_name)?;
         let only = node_name.map(|name| requests::find(name, state)).transpose()?;
         self.check_versions()?;
         let refuse = |detail: &str, hint: &str| {
-            let verb = if reinit { "reinitialize" } else { "restart" };
-            let whom = only.map_or("the group".to_owned(), |node| {
-                format!("member {}", name(state, node))
-            });
-            Err(RequestError::new("55000", format!("cannot {verb} {whom}"))
+            Err(RequestError::new("55000", format!("cannot {action}"))
                 .detail(sentence(detail))
                 .hint(hint))
         };

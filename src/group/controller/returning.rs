@@ -99,6 +99,32 @@ impl Listing {
 }
 
 impl LocalMember {
+    /// Fails if a forced promotion has left this member or the named one behind. Neither hears the other then, and the
+    /// stale one may have the only copy of some commits.
+    pub(super) fn require_returned(&self, action: &str, name: Option<&str>) -> Result<(), RequestError> {
+        let state = self.state().ok_or_else(no_member)?;
+        let returning = state
+            .members
+            .values()
+            .filter(|member| state.readmission(member.id.node).is_some());
+        let mut left_behind = returning
+            .chain(&state.detached)
+            .map(|member| member.name.as_str());
+        let stale = match self.membership.left_behind {
+            Some(_) => Some(self.membership.node_name.as_str()),
+            None => left_behind.find(|other| Some(*other) == name),
+        };
+        let Some(stale) = stale else { return Ok(()) };
+        Err(RequestError::new("55000", format!("cannot {action}"))
+            .detail(format!(
+                "A forced promotion has left member \"{stale}\" behind, and it may have commits that the new primary lacks."
+            ))
+            .hint(format!(
+                "See ha.lost_commits there, and copy the rows that you need. Then \"pg_ha rejoin {stale}\" discards those \
+                 commits and makes it a standby. If its data is gone, set it up again with \"pg_ha standby\"."
+            )))
+    }
+
     /// The rejection for a sender that has missed a takeover.
     pub(super) fn reject_stale(&self, packet: &Packet) -> PacketRejection {
         // An invitation needs it.
@@ -191,8 +217,9 @@ impl Controller {
         Err(match listed {
             None => format!("member \"{name}\" has not listed its lost commits yet"),
             Some(summary) => format!(
-                "member \"{name}\" keeps {} that the new primary lacks, until ha.rejoin() is called",
-                summary.describe()
+                "member \"{name}\" keeps {} that the new primary lacks, {}",
+                summary.describe(),
+                lost_commits::AWAITS_REJOIN
             ),
         }
         .into())

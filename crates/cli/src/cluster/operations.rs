@@ -6,6 +6,7 @@ use super::connection::Connection;
 use super::session::{POLL_INTERVAL, Session};
 use super::shard_addresses;
 use super::site_change::SiteChange;
+use super::sites::GroupView;
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -144,8 +145,11 @@ pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queu
 }
 
 pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
-    // A member cannot be dropped while commits wait for it.
-    primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
+    // A member cannot be dropped while commits wait for it. None waits for one that is left behind, which may be kept.
+    let group = GroupView::read(primary)?;
+    if !group.member(name).is_some_and(|member| member.is_left_behind) {
+        primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
+    }
     let deadline = Instant::now() + SYNC_SET_TIMEOUT;
     loop {
         match primary.execute("SELECT ha.node_drop($1)", &[&name]) {

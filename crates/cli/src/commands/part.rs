@@ -6,6 +6,7 @@
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::session::Session;
+use crate::cluster::sites::GroupView;
 use crate::cluster::{dormancy, operations, residency, shard};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -129,9 +130,16 @@ fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
         report_absent(name);
         return Ok(());
     }
+    let loss = match GroupView::read(&primary.connection)?.member(name) {
+        Some(member) if member.is_left_behind && member.has_data() => {
+            " A forced promotion has left it behind, so it may have commits that the primary lacks: see \
+             ha.lost_commits there first."
+        }
+        _ => "",
+    };
     output::confirm(
         &format!(
-            "Node \"{name}\" will be removed from group \"{}\".",
+            "Node \"{name}\" will be removed from group \"{}\".{loss}",
             primary.group
         ),
         options.yes,

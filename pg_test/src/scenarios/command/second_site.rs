@@ -151,6 +151,26 @@ fn disaster(hosts: &NetworkHosts<'_>, link: &WideLink, page: &mut Page) -> Resul
         1,
         "ha.lost_commits lists",
     )?;
+    await_value(
+        hosts,
+        4,
+        "SELECT node_name FROM ha.status WHERE last_error ~ 'keeps'",
+        "n1",
+    )?;
+    for (number, command, wanted) in [
+        (1, "pg_ha reinit n1 --yes", "pg_ha rejoin n1"),
+        (4, "pg_ha reinit n1 --yes", "pg_ha rejoin n1"),
+        (4, "pg_ha part n1", "may have commits that the primary lacks"),
+        (4, "pg_ha part n1 --yes", "it alone has lost commits"),
+    ] {
+        refused(&mut hosts.shell(number, "postgres", command)?, 1, wanted)?;
+    }
+    await_value(
+        hosts,
+        4,
+        "SELECT count(*) FROM ha.nodes WHERE options ? 'nosync'",
+        "0",
+    )?;
     page.section(hosts, "Discard the lost commits")?;
     await_value(hosts, 4, MEMBERS, "n1 n2 n3 w1* w2* w3*")?;
     hosts.until(4, "pg_ha switchover n1 --dry-run")?;

@@ -294,6 +294,11 @@ fn without_regions(stage: &Stage) -> Result<()> {
         "-1",
     )?;
     new.expect("SELECT state FROM ha.status WHERE NOT is_local", "detached")?;
+    new.rejects(
+        "SELECT ha.reinit('n1')",
+        &["55000"],
+        &["left member \"n1\" behind"],
+    )?;
     old.exec("SELECT ha.rejoin()")?;
     group::wait_streaming(&cluster, &["async"])?;
     old.eventually("SELECT count(*) FROM acknowledged", "0")
