@@ -21,6 +21,9 @@ use crate::{guc, status};
 /// Timeout for a change of primary, which may first need slot sync and a checkpoint.
 const PRIMARY_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// The settings and values under which every member needs a region.
+const REGION_SETTINGS: [(&str, &str); 2] = [("failover_scope", "region"), ("sync_region", "other")];
+
 /// Passes a message from another member's controller to the local controller and returns the response.
 pub(crate) fn control(message: &[u8]) -> SqlResult<Vec<u8>> {
     let mut content = Vec::with_capacity(message.len() + 1);
@@ -106,7 +109,7 @@ pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
         .detail("After a takeover by another region, its groups would have no common point in time.")
         .hint("Use sync_region = other, with a witness in a third region."));
     }
-    if [("failover_scope", "region"), ("sync_region", "other")].contains(&(name.as_str(), value.as_str())) {
+    if REGION_SETTINGS.contains(&(name.as_str(), value.as_str())) {
         super::members::send_own_region()?;
     }
     request::call_controller(&Request::SetSetting { name, value }, QUORUM_TIMEOUT).map(drop)
@@ -139,6 +142,14 @@ pub(crate) type SettingRow = (String, Option<String>, String, String);
 pub(crate) fn config_read() -> SqlResult<Vec<SettingRow>> {
     let rows = request::call_controller(&Request::Settings, LOCAL_TIMEOUT)?;
     serde_json::from_value(rows).map_err(unreadable)
+}
+
+/// Whether the group's votes or commits depend on its members' regions.
+pub(super) fn has_region_setting() -> SqlResult<bool> {
+    let is_on = |(name, value, ..): &SettingRow| {
+        REGION_SETTINGS.contains(&(name.as_str(), value.as_deref().unwrap_or_default()))
+    };
+    Ok(config_read()?.iter().any(is_on))
 }
 
 /// A row of `ha.history`.

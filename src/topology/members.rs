@@ -1,5 +1,6 @@
 //! Registers, changes and removes the members of the local group, in the catalog and in the group's state.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::NodeId;
@@ -7,13 +8,13 @@ use pg_ha_model::group::Entries;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
-use super::{further_database, member_id, witness};
+use super::{commands, further_database, member_id, witness};
 use crate::group::{entries, lost_commits};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
 use crate::node::peer::connection::parse_dsn;
-use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
 use crate::pg::{server, spi, xact};
 use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
 use crate::shmem::{self, fence};
@@ -130,6 +131,7 @@ fn register(local: &Node, node: &Node, kind: &'static str) -> SqlResult<i32> {
             report.log();
         }
     });
+    announce_new_region(node)?;
     let name = node.node_name.clone();
     xact::after_commit(move || {
         events::record(
@@ -141,6 +143,34 @@ fn register(local: &Node, node: &Node, kind: &'static str) -> SqlResult<i32> {
         shmem::catalog_changed();
     });
     Ok(node.node_id)
+}
+
+/// Tells the user if a member is the first of its region while a setting depends on regions. The name may be mistyped.
+fn announce_new_region(node: &Node) -> SqlResult<()> {
+    let Some(region) = &node.region else { return Ok(()) };
+    let mut others = catalog::all()?;
+    others.retain(|other| {
+        other.group_name == node.group_name && other.kind != "former" && other.node_id != node.node_id
+    });
+    let known: BTreeSet<&str> = others
+        .iter()
+        .filter_map(|other| other.region.as_deref())
+        .collect();
+    if known.is_empty() || known.contains(region.as_str()) || !commands::has_region_setting()? {
+        return Ok(());
+    }
+    let name = &node.node_name;
+    Report::new(
+        Code::ERRCODE_SUCCESSFUL_COMPLETION,
+        format!("member \"{name}\" begins the new region \"{region}\""),
+    )
+    .detail(format!("Regions of the other members: {}.", quoted_list(known)))
+    .hint(format!(
+        "If the name is mistyped, correct it with ha.node_set({}, 'region', ...).",
+        pgrx::spi::quote_literal(name)
+    ))
+    .notice();
+    Ok(())
 }
 
 /// Removes a member from the local group, for `ha.node_drop`.
@@ -218,7 +248,11 @@ pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
             .unwrap_or_default()
             .to_string(),
     };
-    set(node.node_id, option, value)
+    set(node.node_id, option, value)?;
+    match option {
+        "region" => announce_new_region(node),
+        _ => Ok(()),
+    }
 }
 
 /// Stores a member's weight in the group's state. The weight is an entry, because release 0.1.0 could not read it in a

@@ -1,5 +1,6 @@
 //! The cluster that a new server is added to, through a superuser's session on a primary.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -12,7 +13,7 @@ use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::{self, Node};
 use crate::cluster::session::Session;
-use crate::cluster::sites::SiteMode;
+use crate::cluster::sites::{GroupView, SiteMode};
 use crate::cluster::{access, shard, superuser};
 use crate::host::settings::{self, Settings};
 use crate::host::{directory, hba, machine, password};
@@ -151,19 +152,33 @@ impl Source {
         directory::write_file(&data_directory.join(FILE), raw_text::encode(&text))
     }
 
-    /// Fails if the group's settings need a region, and a new member has none.
+    /// If the group's settings need a region, fails if a new member has none, and warns of one that may be mistyped.
     pub(crate) fn require_region(&self, region: Option<&str>) -> Result<()> {
-        match SiteMode::of(self.connection()).setting() {
-            Some((name, value)) if region.is_none_or(str::is_empty) => {
-                Err(Error::new("the new member needs a region")
-                    .detail(format!(
-                        "Group \"{}\" has {name} = '{value}'.",
-                        self.session.group
-                    ))
-                    .hint("Add --region; in a container, set PG_HA_REGION."))
-            }
-            _ => Ok(()),
+        let Some((name, value)) = SiteMode::of(self.connection()).setting() else {
+            return Ok(());
+        };
+        let Some(region) = region.filter(|region| !region.is_empty()) else {
+            return Err(Error::new("the new member needs a region")
+                .detail(format!(
+                    "Group \"{}\" has {name} = '{value}'.",
+                    self.session.group
+                ))
+                .hint("Add --region; in a container, set PG_HA_REGION."));
+        };
+        let group = GroupView::read(self.connection())?;
+        let known: BTreeSet<&str> = group
+            .members
+            .iter()
+            .map(|member| member.region.as_str())
+            .collect();
+        if !known.contains(region) {
+            output::warn(&format!(
+                "this member begins the new region \"{region}\"\n    Regions of the other members: \"{}\".\n    \
+                 If the name is mistyped, correct it with ha.node_set(name, 'region', ...).",
+                Vec::from_iter(known).join("\", \"")
+            ));
         }
+        Ok(())
     }
 
     /// The connection string by which the other nodes will reach the new server.

@@ -84,7 +84,9 @@ fn two_sites(hosts: &NetworkHosts<'_>, page: &mut Page) -> Result<()> {
     )?;
     page.section(hosts, "Add the second site")?;
     hosts.run(4, "postgres", "grep 'base backup of \"n1\"' transcript")?;
+    hosts.run(4, "postgres", "grep 'begins the new region \"west\"' transcript")?;
     for number in [5, 6] {
+        hosts.run(number, "postgres", "! grep 'new region' transcript")?;
         hosts.run(number, "postgres", "grep 'base backup of \"w1\"' transcript")?;
     }
     await_value(hosts, 1, MEMBERS, EAST_VOTES)?;
