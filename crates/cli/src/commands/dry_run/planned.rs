@@ -135,6 +135,12 @@ impl Facts {
             ("Loss", "None.".to_owned()),
             ("Pause", format!("Usually under a second{distance}.{behind}")),
         ];
+        if changes_site && !self.can_fail_over_in(region) {
+            let warning = format!(
+                "Region \"{region}\" could not fail over by itself afterwards. That needs three voters, two of them with data."
+            );
+            plan.effects.push(("Warning", warning));
+        }
 
         if !target.streams() {
             let why = match target.last_error.as_str() {
@@ -157,6 +163,18 @@ impl Facts {
                 text(&row["reason"])
             ));
         }
+    }
+
+    /// Whether a region has the members to replace a primary of its own. A witness in a region without data always votes.
+    fn can_fail_over_in(&self, region: &str) -> bool {
+        let with_data = |region: &str| {
+            self.group
+                .in_region(region)
+                .filter(|member| member.has_data())
+                .count()
+        };
+        let would_vote = |member: &&MemberStatus| member.region == region || with_data(&member.region) == 0;
+        with_data(region) >= 2 && self.group.members.iter().filter(would_vote).count() >= 3
     }
 
     /// Without a working primary, the request is a failover by the majority.
@@ -248,6 +266,28 @@ mod tests {
         assert_eq!(plan.steps[0], "Give votes to region \"w\": \"w1\", \"w2\".");
         assert_eq!(plan.obstacles, ["Region \"w\" is not ready: too few members."]);
         assert_eq!(facts.plan(None).obstacles.len(), 1);
+    }
+
+    #[test]
+    fn a_site_that_is_too_small_to_fail_over_gets_a_warning() {
+        for (others, witnesses, is_warned) in [
+            ("", "", true),
+            (" w2:streaming", "", true),
+            (" w2:streaming w3:streaming", "", false),
+            (" w2:streaming x1:running", "x1", false),
+            (" w2:streaming e2:running", "e2", true),
+            (" w2:running x1:running", "w2 x1", true),
+        ] {
+            let mut facts = facts(SiteMode::HomeVotes, &format!("e1:running w1:streaming{others}"));
+            for member in &mut facts.group.members {
+                if witnesses.contains(member.name.as_str()) {
+                    member.role = "witness".to_owned();
+                }
+            }
+            let plan = facts.plan(facts.group.member("w1"));
+            let has_warning = plan.effects.iter().any(|(label, _)| *label == "Warning");
+            assert_eq!((has_warning, plan.obstacles.len()), (is_warned, 0), "{others}");
+        }
     }
 
     #[test]
