@@ -19,12 +19,12 @@ fn readiness(row: &RegionRow) -> Check {
         (None, _) => "an unknown number of commits".to_owned(),
     };
     Check::new(
-        format!("region \"{}\": ready", row.region),
+        format!("region \"{}\": readiness", row.region),
         row.obstacle.is_none(),
-        format!(
-            "{}; a takeover would lose {loss}",
-            row.obstacle.as_deref().unwrap_or("ready")
-        ),
+        match &row.obstacle {
+            Some(obstacle) => format!("not ready: {obstacle}; a takeover would lose {loss}"),
+            None => format!("ready; a takeover would lose {loss}"),
+        },
         "a region that could take over",
         "Check the link between the sites, and that region's members in ha.status. ha.status_regions shows what it lacks. \
          It catches up by itself once the cause is removed.",
