@@ -105,10 +105,15 @@ impl Controller {
         let state = self.view.state()?;
         let status = &self.view.peer_status.get(&node)?.member_status;
         (!status.can_read(state)).then(|| {
+            let setting = state.settings.region_setting();
             format!(
-                "node {} runs pg_ha {}, which cannot read this group's state; upgrade that member",
+                "node {} runs pg_ha {}, which {}; upgrade that member{}",
                 self.names.of(node),
-                status.extension_version
+                status.extension_version,
+                entries::UNREADABLE,
+                setting.map_or_else(String::new, |setting| format!(
+                    ", since {setting} needs 0.5.0 or later"
+                ))
             )
         })
     }

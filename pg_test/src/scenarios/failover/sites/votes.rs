@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::{EAST, Layout, Sites, WEST};
-use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
+use crate::harness::{group, wait};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::client::Writer;
 
@@ -191,9 +191,15 @@ fn beside_release(stage: &Stage) -> Result<()> {
     one.exec("SELECT ha.config_set('failover_scope', 'region')")?;
 
     join(three)?;
-    let finding =
-        "SELECT found LIKE '%upgrade that member%' FROM ha.doctor() WHERE check_name = 'member \"n3\"'";
-    one.eventually(finding, "t")?;
+    let error = "SELECT last_error ~ '0.4.0.*upgrade that member.*failover_scope = region needs 0.5.0' \
+                   FROM ha.status WHERE node_name = 'n3'";
+    let finding = "SELECT ok, found ~ 'upgrade that member', hint ~ 'Install' FROM ha.doctor() \
+                    WHERE check_name = 'member \"n3\"'";
+    one.eventually(error, "t")?;
+    two.eventually(error, "t")?;
+    wait::holds("no other error hides the cause", Duration::from_secs(4), || {
+        one.expect(finding, "f | t | t")
+    })?;
     one.expect(VOTERS, "n1 n2")?;
     upgrade(three)?;
     one.eventually(VOTERS, "n1 n2 n3")
