@@ -973,6 +973,15 @@ CREATE TABLE ha.woken_sequences (
 );
 COMMENT ON TABLE ha.woken_sequences IS 'internal: how waking found each sequence, so that dissolving can restore it';
 
+-- Switchover --------------------------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.switchover(name, timestamptz) IS
+    'makes target the primary (NULL: the best standby) without data loss or a rewind, and returns a description of '
+    'the outcome. It runs now, or at the time given in at. It waits until the logical slots are synchronized to the '
+    'target, and fails if they are not. Under failover_scope = region, a target in another region takes the votes '
+    'there. A call with at => ''infinity'' cancels a scheduled switchover; if there is none, it withdraws a switch of '
+    'regions that is still moving its votes';
+
 -- Forced promotion --------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.explain_promotion(OUT kind text, OUT message text) RETURNS SETOF record
