@@ -1,13 +1,13 @@
 //! Options, outputs and errors of a Raft member.
 
-use pg_ha_model::group::{Command, MemberId};
+use pg_ha_model::group::{Command, GroupState, MemberId};
 use pg_ha_model::wire::WireError;
 use thiserror::Error;
 
-use crate::apply::CommandError;
+use crate::apply::{CommandError, apply};
 use crate::record::Record;
 
-/// Raft's timing and log compaction. They should be the same on all members.
+/// Raft's timing, log compaction and state machine. They should be the same on all members.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Ticks between a leader's heartbeats, at least 1.
@@ -20,6 +20,8 @@ pub struct Options {
     pub compact_after: u64,
     /// The only group that a member without state may join. None: the first that contacts it.
     pub group: Option<u64>,
+    /// The state machine. Only the simulation passes another than [`apply()`], to break one of its rules.
+    pub apply: fn(&mut GroupState, &Command) -> Result<(), CommandError>,
 }
 
 impl Default for Options {
@@ -30,6 +32,7 @@ impl Default for Options {
             spread_ticks: 2,
             compact_after: 1000,
             group: None,
+            apply,
         }
     }
 }

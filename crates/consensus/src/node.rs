@@ -7,7 +7,6 @@ use pg_ha_model::group::{Command, GroupState, MEMBERS_MAX, Member, MemberId};
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry as RaftEntry, EntryType, Message, MessageType};
 use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole};
 
-use crate::apply::apply;
 use crate::encoding::{decode_command, decode_state, encode_command};
 use crate::event::{Applied, ConsensusError, Envelope, Options, Output, Persist};
 use crate::fragment::PAYLOAD_MAX_BYTES;
@@ -141,7 +140,7 @@ impl Consensus {
             }
             let command = decode_command(&entry.command)?;
             let has_effect = entry.membership || membership(&command).is_none();
-            if has_effect && apply(&mut state, &command).is_ok() {
+            if has_effect && (self.options.apply)(&mut state, &command).is_ok() {
                 states.push(state.clone());
             }
         }
@@ -214,7 +213,7 @@ impl Consensus {
         let bytes = encode_command(command);
         let state = self.state.as_ref().ok_or(ConsensusError::NoLeader)?;
         // Fail at once if the local state already rejects the command.
-        apply(&mut state.clone(), command)?;
+        (self.options.apply)(&mut state.clone(), command)?;
         if self.raft.raft.state != StateRole::Leader {
             let to = self
                 .leader()
@@ -591,7 +590,7 @@ impl Consensus {
             // raft made an ordinary entry of it, since another change was under way: it has no effect.
             return Ok(());
         }
-        let rejected = apply(state, &command).err();
+        let rejected = (self.options.apply)(state, &command).err();
         if let (Some(change), None) = (change, &rejected) {
             self.raft.apply_conf_change(&change).map_err(raft_error)?;
             if let Command::RenewMember(old) = &command

@@ -1,6 +1,24 @@
 //! Breakages: rules that are broken on purpose, to prove that the simulation detects it. Each is a guarantee that the
 //! extension gives to the pure crates, or one of their own rules.
 
+use pg_ha_consensus::{CommandError, apply};
+use pg_ha_model::group::{Command, GroupState};
+
+/// The state machine of [`Breakage::DemotesSyncStandby`], in which a demotion does not see the sync rules' standbys.
+pub(super) fn apply_without_sync_condition(
+    state: &mut GroupState,
+    command: &Command,
+) -> Result<(), CommandError> {
+    if !matches!(command, Command::DemoteVoter(_)) {
+        return apply(state, command);
+    }
+    let coverage = state.coverage.clone();
+    state.coverage.iter_mut().for_each(|rule| rule.standbys.clear());
+    let outcome = apply(state, command);
+    state.coverage = coverage;
+    outcome
+}
+
 /// A rule to break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breakage {
@@ -43,11 +61,13 @@ pub enum Breakage {
     /// The leader confirms the voters in the primary's place, so the next vote moves before the primary has applied the
     /// last move.
     UnconfirmedVotes,
+    /// The log demotes a voter although a sync rule names it, and the leader asks for that.
+    DemotesSyncStandby,
 }
 
 impl Breakage {
     /// Those that only a history on two sites can show.
-    pub const OF_SITES: [Breakage; 1] = [Breakage::UnconfirmedVotes];
+    pub const OF_SITES: [Breakage; 2] = [Breakage::UnconfirmedVotes, Breakage::DemotesSyncStandby];
 
     /// All others that are broken.
     pub const ALL: [Breakage; 17] = [

@@ -12,7 +12,7 @@ use pg_ha_model::group::{
 };
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
-use super::breakage::Breakage;
+use super::breakage::{Breakage, apply_without_sync_condition};
 use super::check::{Ack, Checks};
 use super::disk::Disk;
 use super::network::{Network, Packet, Payload};
@@ -178,6 +178,9 @@ impl Node {
         self.pending = None;
         if self.stateless {
             return;
+        }
+        if env.broken == Breakage::DemotesSyncStandby {
+            self.options.apply = apply_without_sync_condition;
         }
         let started = self.disk.read().and_then(|records| {
             Consensus::start(self.member, self.options, records).map_err(|error| error.to_string())
@@ -423,6 +426,12 @@ impl Node {
             && let Some(command) = state.confirm_voters().filter(|_| now_seen.1)
         {
             self.propose(command);
+        }
+        if env.broken == Breakage::DemotesSyncStandby && now_seen.1 {
+            let mut surplus = state.voters().filter(|member| !state.should_vote(member));
+            if let Some(member) = surplus.find(|member| state.is_in_sync_rule(member.id.node)) {
+                self.propose(Command::DemoteVoter(member.id));
+            }
         }
         let input = Input::Group {
             state: Box::new(state),
