@@ -61,4 +61,52 @@ mod tests {
         };
         assert_eq!([1, 2, 3, 4, 5, 6].map(of_first_server), [24, 24, 24, 8, 8, 8]);
     }
+
+    /// Each letter is a member's region. A capital is a witness.
+    fn topology(regions: &str, local: u32) -> Topology {
+        let member = |(id, region): (u32, char)| Member {
+            id,
+            region: region.to_ascii_lowercase().to_string(),
+            role: if region.is_uppercase() {
+                Role::Witness
+            } else {
+                Role::Standby
+            },
+            ..Member::default()
+        };
+        Topology {
+            local,
+            home_region: Some("e".to_owned()),
+            members: (1..).zip(regions.chars()).map(member).collect(),
+            ..Topology::default()
+        }
+    }
+
+    #[test]
+    fn the_shares_of_all_routers_nearly_fill_a_server_and_never_exceed_it() {
+        for regions in ["eee", "ew", "eeew", "eeewww", "eewwX", "eeeEww", "eeewwss"] {
+            let servers = (1..)
+                .zip(regions.chars())
+                .filter(|(_, region)| region.is_lowercase());
+            let servers: Vec<u32> = servers.map(|(id, _)| id).collect();
+            for server in &servers {
+                let share = |local: &u32| by_region(&topology(regions, *local), 87)[server];
+                let total: usize = servers.iter().map(share).sum();
+                assert!((80..=87).contains(&total), "{regions}: {total} on {server}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_guest_takes_a_share_and_a_group_without_a_home_region_has_none() {
+        let mut topology = topology("eeewww", 1);
+        assert_eq!(
+            by_region(&topology, 87).into_values().collect::<Vec<_>>(),
+            [21, 21, 21, 7, 7, 7]
+        );
+        topology.guests = vec!["other".to_owned()];
+        assert_eq!(by_region(&topology, 87)[&1], 17);
+        topology.home_region = None;
+        assert!(by_region(&topology, 87).is_empty());
+    }
 }

@@ -32,8 +32,21 @@ fn archive(stage: &Stage) -> Result<()> {
     let (old, new) = (sites.node("e1")?, sites.node("w1")?);
     let test = Backed::around(sites.cluster.clone(), DIRECTORY)?;
     old.exec("CREATE TABLE t (id serial)")?;
+    // The west is not ready while only the east would archive.
+    let set_command = |command: &str| {
+        old.configure(&[("archive_command", command)])?;
+        old.exec("SELECT pg_reload_conf()")
+    };
+    let readiness = "SELECT ready, reason ~ 'would archive WAL' FROM ha.status_regions WHERE region = 'west'";
+    set_command("false")?;
+    old.eventually(readiness, "f | t")?;
+    let finding =
+        "SELECT ok, found ~ '^not ready' FROM ha.doctor() WHERE check_name = 'region \"west\": readiness'";
+    old.eventually(finding, "f | t")?;
+    set_command("")?;
     test.configure("NULL, retention => '1 s'")?;
     test.backup()?;
+    old.eventually(finding, "t | f")?;
     old.expect("SELECT node_name FROM ha.backups", "e1")?;
     archive_row(old)?;
     new.eventually("SELECT count(*) FROM t", "1")?;

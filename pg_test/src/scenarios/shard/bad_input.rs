@@ -88,6 +88,10 @@ fn bad_input(stage: &Stage) -> Result<()> {
     other.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     unfit("0A000", "quorum")?;
     other.exec("SELECT ha.config_set('sync_policy', 'quorum')")?;
+    other.exec("SELECT ha.node_set('n2', 'region', 'east')")?;
+    other.exec("SELECT ha.config_set('failover_scope', 'region')")?;
+    unfit("0A000", "'failover_scope', 'group'")?;
+    other.exec("SELECT ha.config_set('failover_scope', 'group')")?;
 
     // A member that is only registered has its name already.
     let dsn = format!("host=127.0.0.1 port={} dbname=demo user=postgres", free_port()?);
@@ -148,8 +152,19 @@ fn bad_input(stage: &Stage) -> Result<()> {
             "0A000",
             "synchronous",
         ),
+        (
+            "SELECT ha.config_set('failover_scope', 'region')",
+            "0A000",
+            "sync_region",
+        ),
     ] {
         refused(coordinator, statement, sqlstate, advice)?;
     }
+    refused(
+        other,
+        "SELECT ha.config_set('failover_scope', 'region')",
+        "0A000",
+        "sync_region",
+    )?;
     refused(other, "SELECT ha.shard_rebalance()", "55000", "n1")
 }
