@@ -98,6 +98,25 @@ fn health(node: &Node, path: &str) -> Result<String> {
     Ok(response.split(' ').nth(1).unwrap_or_default().to_owned())
 }
 
+/// Checks that a router does not refuse and accept its clients in turns.
+fn expect_steady_router(node: &Node) -> Result<()> {
+    let changes = || -> Result<usize> {
+        Ok(node
+            .log_since(0)?
+            .matches("clients of the read-write port")
+            .count())
+    };
+    let before = changes()?;
+    wait::holds("the router is steady", Duration::from_secs(10), || {
+        let count = changes()? - before;
+        ensure!(
+            count <= 1,
+            "it has begun or ceased to refuse clients {count} times"
+        );
+        Ok(())
+    })
+}
+
 /// Commits of every kind, across two checkpoints, each after a segment switch.
 fn write_lost_commits(primary: &Node) -> Result<()> {
     let mut session = primary.session()?;
@@ -225,7 +244,10 @@ fn takeover(stage: &Stage) -> Result<()> {
 }
 
 fn two_operators(stage: &Stage) -> Result<()> {
-    let sites = Sites::start(stage, layout(1, 2))?;
+    let sites = Sites::start_with(stage, layout(1, 2), |plan| {
+        plan.with("ha.router", "transaction")
+            .with("ha.router_refuse_after", "2s")
+    })?;
     let (old, west) = (sites.node("e1")?, sites.site(WEST));
     old.exec("INSERT INTO acknowledged VALUES (-1)")?;
     wait_replayed(old, &west)?;
@@ -264,6 +286,8 @@ fn two_operators(stage: &Stage) -> Result<()> {
         "the west still writes"
     );
     old.eventually("SELECT count(*) FROM ha.status WHERE state = 'streaming'", "1")?;
+    // Its router has outlived the restart as a standby, and reaches the east although its controller does not.
+    expect_steady_router(new)?;
     new.exec("SELECT ha.rejoin()")?;
     sites.wait_steady()?;
     for node in sites.with_data() {
