@@ -987,9 +987,6 @@ COMMENT ON FUNCTION ha.switchover(name, timestamptz) IS
 CREATE FUNCTION ha.explain_promotion(OUT kind text, OUT message text) RETURNS SETOF record
     LANGUAGE c VOLATILE PARALLEL RESTRICTED ROWS 6 SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'explain_promotion_wrapper';
-COMMENT ON FUNCTION ha.explain_promotion() IS
-    'what ha.promote(force => true) would do on this member now; changes nothing. kind is step, loss, warning, or '
-    'obstacle if the call would be refused';
 REVOKE ALL ON FUNCTION ha.explain_promotion() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.explain_promotion() TO pg_monitor;
 
@@ -1016,6 +1013,125 @@ COMMENT ON COLUMN ha.lost_commits.top_xid IS 'the top-level transaction; the sam
 COMMENT ON COLUMN ha.lost_commits.database IS 'the database in which it ran; NULL if that no longer exists';
 REVOKE ALL ON ha.lost_commits FROM PUBLIC;
 GRANT SELECT ON ha.lost_commits TO pg_monitor;
+
+-- Result columns of functions ---------------------------------------------------------------------------------
+
+-- PostgreSQL has no comment on a result column. Each line after the first of these comments describes one, and
+-- `cargo xtask docs` makes a table of them. The E of the first literal holds for those that continue it.
+
+COMMENT ON FUNCTION ha.doctor() IS
+   E'checks this server''s configuration and health and its connection to each known peer; on a primary it includes '
+    'the findings of the other members. Returns one row per check'
+    '\ncheck_name: what was checked, with the name of the member, node or subscription that it concerns'
+    '\nok: false if the check has failed, which is called a finding'
+    '\nfound: what the check has found'
+    '\nwanted: what it expects'
+    '\nhint: what to do about a finding; NULL if there is no advice';
+COMMENT ON FUNCTION ha.explain_failover() IS
+   E'returns one row per member: whether it could be promoted now and why, according to this member''s information'
+    '\nnode_name: the name of the member'
+    '\neligible: true if it could be promoted now'
+    '\nreason: why it could or could not. On the primary, this includes what ha.doctor() finds on an eligible member'
+    '\ntimeline: the timeline of its WAL; NULL if unknown'
+    '\nflush_lsn: the end of the WAL that it has on disk; NULL if unknown'
+    '\nbytes_behind: the bytes of WAL that it lacks, up to the furthest position of the primary that any member '
+    'knows; NULL if unknown'
+    '\npriority: its priority, as set with ha.node_set(); a higher one is preferred';
+COMMENT ON FUNCTION ha.explain_promotion() IS
+   E'says what ha.promote(force => true) would do on this member now; changes nothing'
+    '\nkind: step (one thing that the call would do, in order), loss (the commits that may be lost), warning, or '
+    'obstacle (a reason for which the call would be refused)'
+    '\nmessage: the step, loss, warning or obstacle, in words';
+COMMENT ON FUNCTION ha.explain_join() IS
+   E'lists what a join of another group would mean for this database, with one row per object'
+    '\neffect: blocks (the join would be refused), changes (this database will behave differently), leaves (the data '
+    'will be sent to the new group) or stays local (it will not be replicated)'
+    '\ndescription: what will happen, in words'
+    '\nobject: the table, sequence or other object that it concerns; NULL if it concerns no single object';
+COMMENT ON FUNCTION ha.node_info() IS
+   E'returns one row about the local node. Raises an error if the database is not a node'
+    '\nnode_id: the node''s id, from 1 to 1023'
+    '\nnode_name: the node''s name'
+    '\ngroup_name: the group that the node belongs to'
+    '\nsystem_identifier: PostgreSQL''s system identifier of the server, which standbys share with their primary'
+    '\ndbname: the name of this database'
+    '\nextension_version: the version of the extension in this database. The library can be newer until ALTER '
+    'EXTENSION pg_ha UPDATE'
+    '\nprotocol_version: the highest version of the change stream''s protocol that the library supports';
+COMMENT ON FUNCTION ha.copy_states() IS
+   E'returns one row per running table copy'
+    '\nsubscription_id: the id of the subscription that copies the table'
+    '\ntable_id: the id of the table''s row in ha.subscription_tables. It is not the table''s OID'
+    '\nphase: starting, copying, indexing (all rows have arrived) or catchup (the changes since the copy began are '
+    'being applied)'
+    '\ncopy_rows: the rows copied so far'
+    '\ncopy_bytes: the bytes of table data copied so far'
+    '\nstarted_at: when the copy began'
+    '\npid: the process id of the tablesync worker, which may copy several tables; NULL until it has started';
+COMMENT ON FUNCTION ha.repset_add_tables(name, text) IS
+   E'adds every table that matches a psql pattern to a replication set. If the set replicates updates or deletes, '
+    'tables without a key are added to default_insert_only instead in schema mode manual. Returns one row per table'
+    '\nrelation: the table. A partition has no row if its root matches too'
+    '\nset_name: the set that the table is in now; NULL if it was skipped'
+    '\nreason: what was done: added, already in the set, or skipped, with the cause. It also says if only inserts are '
+    'sent';
+COMMENT ON FUNCTION ha.sub_show_status(name) IS
+   E'returns the status and configuration of one subscription, or of all if the name is NULL'
+    '\nsubscription_name: the name of the subscription'
+    '\nstatus: initializing, copying, replicating, waiting, disabled, down (the provider is unreachable) or failed, '
+    'as in ha.status_subscriptions, whose last_error has the cause'
+    '\nprovider_node: the member of the provider''s group that sends the changes, or last did'
+    '\nprovider_dsn: the connection string that currently reaches the provider, with the password masked'
+    '\nslot_name: the subscription''s replication slot on the provider'
+    '\nreplication_sets: the provider''s replication sets whose changes the subscription receives'
+    '\nforward_origins: the other nodes whose changes the provider passes on, or {all}; empty if it sends only its '
+    'own';
+COMMENT ON FUNCTION ha.sub_show_table(name, regclass) IS
+   E'returns how far a subscription has got with the copy of a table'
+    '\nnspname: the table''s schema'
+    '\nrelname: the table''s name'
+    '\nstatus: initializing, copying, catchup, replicating or failed. A table for which no copy was requested is '
+    'replicating';
+COMMENT ON FUNCTION ha.check_foreign_keys(regclass) IS
+   E'returns the rows of this node that violate a foreign key from or to the relation (NULL: of any table). It reads '
+    'the tables with the caller''s privileges'
+    '\nrelation: the table that has the foreign key and the row'
+    '\nconstraint_name: the name of the foreign key'
+    '\nkey: the values of the row''s primary key and of its foreign key';
+COMMENT ON FUNCTION ha.exception_retry(bigint) IS
+   E'retries the quarantined transaction that contains the exception, or all pending ones in commit order if '
+    'exception_id is NULL, and returns one row per transaction. Each is applied in its own transaction with its '
+    'original origin and commit timestamp, so newer rows are not overwritten. Do not call it from a transaction that '
+    'holds locks on the affected tables'
+    '\nexception_id: the id that was passed, or else that of one of the transaction''s changes in ha.exceptions'
+    '\nok: true if the transaction is applied, by this call or earlier'
+    '\nmessage: applied, or it was applied before; otherwise the error, or why it was not retried';
+COMMENT ON FUNCTION ha.table_diff(regclass, name) IS
+   E'compares a table (NULL: all replicated tables) with another node (NULL: all) while they are in use, and returns '
+    'the rows that differ. A change that is still on its way is no difference. The caller must be able to read the '
+    'table on both nodes'
+    '\nrelation: the table'
+    '\nnode_name: the other node'
+    '\nkind: missing_local (only the other node has the row), missing_remote (only this node has it), differs, or '
+    'undecided (it was never seen equal, but kept changing)'
+    '\nkey: the values of the row''s key; NULL if the table has none'
+    '\nlocal_row: the row on this node; NULL if it is missing here'
+    '\nremote_row: the row on the other node; NULL if it is missing there';
+COMMENT ON FUNCTION ha.table_repair(regclass, name, boolean) IS
+   E'makes a table equal on all nodes, or with dry_run only returns what it would do. With a source, that node''s '
+    'rows win. Without one, the newer of two rows wins and missing rows are skipped. A concurrent write is never '
+    'replaced. The repair commits on each node; a rollback does not undo it'
+    '\nnode_name: the node on which the row is changed'
+    '\nkey: the values of the row''s key'
+    '\naction: insert, update or delete. For a row that is left alone it is skip, with the cause: needs a source, '
+    'undecided, or changed meanwhile';
+COMMENT ON FUNCTION ha.schema_diff(name) IS
+   E'returns the objects that differ between this database and the group of a node, or all other groups. Compares '
+    'names, types, kinds, owners, privileges, comments, options and definitions'
+    '\nnode_name: the other node'
+    '\nobject: the kind and name of the object, such as "column public.orders.total"'
+    '\ndifference: how it differs, such as "is integer here, but bigint there". Here means this node, and there the '
+    'other';
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

@@ -73,13 +73,19 @@ const LINE_WIDTH: usize = 100;
 /// The generated files, each with its path in the repository.
 pub(super) fn render(instance: &Instance, major: Major) -> Result<Vec<(String, String)>> {
     check_examples(instance)?;
-    let objects: Vec<Value> = serde_json::from_str(&instance.sql(DATABASE, include_str!("catalog.sql"))?)?;
+    let mut objects: Vec<Value> =
+        serde_json::from_str(&instance.sql(DATABASE, include_str!("catalog.sql"))?)?;
     if let Some(object) = objects.iter().find(|object| subject_of(object).is_none()) {
         bail!(
             "ha.{} has no page; add it to SUBJECTS in {}",
             text(&object["name"]),
             file!()
         );
+    }
+    for object in &mut objects {
+        if object["kind"] == "function" && subject_of(object) != Some(INTERNAL) {
+            describe_result(object)?;
+        }
     }
     let mut contents = vec![
         "# SQL reference".to_owned(),
@@ -107,6 +113,22 @@ pub(super) fn render(instance: &Instance, major: Major) -> Result<Vec<(String, S
     }
     pages.push(("docs/reference/sql.md".to_owned(), contents.join("\n\n") + "\n"));
     Ok(pages)
+}
+
+/// Moves the lines `COLUMN: description` from a function's comment to its result columns, each of which needs one.
+fn describe_result(function: &mut Value) -> Result<()> {
+    let name = text(&function["name"]).to_owned();
+    let comment = text(&function["comment"]).to_owned();
+    let mut lines: Vec<&str> = comment.lines().collect();
+    for column in function["columns"].as_array_mut().into_iter().flatten() {
+        let start = format!("{}: ", text(&column["name"]));
+        let Some(index) = lines.iter().position(|line| line.starts_with(&start)) else {
+            bail!("the comment on ha.{name}() needs a line that begins with \"{start}\"");
+        };
+        column["comment"] = lines.remove(index).strip_prefix(&start).into();
+    }
+    function["comment"] = lines.join(" ").into();
+    Ok(())
 }
 
 /// Has the server resolve the functions, arguments and columns of each example.
@@ -255,6 +277,20 @@ mod tests {
                 "Granted to `pg_monitor`."
             ]
         );
+    }
+
+    #[test]
+    fn each_result_column_takes_its_line_of_the_comment() {
+        let function = |comment: &str| json!({"name": "f", "comment": comment, "columns": [{"name": "a"}, {"name": "b"}]});
+        let mut described = function("lists rows\nb: second\na: first: of two");
+        describe_result(&mut described).unwrap();
+        assert_eq!(described["comment"], "lists rows");
+        assert_eq!(
+            described["columns"],
+            json!([{"name": "a", "comment": "first: of two"}, {"name": "b", "comment": "second"}])
+        );
+        let error = describe_result(&mut function("lists rows\na: first")).unwrap_err();
+        assert!(error.to_string().contains("\"b: \""), "{error}");
     }
 
     #[test]
