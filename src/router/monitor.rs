@@ -89,7 +89,8 @@ const VIEWS: &[Section] = &[
     ),
     (
         "regions",
-        "SELECT region, bytes_behind, extract(epoch FROM time_behind) AS seconds_behind, reason IS NULL AS ready \
+        "SELECT region, relay, bytes_behind, extract(epoch FROM time_behind) AS seconds_behind, \
+                reason IS NULL AS ready, reason \
            FROM ha.region_states() WHERE is_remote",
     ),
     (
