@@ -280,15 +280,20 @@ fn two_operators(stage: &Stage) -> Result<()> {
     new.exec("INSERT INTO acknowledged VALUES (-5)")?;
     sites.heal();
     let lost = "SELECT id FROM acknowledged WHERE xmin IN (SELECT xid FROM ha.lost_commits) ORDER BY id";
-    new.eventually(lost, "-5\n-3")?;
+    old.eventually("SELECT count(*) FROM ha.status WHERE state = 'streaming'", "1")?;
+    // The old primary, unless its standby has got all of its WAL and has the lower id.
+    let waiting = "SELECT node_name FROM ha.status WHERE last_error LIKE '%keeps%'";
+    let keeper = wait::until("one member keeps the lost commits", TIMEOUT, || {
+        Ok(Probe::Ready(sites.node(&old.text(waiting)?)?))
+    })?;
+    keeper.eventually(lost, "-5\n-3")?;
     ensure!(
         new.exec("INSERT INTO acknowledged VALUES (-6)").is_err(),
         "the west still writes"
     );
-    old.eventually("SELECT count(*) FROM ha.status WHERE state = 'streaming'", "1")?;
-    // Its router has outlived the restart as a standby, and reaches the east although its controller does not.
-    expect_steady_router(new)?;
-    new.exec("SELECT ha.rejoin()")?;
+    // A router that has outlived a restart as a standby reaches the east, although its controller does not.
+    expect_steady_router(keeper)?;
+    keeper.exec("SELECT ha.rejoin()")?;
     sites.wait_steady()?;
     for node in sites.with_data() {
         node.eventually("SELECT id FROM acknowledged ORDER BY id", "-4\n-2\n-1")?;
