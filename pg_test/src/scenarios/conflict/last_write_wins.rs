@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_lww_in_turn",
         "nodes that change a row alternately, each having seen the other's change, report false conflicts",
         alternating,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "conflict_lww_three_nodes",
         "with three nodes the order of arrival decides who wins",

@@ -60,7 +60,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two nodes empty a table of counters at once, and what one of them counts afterwards is gone \
          there",
         truncated_twice,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_beside_quarantine",
         "a change of one node waits in quarantine, and changes that others make in turn are reported as \

@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_unique_altered",
         "a table is altered while the row that waits is deleted, and the row comes back on that node",
         altered,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_c8_two_constraints",
         "one row wants values of two others, and each node keeps another one of the three",
@@ -52,7 +53,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_unique_bound",
         "more rows are parked than ha.max_waiting_rows allows, or the row that exceeds the limit is lost",
         bound,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_unique_crash",
         "rows that wait are lost with a crash, or missing in a copy",

@@ -27,12 +27,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "mixed_sets_drops",
         "a node or subscription is dropped half: others still need it, or its slot keeps WAL for ever",
         drops,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "mixed_sets_rebuilt_node",
         "a node re-created under an old id inherits the old server's WAL positions, and its rows are skipped",
         rebuilt_node,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v int); CREATE TABLE b (id int PRIMARY KEY, v int);

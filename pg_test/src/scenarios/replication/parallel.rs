@@ -15,8 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "parallel_equals_serial",
         "under kills, four writers leave other rows, conflicts or another order of commits than one applier",
         equals_serial,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "parallel_backlog",
         "a backlog stays serial, a session deadlocks with the writers, or the subscription's limit is ignored",

@@ -43,7 +43,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a row of a prepared transaction that has to be asked for from the provider, where it is not \
          committed yet, is left out",
         values,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_cannot",
         "what this server cannot prepare, or not any more of, stops the stream before the end of what \
@@ -56,13 +57,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "of several equal rows a prepared transaction holds one, and the next change of another waits \
          for it, and so does its own end",
         alike,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_sums",
         "a trigger of the subscriber's writes a row for every change, which a prepared transaction then \
          holds against all others",
         sums,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_ways",
         "after a PREPARE that may come by another subscription too, that one waits until more is \
