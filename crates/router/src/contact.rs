@@ -31,8 +31,20 @@ struct State {
     controller_seen_at: i64,
     /// When that last changed, and the members to ask if it stays. None once they are being asked.
     heard: Option<(Instant, BTreeMap<u32, String>)>,
-    /// When the last news of the majority came, and for how long it had been silent then.
+    /// When the controller's last news of the majority came, and for how long that had been silent then.
     majority: Option<(Instant, Duration)>,
+    /// When another member last showed the router a majority.
+    answered_at: Option<Instant>,
+}
+
+impl State {
+    /// For how long neither the controller nor the router has reached a majority. They can disagree for good: a member
+    /// that a forced promotion has left behind is heard by nobody, while its router follows the new primary.
+    fn silence(&self) -> Option<Duration> {
+        let of_controller = self.majority.map(|(at, before)| before + at.elapsed());
+        let of_router = self.answered_at.map(|at| at.elapsed());
+        of_controller.into_iter().chain(of_router).min()
+    }
 }
 
 impl Contact {
@@ -67,7 +79,7 @@ impl Contact {
     pub(crate) fn note_answer(&self, topology: &Topology) {
         let reached = topology.members.iter().filter(|member| member.reachable).count();
         if topology.primary.is_some() || 2 * reached > topology.members.len() {
-            lock(&self.0).majority = Some((Instant::now(), Duration::ZERO));
+            lock(&self.0).answered_at = Some(Instant::now());
         }
     }
 
@@ -93,11 +105,7 @@ impl Contact {
             fence(&mut topology);
         }
         let limit = Duration::from_millis(host.config().refuse_after_ms);
-        if !limit.is_zero()
-            && state
-                .majority
-                .is_some_and(|(at, before)| before + at.elapsed() >= limit)
-        {
+        if !limit.is_zero() && state.silence().is_some_and(|silence| silence >= limit) {
             cut_off(&mut topology);
         }
         match (host.topology().is_cut_off, topology.is_cut_off) {
@@ -133,5 +141,28 @@ fn cut_off(topology: &mut Topology) {
         member.reachable &= Some(member.id) != primary;
         // The read port goes on with the rows that are here.
         member.readable |= member.id == local && member.role != Role::Witness && !has_readers;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_controller_without_a_majority_does_not_undo_the_answer_of_another_member() {
+        let (contact, hour) = (Contact::default(), Duration::from_secs(3600));
+        let is_cut_off_after_status = |seen_at| {
+            let mut status = Status::default();
+            status.server.controller_seen_at = seen_at;
+            status.group.cut_off_ms = hour.as_millis() as u64;
+            assert!(contact.note_status(&status));
+            lock(&contact.0).silence().unwrap() >= hour
+        };
+        assert!(is_cut_off_after_status(1));
+        contact.note_answer(&Topology {
+            primary: Some(4),
+            ..Topology::default()
+        });
+        assert!(!is_cut_off_after_status(2));
     }
 }
