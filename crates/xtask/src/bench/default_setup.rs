@@ -30,25 +30,23 @@ pub(super) fn plain(site: &Site<'_>, name: &str, wal_level: &str) -> Result<Inst
     Ok(server)
 }
 
-/// A plain primary whose commits wait for one of its two standbys, and then those. With a certificate, which includes its
-/// key, they replicate over TLS.
-pub(super) fn plain_group(site: &Site<'_>, certificate: Option<&Path>) -> Result<Vec<Instance>> {
+/// A plain primary whose commits wait for one of its two standbys, and then those. They replicate over TLS, with a
+/// certificate file that includes its key.
+pub(super) fn plain_group(site: &Site<'_>, certificate: &Path) -> Result<Vec<Instance>> {
     let mut servers = vec![plain(site, "stock1", "replica")?];
-    if let Some(file) = certificate.map(Path::display) {
-        servers[0].configure(&format!(
-            "ssl = on\nssl_cert_file = '{file}'\nssl_key_file = '{file}'\n"
-        ))?;
-        servers[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
-    }
+    let file = certificate.display();
+    servers[0].configure(&format!(
+        "ssl = on\nssl_cert_file = '{file}'\nssl_key_file = '{file}'\n"
+    ))?;
+    servers[0].sql(DATABASE, "SELECT pg_reload_conf()")?;
     for name in ["stock2", "stock3"] {
         servers[0].sql(
             DATABASE,
             &format!("SELECT pg_create_physical_replication_slot('{name}', true)"),
         )?;
         let follows = format!(
-            "primary_conninfo = '{} sslmode={}'\nprimary_slot_name = '{name}'\n",
-            servers[0].dsn(DATABASE),
-            certificate.map_or("disable", |_| "require")
+            "primary_conninfo = '{} sslmode=require'\nprimary_slot_name = '{name}'\n",
+            servers[0].dsn(DATABASE)
         );
         let mut standby = servers[0].copy(site.user, name, &follows)?;
         std::fs::write(standby.paths.data.join("standby.signal"), "")?;
@@ -60,8 +58,8 @@ pub(super) fn plain_group(site: &Site<'_>, certificate: Option<&Path>) -> Result
     Ok(servers)
 }
 
-/// Runs `pg_ha init`, or `pg_ha standby` if there is a primary.
-pub(super) fn member(site: &Site<'_>, name: &str, primary: Option<&Instance>) -> Result<Instance> {
+/// Runs `pg_ha init`.
+pub(super) fn member(site: &Site<'_>, name: &str) -> Result<Instance> {
     let mut server = Instance::new(&site.prefix.bin, site.user, site.directory, name);
     // The router and HTTP take three ports above each.
     server.port = (FIRST_PORT + 100..)
@@ -74,22 +72,15 @@ pub(super) fn member(site: &Site<'_>, name: &str, primary: Option<&Instance>) ->
         command.args([verb, "-D"]).arg(&server.paths.data);
         command
     };
-    let mut setup = command(if primary.is_some() { "standby" } else { "init" });
+    let mut setup = command("init");
     setup.args(["--name", name, "--port", &server.port.to_string()]);
-    match primary {
-        Some(primary) => setup.args(["--from", &primary.dsn(DATABASE)]),
-        None => setup
-            .args(["--dbname", DATABASE, "-c"])
-            .arg(format!("unix_socket_directories={}", site.directory.display())),
-    };
+    setup.args(["--dbname", DATABASE, "-c"]);
+    setup.arg(format!("unix_socket_directories={}", site.directory.display()));
     // Started again as our child, so that it ends with the benchmark.
     let (created, stopped) = (run(&mut setup), run(&mut command("stop")));
     created.and(stopped)?;
     server.configure(SETTINGS)?;
     server.launch()?;
-    ensure!(
-        server.wait_for_state(&["ready", "standby"], LIMIT)?,
-        "{name} did not start"
-    );
+    ensure!(server.wait_for_state(&["ready"], LIMIT)?, "{name} did not start");
     Ok(server)
 }

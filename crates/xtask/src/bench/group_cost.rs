@@ -75,7 +75,7 @@ fn measure(site: &Site<'_>, options: Option<&'static [&'static str]>) -> Result<
             directory: &directory,
             ..*site
         };
-        plain = default_setup::plain_group(&site, Some(&cluster.certificate()))?;
+        plain = default_setup::plain_group(&site, &cluster.certificate())?;
     }
     let members = cluster.groups.first().map_or(&[][..], Vec::as_slice);
     let mut ports: Vec<u16> = plain.iter().map(|server| server.port).collect();

@@ -47,7 +47,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         ));
         let server = match wal_level {
             Some(wal_level) => default_setup::plain(site, &format!("counted_{wal_level}"), wal_level)?,
-            None => default_setup::member(site, "counted1", None)?,
+            None => default_setup::member(site, "counted1")?,
         };
         counts.push(count_all(site, &server)?);
         step.done("");

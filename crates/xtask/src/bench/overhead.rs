@@ -1,12 +1,12 @@
 //! The overhead benchmark (`--parts overhead`): what a server's own sessions pay for pg_ha. pgbench's TPC-B alternates
-//! between plain servers and those that the command sets up by default, each alone and with two standbys.
+//! between plain servers and one that the command sets up by default. `group_cost` measures a primary with standbys.
 
 use anyhow::{Context, Result};
 use testkit::instance::Instance;
 
 use super::report::{Page, Section, median};
 use super::site::Site;
-use super::{DATABASE, LIMIT, cpu, default_setup};
+use super::{DATABASE, cpu, default_setup};
 use crate::console::{Step, bold};
 use crate::process;
 
@@ -16,75 +16,50 @@ const CLIENTS: usize = 2;
 
 struct Subject {
     name: &'static str,
-    /// The primary first.
-    servers: Vec<Instance>,
-    /// (transactions a second, microseconds of the primary's CPU a transaction)
+    server: Instance,
+    /// (transactions a second, microseconds of the server's CPU a transaction)
     runs: Vec<(f64, f64)>,
 }
 
-/// The measured configurations: those of one server, and those with standbys. pg_ha is the last of each.
-fn subjects(site: &Site<'_>) -> Result<[Vec<Subject>; 2]> {
-    let plain = |name, wal_level| default_setup::plain(site, name, wal_level);
-    let stock = default_setup::plain_group(site, None)?;
-    let mut members = vec![default_setup::member(site, "member1", None)?];
-    for name in ["member2", "member3"] {
-        members.push(default_setup::member(site, name, members.first())?);
-    }
-    let subject = |name, servers: Vec<Instance>| -> Result<Subject> {
-        process::trimmed_output(
-            servers[0]
-                .client("pgbench")
-                .args(["-i", "-q", "-s", "10", DATABASE]),
-        )?;
+/// The measured configurations. pg_ha is the last.
+fn subjects(site: &Site<'_>) -> Result<Vec<Subject>> {
+    let plain = |wal_level| default_setup::plain(site, wal_level, wal_level);
+    let subject = |name, server: Instance| -> Result<Subject> {
+        process::trimmed_output(server.client("pgbench").args(["-i", "-q", "-s", "10", DATABASE]))?;
         Ok(Subject {
             name,
-            servers,
+            server,
             runs: Vec::new(),
         })
     };
-    Ok([
-        vec![
-            subject("alone, replica", vec![plain("replica", "replica")?])?,
-            subject("alone, logical", vec![plain("logical", "logical")?])?,
-            subject("alone, pg_ha", vec![default_setup::member(site, "alone1", None)?])?,
-        ],
-        vec![
-            subject("two standbys, replica", stock)?,
-            subject("two standbys, pg_ha", members)?,
-        ],
+    Ok(vec![
+        subject("alone, replica", plain("replica")?)?,
+        subject("alone, logical", plain("logical")?)?,
+        subject("alone, pg_ha", default_setup::member(site, "alone1")?)?,
     ])
 }
 
 /// Finishes a run's deferred work, so that it does not affect the next run.
 fn quiesce(subject: &Subject) -> Result<()> {
-    let replayed = format!(
-        "SELECT count(*) = {} FROM pg_stat_replication WHERE sync_state = 'quorum' AND replay_lsn >= '{}'",
-        subject.servers.len() - 1,
-        subject.servers[0].sql(DATABASE, "SELECT pg_current_wal_flush_lsn()")?
-    );
-    subject.servers[0].wait_for(DATABASE, "its standbys", &replayed, LIMIT)?;
-    subject
-        .servers
-        .iter()
-        .try_for_each(|server| server.sql(DATABASE, "CHECKPOINT").map(drop))
+    subject.server.sql(DATABASE, "CHECKPOINT").map(drop)
 }
 
 pub(super) fn run(site: &Site<'_>, rounds: usize) -> Result<Section> {
     let step = Step::begin("preparing servers with and without pg_ha");
     let mut subjects = subjects(site)?;
-    subjects.iter().flatten().try_for_each(quiesce)?;
+    subjects.iter().try_for_each(quiesce)?;
     step.done("");
     say!("{}", bold(&format!("TPC-B, {rounds} rounds in turn")));
     for round in 0..rounds {
         let mut step = Step::begin(&format!("round {}", round + 1));
-        let mut in_turn: Vec<&mut Subject> = subjects.iter_mut().flatten().collect();
+        let mut in_turn: Vec<&mut Subject> = subjects.iter_mut().collect();
         // Alternate the order: the second of a pair finds a warmer machine.
         if round % 2 == 1 {
             in_turn.reverse();
         }
         for subject in in_turn {
             step.progress(subject.name);
-            let server = &subject.servers[0];
+            let server = &subject.server;
             let before = cpu::server(server)?;
             let answer = process::trimmed_output(server.client("pgbench").args([
                 "-n",
@@ -113,18 +88,16 @@ pub(super) fn run(site: &Site<'_>, rounds: usize) -> Result<Section> {
         "server CPU us/transaction",
         "least",
     ];
-    let rows: Vec<_> = subjects.iter().flat_map(|subjects| table(subjects)).collect();
     Ok(Section {
         page: Page::Failover,
         name: "overhead".to_owned(),
         title: "Overhead for local sessions".to_owned(),
         preface: "`cargo bench-peers --parts overhead`: pgbench's TPC-B (scale 10, 2 clients, 10,000 transactions \
                   a run), alternately on plain servers with `wal_level` `replica` or `logical`, and after a default \
-                  `pg_ha init`. Each runs alone, or as a primary whose commits wait for one of two standbys. CPU is \
-                  that of the primary. Figures are medians and the best run."
-.to_owned(),
+                  `pg_ha init`. None has a standby. Figures are medians and the best run."
+            .to_owned(),
         header: header.map(str::to_owned).to_vec(),
-        rows,
+        rows: table(&subjects),
         names: 0,
     })
 }
