@@ -27,8 +27,10 @@ const HOLDBACK_TIMEOUT: Millis = Millis(10_000);
 /// What a member remembers of the relays.
 #[derive(Debug, Default)]
 pub(crate) struct Cascade {
-    /// Since when its relay has not served this member, although the primary works.
+    /// Since when its relay has had no sound stream, although the primary works.
     unserved_since: Option<Millis>,
+    /// Since when the relay has had WAL for it, and none has arrived.
+    starved_since: Option<Millis>,
     /// The relay that works but could not serve this member, and when that was found.
     avoided: Option<(NodeId, Millis)>,
     /// The remote regions that logical consumers wait for, and when each last confirmed WAL.
@@ -56,7 +58,7 @@ impl MemberView {
             Some(primary)
         } else if self.delivers(relay) {
             Some(relay)
-        } else if self.has_waited_for_relay() {
+        } else if self.has_lasted_a_lease(self.cascade.unserved_since) {
             Some(primary)
         } else {
             current.filter(|node| [relay, primary].contains(node))
@@ -72,8 +74,8 @@ impl MemberView {
         (is_far && member.raft_role == RaftRole::Learner && relay != self.me).then_some(relay)
     }
 
-    fn has_waited_for_relay(&self) -> bool {
-        let both = self.cascade.unserved_since.zip(self.state.as_ref());
+    fn has_lasted_a_lease(&self, since: Option<Millis>) -> bool {
+        let both = since.zip(self.state.as_ref());
         both.is_some_and(|(since, state)| self.now.since(since) >= state.settings.lease_duration)
     }
 
@@ -123,7 +125,7 @@ impl MemberView {
     fn observe_own_relay(&mut self) {
         // Without a working primary there is nothing to fall back on.
         let Some(relay) = self.own_relay().filter(|_| self.primary_status().is_some()) else {
-            self.cascade.unserved_since = None;
+            (self.cascade.unserved_since, self.cascade.starved_since) = (None, None);
             return;
         };
         let (delivers, server) = (self.delivers(relay), &self.server);
@@ -131,14 +133,16 @@ impl MemberView {
             .peers
             .get(&relay)
             .is_some_and(|peer| peer.status.end > Some(server.end));
-        let is_starved = server.upstream == Upstream::Node(relay)
-            && (server.is_stuck || server.streams && is_ahead && self.stall(self.me).is_some());
-        if delivers && !is_starved {
-            self.cascade.unserved_since = None;
-        } else {
-            self.cascade.unserved_since.get_or_insert(self.now);
-        }
-        if delivers && is_starved && self.has_waited_for_relay() {
+        // A relay that is still catching up has nothing to give.
+        let is_starved = delivers
+            && is_ahead
+            && server.upstream == Upstream::Node(relay)
+            && (server.is_stuck || server.streams && self.stall(self.me).is_some());
+        let since = |known: Option<Millis>, holds: bool| known.or(Some(self.now)).filter(|_| holds);
+        let unserved_since = since(self.cascade.unserved_since, !delivers);
+        let starved_since = since(self.cascade.starved_since, is_starved);
+        (self.cascade.unserved_since, self.cascade.starved_since) = (unserved_since, starved_since);
+        if self.has_lasted_a_lease(starved_since) {
             self.cascade.avoided = Some((relay, self.now));
         }
         let (now, has_caught_up) = (self.now, self.server.streams && !self.lags(self.me));

@@ -131,7 +131,17 @@ fn a_neighbour_that_gets_nothing_avoids_the_relay_for_a_while() {
     let mut view = cascading(5);
     view.server.is_stuck = true;
     run(&mut view, 2_500, ALL);
+    assert_eq!(upstream(&view), Some(4), "the relay has nothing that it lacks");
+    write(&mut view, 1, &[1, 4]);
+    run(&mut view, 1_500, ALL);
+    assert_eq!(
+        upstream(&view),
+        Some(4),
+        "the wait begins when the relay is ahead"
+    );
+    run(&mut view, 1_000, ALL);
     assert_eq!(upstream(&view), Some(1));
+    write(&mut view, 1, &[5]);
     (view.server.is_stuck, view.server.upstream) = (false, Upstream::Node(node(1)));
     run(&mut view, 50_000, ALL);
     assert_eq!(upstream(&view), Some(1));
