@@ -429,6 +429,7 @@ impl Client {
                 error.put_fatal(&mut context.to_client);
             }
             _ = self.connection.send(&context.to_client);
+            self.log_limit(&error, context);
         }
         self.log_disconnection(context);
         context.shared.cancel_keys.remove(self.cancel_pid);
@@ -436,6 +437,18 @@ impl Client {
         let (pool, now) = (self.pool.id, context.now);
         context.with_state(|state| state.pools.leave(pool, now));
         self.retire(context);
+    }
+
+    /// Logs that a limit of the router has ended the session. A client that does not read never sees that error.
+    fn log_limit(&self, error: &SqlError, context: &EventLoop) {
+        if ["53300", "54000"].iter().any(|code| error.code == *code) {
+            let (user, database) = (lossy(&self.pool.user), lossy(&self.pool.database));
+            let line = format!(
+                "disconnected a client of role \"{user}\" in database \"{database}\": {}. {}",
+                error.message, error.detail
+            );
+            context.shared.host.log(line.replace(char::is_control, " "));
+        }
     }
 
     fn log_disconnection(&self, context: &EventLoop) {
