@@ -22,6 +22,7 @@ mod extension;
 mod image;
 mod interrupt;
 mod layout;
+mod other_release;
 mod package;
 mod prerequisites;
 mod process;

@@ -1,20 +1,10 @@
-//! A server from another Debian release than the host's, without a chroot: that release's packages are fetched
-//! with apt under a private root (signatures checked with the host's archive keys), unpacked, and their programs
-//! patched to use the libraries that were unpacked with them. They then run on the host
-//! like any program, see the same network and files, and need neither root nor mounts.
+//! A server from another Debian release than the host's.
 
-use std::fs;
-use std::io::Read;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
-
-use anyhow::{Context, Result, bail};
-use testkit::cleanup::{self, Resource};
+use anyhow::Result;
 
 use super::{Major, Server, debian_programs, of_pg_config};
-use crate::console::Step;
-use crate::{apt, layout, prerequisites, process};
+use crate::layout;
+use crate::other_release::{self, Selection};
 
 /// The Debian release whose archive has this version.
 pub(super) fn codename(major: Major) -> Option<&'static str> {
@@ -27,8 +17,6 @@ pub(super) fn codename(major: Major) -> Option<&'static str> {
     }
 }
 
-const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-
 pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     let origin = format!("Debian {codename} packages");
     let root = layout::cache()?.join(format!("servers/{major}-{codename}"));
@@ -36,183 +24,18 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     if let Ok(server) = unpacked() {
         return Ok(server);
     }
-    apt::install(prerequisites::OTHER_RELEASE)?;
-    let mut step = Step::begin(&format!("fetching PostgreSQL {major} ({origin})"));
-    layout::make_readable(&layout::cache()?.join("servers"))?;
-    // Built under a temporary name and renamed, so that an interrupted run leaves nothing that looks finished.
-    let partial = layout::cache()?.join(format!(
-        "servers/{major}-{codename}.partial-{}",
-        std::process::id()
-    ));
-    layout::make_readable(&partial)?;
-    let guard = cleanup::guard(Resource::Directory(partial.clone()));
-    let log = layout::cache()?.join(format!("servers/{major}-{codename}.log"));
-    let _ = fs::remove_file(&log);
-    let packages = fetch(major, codename, &partial, &log, &mut step)?;
-    step.progress("unpacking");
-    let tree = partial.join("tree");
-    layout::make_readable(&tree)?;
-    for package in &packages {
-        process::trimmed_output(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
-    }
-    step.progress("setting the library paths of the programs");
-    adopt_libraries(&tree, &root, major)?;
-    let _ = fs::remove_dir_all(&root);
-    if fs::rename(&tree, &root).is_err() && unpacked().is_err() {
-        bail!("cannot move the unpacked packages to {}", root.display());
-    }
-    drop(guard);
+    let mut step = other_release::begin(&format!("fetching PostgreSQL {major} ({origin})"))?;
+    let package = format!("postgresql-{major}");
+    let selection = Selection {
+        codename,
+        with_dependencies: &[&package],
+        // Its dependencies are compilers; ours are on the host.
+        without_dependencies: &[&format!("postgresql-server-dev-{major}")],
+        programs: &format!("usr/lib/postgresql/{major}/bin"),
+        ..Selection::default()
+    };
+    other_release::unpack(&selection, &root, &mut step)?;
     let server = unpacked()?;
     step.done(&server.version);
     Ok(server)
-}
-
-/// Downloads the server, its headers and all they depend on; returns the package files worth unpacking.
-fn fetch(major: Major, codename: &str, partial: &Path, log: &Path, step: &mut Step) -> Result<Vec<PathBuf>> {
-    let archives = partial.join("apt/cache/archives");
-    fs::create_dir_all(archives.join("partial"))?;
-    fs::create_dir_all(partial.join("apt/state/lists/partial"))?;
-    // apt believes that nothing is installed, and so fetches the C library too.
-    fs::write(partial.join("apt/state/status"), "")?;
-    let sources = partial.join("apt/sources.list");
-    fs::write(
-        &sources,
-        format!("deb [signed-by={KEYRING}] {} {codename} main\n", apt::mirror()?),
-    )?;
-    let apt = |words: &[&str]| {
-        let mut command = Command::new("apt-get");
-        let state = partial.join("apt/state");
-        for (option, value) in [
-            ("Dir::Etc::sourcelist", sources.as_path()),
-            ("Dir::Etc::sourceparts", Path::new("/dev/null")),
-            ("Dir::Etc::preferences", Path::new("/dev/null")),
-            ("Dir::Etc::preferencesparts", Path::new("/dev/null")),
-            ("Dir::State", &state),
-            ("Dir::State::status", &state.join("status")),
-            ("Dir::Cache", &partial.join("apt/cache")),
-            ("APT::Install-Recommends", Path::new("false")),
-            ("Acquire::Check-Valid-Until", Path::new("false")),
-            ("Acquire::Languages", Path::new("none")),
-            ("Acquire::Retries", Path::new("3")),
-        ] {
-            command.arg("-o").arg(format!("{option}={}", value.display()));
-        }
-        if process::is_root() {
-            // Its sandbox user cannot write to our directories.
-            command.args(["-o", "APT::Sandbox::User=root"]);
-        }
-        command.args(["-q", "-y"]).args(words).current_dir(&archives);
-        command
-    };
-    for words in [
-        vec!["update".to_owned()],
-        vec![
-            "install".to_owned(),
-            "--download-only".to_owned(),
-            format!("postgresql-{major}"),
-        ],
-        // Its dependencies are compilers; ours are on the host.
-        vec!["download".to_owned(), format!("postgresql-server-dev-{major}")],
-    ] {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let succeeded = process::logged(apt(&words), log, Duration::from_secs(900), &mut |line| {
-            step.progress(line.unwrap_or_default());
-        })?;
-        if !succeeded {
-            bail!("apt-get {} failed:\n{}", words.join(" "), process::tail(log, 8));
-        }
-    }
-    // Nothing that a running server opens is in these.
-    let useless = [
-        "perl",
-        "locales",
-        "libc-l10n",
-        "debconf",
-        "adduser",
-        "passwd",
-        "login",
-    ];
-    let mut packages: Vec<PathBuf> = fs::read_dir(&archives)?
-        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-        .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
-        .filter(|path| !useless.iter().any(|start| file_name(path).starts_with(start)))
-        .collect();
-    if !has_newer_libc(&packages)? {
-        packages.retain(|path| {
-            !SYSTEM_LIBRARIES
-                .iter()
-                .any(|start| file_name(path).starts_with(start))
-        });
-    }
-    packages.sort();
-    Ok(packages)
-}
-
-/// The C library and the compilers' run-time libraries. Each serves the programs that were built for an older one.
-const SYSTEM_LIBRARIES: [&str; 3] = ["libc6_", "libgcc-s1_", "libstdc++6_"];
-
-fn file_name(path: &Path) -> String {
-    path.file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned()
-}
-
-/// Whether these packages have a newer C library than the host. The server needs the newer of the two, because the
-/// extension is built against the host's.
-fn has_newer_libc(packages: &[PathBuf]) -> Result<bool> {
-    let mut names = packages.iter().map(|package| file_name(package));
-    let theirs = names.find_map(|name| Some(name.strip_prefix("libc6_")?.split('-').next()?.to_owned()));
-    let ours = process::trimmed_output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
-    let mut compare = Command::new("dpkg");
-    compare
-        .arg("--compare-versions")
-        .arg(theirs.context("apt has fetched no C library")?);
-    Ok(process::succeeds(
-        compare.args(["gt", ours.trim_start_matches("glibc ")]),
-    ))
-}
-
-/// Points every program at its own release's libraries, and at its dynamic loader if that was unpacked too. DT_RPATH,
-/// not DT_RUNPATH: it also holds for what the libraries and the modules that the server loads depend on.
-fn adopt_libraries(tree: &Path, final_root: &Path, major: Major) -> Result<()> {
-    // Before Debian 13, some libraries are below /lib.
-    let directories = ["usr/lib", "lib"].map(|top| format!("{top}/{}-linux-gnu", std::env::consts::ARCH));
-    let loader = directories.iter().find_map(|directory| {
-        let mut files = fs::read_dir(tree.join(directory))
-            .ok()?
-            .flatten()
-            .map(|entry| file_name(&entry.path()));
-        Some(
-            final_root
-                .join(directory)
-                .join(files.find(|name| name.starts_with("ld-linux"))?),
-        )
-    });
-    let libraries = std::env::join_paths(directories.iter().map(|directory| final_root.join(directory)))?;
-    for entry in fs::read_dir(debian_programs(tree, major))? {
-        let program = entry?.path();
-        if !is_elf(&program) || program.is_symlink() {
-            continue;
-        }
-        let mut patchelf = Command::new("patchelf");
-        if let Some(loader) = &loader {
-            patchelf.arg("--set-interpreter").arg(loader);
-        }
-        process::trimmed_output(
-            patchelf
-                .args(["--force-rpath", "--set-rpath"])
-                .arg(&libraries)
-                .arg(&program),
-        )?;
-    }
-    Ok(())
-}
-
-fn is_elf(path: &Path) -> bool {
-    let mut magic = [0; 4];
-    fs::File::open(path)
-        .and_then(|mut file| file.read_exact(&mut magic))
-        .is_ok()
-        && magic == *b"\x7fELF"
 }
