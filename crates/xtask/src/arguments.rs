@@ -77,7 +77,7 @@ impl BuildArguments {
 /// Which PostgreSQL to use.
 #[derive(Debug, Default, Clone, Args)]
 pub(crate) struct ServerArguments {
-    /// PostgreSQL major version, 15 to 18 [default: the host's newest]
+    /// PostgreSQL major version, 15 to 19 [default: the host's newest]
     #[arg(long, value_name = "N")]
     pub(crate) pg: Option<Major>,
     /// The pg_config of an installation in any layout
@@ -155,7 +155,7 @@ pub(crate) struct PackageArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct ImageArguments {
-    /// PostgreSQL major version, 15 to 18
+    /// PostgreSQL major version, 15 to 19
     #[arg(long, value_name = "N")]
     pub(crate) pg: Option<Major>,
     /// Use the unoptimised build

@@ -29,6 +29,7 @@ mod process;
 mod programs;
 mod reaper;
 mod server;
+mod toolchain;
 mod verify;
 
 use std::process::ExitCode;

@@ -19,10 +19,23 @@ pub(crate) struct Major(u16);
 impl Major {
     /// The default feature of the root manifest, and the default of the image.
     pub(crate) const OLDEST: Self = Self(15);
+    /// The newest of [`Major::stable`].
     pub(crate) const NEWEST: Self = Self(18);
+    /// A release candidate. It is used only when it is asked for, because its build may fetch a compiler.
+    pub(crate) const CANDIDATE: Self = Self(19);
 
     pub(crate) fn all() -> impl DoubleEndedIterator<Item = Self> {
+        Self::stable().chain([Self::CANDIDATE])
+    }
+
+    /// The versions that are chosen without being asked for.
+    pub(crate) fn stable() -> impl DoubleEndedIterator<Item = Self> {
         (Self::OLDEST.0..=Self::NEWEST.0).map(Self)
+    }
+
+    /// The minor version of Rust that this version's pgrx needs, if that is more than the workspace needs.
+    pub(crate) fn newer_rust(self) -> Option<u32> {
+        (self.0 >= 19).then_some(96)
     }
 
     pub(crate) fn number(self) -> u16 {
@@ -50,7 +63,7 @@ impl FromStr for Major {
     fn from_str(text: &str) -> Result<Self> {
         Self::all()
             .find(|major| major.to_string() == text)
-            .with_context(|| format!("--pg takes 15, 16, 17 or 18, not {text:?}"))
+            .with_context(|| format!("--pg takes 15, 16, 17, 18 or 19, not {text:?}"))
     }
 }
 
@@ -94,7 +107,7 @@ fn debian_programs(root: &Path, major: Major) -> PathBuf {
 
 /// The version asked for. Otherwise the newest that the host has, or else the newest that its archive offers.
 pub(crate) fn chosen(requested: Option<Major>) -> Major {
-    let newest = |is_there: &dyn Fn(Major) -> bool| Major::all().rev().find(|major| is_there(*major));
+    let newest = |is_there: &dyn Fn(Major) -> bool| Major::stable().rev().find(|major| is_there(*major));
     requested
         .or_else(|| newest(&|major| debian_programs(Path::new("/"), major).join("postgres").exists()))
         .or_else(|| newest(&|major| on_host(major).is_some()))
@@ -130,7 +143,7 @@ pub(crate) fn of_pg_config(pg_config: &Path) -> Result<Server> {
         .split(|c: char| !c.is_ascii_digit())
         .next()
         .and_then(|digits| digits.parse().ok());
-    let major = major.with_context(|| format!("pg_ha supports PostgreSQL 15 to 18, not {answer}"))?;
+    let major = major.with_context(|| format!("pg_ha supports PostgreSQL 15 to 19, not {answer}"))?;
     let headers = PathBuf::from(ask("--includedir-server")?).join("postgres.h");
     ensure!(
         headers.exists(),

@@ -13,6 +13,8 @@ pub(super) fn codename(major: Major) -> Option<&'static str> {
         17 => Some("trixie"),
         // In testing, which moves; its Release file may be expired where a snapshot of it is served.
         18 => Some("forky"),
+        // From the suite `experimental`, which holds only what differs from testing.
+        19 => Some("forky"),
         _ => None,
     }
 }
@@ -28,6 +30,7 @@ pub(super) fn prepare(major: Major, codename: &str) -> Result<Server> {
     let package = format!("postgresql-{major}");
     let selection = Selection {
         codename,
+        experimental: (major == Major::CANDIDATE).then_some(&package),
         with_dependencies: &[&package],
         // Its dependencies are compilers; ours are on the host.
         without_dependencies: &[&format!("postgresql-server-dev-{major}")],

@@ -29,6 +29,12 @@ impl Run {
 }
 
 fn check(server: &Server, directory: &Path) -> Result<PartOutcome> {
+    if server.major.newer_rust().is_some() {
+        return Ok(PartOutcome::Skipped(format!(
+            "cargo-pgrx {CARGO_PGRX} does not know PostgreSQL {}",
+            server.major
+        )));
+    }
     let tool = cargo_pgrx()?;
     let package = directory.join("package");
     let mut command = pgrx(&tool, server, "package", &server.pg_config);

@@ -55,7 +55,7 @@ pub(super) fn versions(arguments: &VerifyArguments, main: Major) -> Vec<VersionP
         scenarios: (tier == Tier::Full).then_some(Selection::FirstOfEachFamily),
     });
     if tier == Tier::Full {
-        let others = Major::all().filter(|major| ![main, main.partner()].contains(major));
+        let others = Major::stable().filter(|major| ![main, main.partner()].contains(major));
         versions.extend(others.map(|major| VersionPlan {
             major,
             lints: false,
@@ -113,6 +113,7 @@ mod tests {
             ]
         );
         assert_eq!(planned("--full --pg 17", "17"), [(17, Some(All))]);
+        assert_eq!(planned("--pg 19", "19"), [(19, Some(Default))]);
         assert_eq!(planned("--pg-config x", "16"), [(16, Some(Default))]);
     }
 }
