@@ -29,7 +29,7 @@ pub(crate) unsafe fn attribute<'a>(
         let natts = (*desc).natts as usize;
         &(*desc).attrs.as_slice(natts)[index]
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: TupleDescAttr computes the address of a member that exists.
     unsafe {
         &*pg_sys::TupleDescAttr(desc, index as i32)
@@ -57,7 +57,7 @@ pub(crate) unsafe fn change_rows(
         };
         (row(tp.oldtuple), row(tp.newtuple))
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
         (tp.oldtuple, tp.newtuple)
     }
@@ -73,7 +73,7 @@ pub(crate) unsafe fn origin_session_setup(origin: pg_sys::RepOriginId) {
     unsafe {
         pg_sys::replorigin_session_setup(origin);
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: the caller's promise; 0 = no other process's session is joined.
     unsafe {
         pg_sys::replorigin_session_setup(origin, 0);
@@ -95,7 +95,7 @@ pub(crate) unsafe fn index_beginscan(
     unsafe {
         pg_sys::index_beginscan(heap, index, snapshot, keys, 0)
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: the caller's promise; no instrumentation wanted.
     unsafe {
         pg_sys::index_beginscan(heap, index, snapshot, core::ptr::null_mut(), keys, 0)
@@ -110,9 +110,9 @@ pub(crate) unsafe fn run_executor(query: *mut pg_sys::QueryDesc) {
     let forward = pg_sys::ScanDirection::ForwardScanDirection;
     // SAFETY: the query has been started, and has not run yet.
     unsafe {
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         pg_sys::ExecutorRun(query, forward, 0, true);
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         pg_sys::ExecutorRun(query, forward, 0);
     }
 }
@@ -141,7 +141,7 @@ pub(crate) unsafe fn executor_state(relation: pg_sys::Relation) -> *mut pg_sys::
             pg_sys::addRTEPermissionInfo(&mut permissions, entry);
             pg_sys::ExecInitRangeTable(estate, table, permissions);
         }
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         {
             let mut permissions = core::ptr::null_mut();
             pg_sys::addRTEPermissionInfo(&mut permissions, entry);
@@ -162,7 +162,7 @@ pub(crate) unsafe fn eval_plan_qual_init(epq: *mut pg_sys::EPQState, estate: *mu
     unsafe {
         pg_sys::EvalPlanQualInit(epq, estate, core::ptr::null_mut(), core::ptr::null_mut(), -1);
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: the caller's promise; no plan, no auxiliary row marks, no result relations to track.
     unsafe {
         pg_sys::EvalPlanQualInit(
@@ -182,7 +182,6 @@ pub(crate) unsafe fn eval_plan_qual_init(epq: *mut pg_sys::EPQState, estate: *mu
 /// `txn` is a transaction whose commit is being replayed.
 pub(crate) unsafe fn commit_time(txn: *mut pg_sys::ReorderBufferTXN) -> i64 {
     // SAFETY: for a commit the union holds `commit_time`.
-    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
     unsafe {
         (*txn).xact_time.commit_time
     }
@@ -198,7 +197,7 @@ pub(crate) unsafe fn primary_key_index(relation: pg_sys::Relation) -> pg_sys::Oi
     unsafe {
         pg_sys::RelationGetPrimaryKeyIndex(relation)
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: the relation is open.
     unsafe {
         pg_sys::RelationGetPrimaryKeyIndex(relation, false)
@@ -226,7 +225,7 @@ pub(crate) unsafe fn truncate(
         let _ = as_owner;
         pg_sys::ExecuteTruncateGuts(relations, oids, logged, behavior, restart_sequences);
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: the lists name the same open relations in the same order.
     unsafe {
         pg_sys::ExecuteTruncateGuts(relations, oids, logged, behavior, restart_sequences, as_owner);
@@ -275,7 +274,7 @@ pub(crate) unsafe fn install_signal_handler(
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         pg_sys::pqsignal(signal, Some(handler));
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         pg_sys::pqsignal_be(signal, Some(handler));
     }
 }
@@ -293,7 +292,7 @@ pub(crate) unsafe fn set_bool_show_hook(
     unsafe {
         #[cfg(feature = "pg15")]
         let (settings, count) = (pg_sys::get_guc_variables(), pg_sys::GetNumConfigOptions());
-        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        #[cfg(not(feature = "pg15"))]
         let (settings, count) = {
             let mut count = 0;
             (pg_sys::get_guc_variables(&mut count), count)
@@ -319,7 +318,7 @@ pub(crate) unsafe fn create_wait_event_set(events: core::ffi::c_int) -> *mut pg_
     unsafe {
         pg_sys::CreateWaitEventSet(pg_sys::TopMemoryContext, events)
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     // SAFETY: the caller's promise; without an owner it is not freed by anybody else.
     unsafe {
         pg_sys::CreateWaitEventSet(core::ptr::null_mut(), events)
@@ -454,14 +453,14 @@ pub(crate) fn wal_writer_latch() -> *mut pg_sys::Latch {
     unsafe {
         (*pg_sys::ProcGlobal).walwriterLatch
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     core::ptr::null_mut()
 }
 
 /// Time-outs that only some versions know and that must not end a worker's work.
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 pub(crate) const OTHER_TIMEOUTS: &[&core::ffi::CStr] = &[];
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
 pub(crate) const OTHER_TIMEOUTS: &[&core::ffi::CStr] = &[c"transaction_timeout"];
 
 /// Ends this process. (The bindings of 18 do not say that the server's function never returns.)
@@ -474,7 +473,7 @@ pub(crate) unsafe fn exit_process(code: i32) -> ! {
     unsafe {
         pg_sys::proc_exit(code)
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: no Rust value needs to be dropped before the process ends.
     unsafe {
         pg_sys::proc_exit(code);
@@ -492,7 +491,7 @@ pub(crate) unsafe fn slot_acquire(name: *const core::ffi::c_char) {
     unsafe {
         pg_sys::ReplicationSlotAcquire(name, true);
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: the caller's promise; an invalid slot is no error here.
     unsafe {
         pg_sys::ReplicationSlotAcquire(name, true, false);
@@ -510,7 +509,7 @@ pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
     {
         data.invalidated_at = data.restart_lsn;
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     {
         data.invalidated = pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_WAL_REMOVED;
     }
@@ -518,7 +517,7 @@ pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
 }
 
 /// Whether the server records the role as which a deferred trigger must fire.
-pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool = cfg!(feature = "pg18");
+pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool = cfg!(not(any(feature = "pg15", feature = "pg16", feature = "pg17")));
 
 /// Whether a role could take on another by SET ROLE.
 ///
@@ -549,7 +548,7 @@ pub(crate) fn log_message(prefix: &core::ffi::CStr, content: &[u8], transactiona
             transactional: bool,
         ) -> pg_sys::XLogRecPtr;
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     unsafe extern "C-unwind" {
         fn LogLogicalMessage(
             prefix: *const core::ffi::c_char,
@@ -567,7 +566,7 @@ pub(crate) fn log_message(prefix: &core::ffi::CStr, content: &[u8], transactiona
         return pg_sys::ffi::pg_guard_ffi_boundary(|| {
             LogLogicalMessage(prefix, message, size, transactional)
         });
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
         return pg_sys::ffi::pg_guard_ffi_boundary(|| {
             LogLogicalMessage(prefix, message, size, transactional, false)
         });
@@ -580,7 +579,7 @@ pub(crate) fn oldest_commit_timestamp_xid() -> pg_sys::TransactionId {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let variables = pg_sys::ShmemVariableCache;
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
         let variables = pg_sys::TransamVariables;
         (&raw const (*variables).oldestCommitTsXid).read_volatile()
     }
@@ -623,7 +622,7 @@ pub(crate) unsafe fn create_physical_slot(name: *const core::ffi::c_char) {
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false);
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false, false, false);

@@ -17,7 +17,7 @@ pub(crate) unsafe fn is_in_transaction(process: *const pg_sys::PGPROC) -> bool {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let id = &raw const (*process).lxid;
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
         let id = &raw const (*process).vxid.lxid;
         id.read_volatile() != 0
     }
@@ -35,9 +35,9 @@ pub(crate) unsafe fn show_this_process() {
         pg_sys::ffi::pg_guard_ffi_boundary(|| SharedInvalBackendInit(true));
         pg_sys::pgstat_beinit();
         pg_sys::InitializeSessionUserIdStandalone();
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         pg_sys::pgstat_bestart();
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         {
             pg_sys::pgstat_bestart_initial();
             pg_sys::pgstat_bestart_final();
@@ -52,7 +52,7 @@ pub(crate) fn wait_event(name: &core::ffi::CStr) -> u32 {
         let _ = name;
         pg_sys::PG_WAIT_EXTENSION
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
         unsafe extern "C-unwind" {
             fn WaitEventExtensionNew(name: *const core::ffi::c_char) -> u32;

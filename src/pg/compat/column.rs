@@ -12,7 +12,7 @@ pub(crate) unsafe fn has_no_nulls(desc: pg_sys::TupleDesc, index: usize) -> bool
     unsafe {
         super::attribute(desc, index).attnotnull
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: the column exists; the relation cache has resolved its nullability.
     unsafe {
         (*pg_sys::TupleDescCompactAttr(desc, index as i32)).attnullability as u8 == pg_sys::ATTNULLABLE_VALID

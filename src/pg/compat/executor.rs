@@ -14,7 +14,7 @@ pub(crate) unsafe fn set_checks(result: *mut pg_sys::ResultRelInfo, checks: *mut
     unsafe {
         (*result).ri_ConstraintExprs = checks;
     }
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
     // SAFETY: an assignment to a live structure.
     unsafe {
         (*result).ri_CheckConstraintExprs = checks;

@@ -6,12 +6,12 @@ use pgrx::pg_sys::{self, Oid};
 pub(crate) fn relations() -> impl Iterator<Item = Oid> {
     // SAFETY: this process's own entry, whose slots no other process writes.
     let (slots, count): (*const Oid, usize) = unsafe {
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         let found = (
             (&raw const (*pg_sys::MyProc).fpRelId).cast(),
             pg_sys::FP_LOCK_SLOTS_PER_BACKEND as usize,
         );
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         let found = (
             (*pg_sys::MyProc).fpRelId.cast_const(),
             pg_sys::FastPathLockGroupsPerBackend as usize * pg_sys::FP_LOCK_SLOTS_PER_GROUP as usize,
@@ -30,7 +30,7 @@ pub(crate) fn is_held(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> bool {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         return pg_sys::LockHeldByMe(tag, mode);
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
         return pg_sys::LockHeldByMe(tag, mode, false);
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
         });
         found.map_or(std::ptr::null_mut(), |index| settings[index])
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: a hash lookup that creates no placeholder and raises nothing.
     unsafe {
         pg_sys::find_option(name.as_ptr(), false, true, pg_sys::DEBUG5 as i32)
@@ -33,7 +33,7 @@ pub(crate) fn find(name: &CStr) -> *mut pg_sys::config_generic {
 pub(crate) unsafe fn forget_source(record: &mut pg_sys::config_generic) {
     // From 16 on the settings with another source are in a list. One that stayed there would be linked again by its next
     // change, and RESET ALL would then loop forever.
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     if record.source != pg_sys::GucSource::PGC_S_DEFAULT {
         let (previous, next) = (record.nondef_link.prev, record.nondef_link.next);
         // SAFETY: the record is in that circular list, so it has both neighbours.
@@ -52,13 +52,13 @@ pub(crate) fn any(test: impl Fn(&pg_sys::config_generic) -> bool) -> bool {
     unsafe {
         #[cfg(feature = "pg15")]
         let (settings, count) = (pg_sys::get_guc_variables(), pg_sys::GetNumConfigOptions());
-        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        #[cfg(not(feature = "pg15"))]
         let (settings, count) = {
             let mut count = 0;
             (pg_sys::get_guc_variables(&raw mut count), count)
         };
         let found = (0..usize::try_from(count).unwrap_or_default()).any(|index| test(&**settings.add(index)));
-        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        #[cfg(not(feature = "pg15"))]
         pg_sys::pfree(settings.cast());
         found
     }

@@ -9,7 +9,7 @@ pub(crate) fn is_held(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> bool {
     unsafe {
         pg_sys::LockHeldByMe(tag, mode)
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     // SAFETY: a lookup in this process's own lock table.
     unsafe {
         pg_sys::LockHeldByMe(tag, mode, false)

@@ -6,15 +6,15 @@ use pgrx::pg_sys;
 
 // Values of TimeoutId, which pgrx does not bind.
 const STATEMENT_TIMEOUT: c_int = 3;
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
 const TRANSACTION_TIMEOUT: c_int = 8;
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 const IDLE_SESSION_TIMEOUT: c_int = 8;
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
 const IDLE_SESSION_TIMEOUT: c_int = 9;
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 const USER_TIMEOUT: c_int = 12;
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
 const USER_TIMEOUT: c_int = 13;
 
 unsafe extern "C-unwind" {
@@ -65,7 +65,7 @@ pub(crate) fn client_socket() -> c_int {
 /// Stops the timers of `statement_timeout` and `transaction_timeout`.
 pub(crate) fn disable_statement_timeouts() {
     disable_timeout(STATEMENT_TIMEOUT, false);
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     disable_timeout(TRANSACTION_TIMEOUT, false);
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn disable_idle_timeout() {
 pub(crate) unsafe fn may_set_role(member: pg_sys::Oid, role: pg_sys::Oid) -> bool {
     #[cfg(feature = "pg15")]
     use pg_sys::is_member_of_role as test;
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     use pg_sys::member_can_set_role as test;
     // SAFETY: cache lookups in the caller's transaction; an OID of no role has no members.
     unsafe { test(member, role) }
@@ -95,7 +95,7 @@ pub(crate) unsafe fn all_settings<'a>() -> &'a [*mut pg_sys::config_generic] {
     #[cfg(feature = "pg15")]
     // SAFETY: the server's own array.
     let (settings, count) = unsafe { (pg_sys::get_guc_variables(), pg_sys::GetNumConfigOptions()) };
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: an array in the current memory context.
     let (settings, count) = unsafe {
         let mut count = 0;
@@ -114,7 +114,7 @@ pub(crate) unsafe fn may_connect(role: pg_sys::Oid, database: pg_sys::Oid) -> bo
     #[cfg(feature = "pg15")]
     // SAFETY: a catalog lookup in a transaction.
     let result = unsafe { pg_sys::pg_database_aclcheck(database, role, CONNECT) };
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     // SAFETY: a catalog lookup in a transaction.
     let result = unsafe { pg_sys::object_aclcheck(pg_sys::DatabaseRelationId, database, role, CONNECT) };
     result == pg_sys::AclResult::ACLCHECK_OK

@@ -13,7 +13,7 @@ pub(crate) unsafe fn create_ephemeral_slot(name: *const core::ffi::c_char, two_p
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase);
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase, false, false);
@@ -24,7 +24,7 @@ pub(crate) unsafe fn create_ephemeral_slot(name: *const core::ffi::c_char, two_p
 pub(crate) fn slot_is_valid(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     #[cfg(feature = "pg15")]
     let lost = data.invalidated_at != 0;
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     let lost = data.invalidated != pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_NONE;
     !lost && data.restart_lsn != 0
 }
@@ -36,7 +36,7 @@ pub(crate) fn slot_wants_failover(data: &pg_sys::ReplicationSlotPersistentData) 
         let _ = data;
         false
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
         data.failover
     }
@@ -49,7 +49,7 @@ pub(crate) fn slot_is_synced(data: &pg_sys::ReplicationSlotPersistentData) -> bo
         let _ = data;
         false
     }
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
         data.synced != 0
     }
@@ -59,7 +59,7 @@ pub(crate) fn slot_is_synced(data: &pg_sys::ReplicationSlotPersistentData) -> bo
 pub(crate) fn set_synced(data: &mut pg_sys::ReplicationSlotPersistentData, copied: bool, failover: bool) {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     let _ = (data, copied, failover);
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
         data.synced = core::ffi::c_char::from(copied);
         data.failover = failover;
@@ -72,7 +72,7 @@ pub(crate) fn physical_slot_is_invalidated(data: &pg_sys::ReplicationSlotPersist
     {
         data.invalidated_at != 0 && data.restart_lsn == 0
     }
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(not(feature = "pg15"))]
     {
         data.invalidated != pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_NONE
     }

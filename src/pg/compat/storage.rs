@@ -46,7 +46,7 @@ pub(crate) fn reindex(table: pg_sys::Oid) {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         pg_sys::reindex_relation(table, flags, &raw mut options);
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
         pg_sys::reindex_relation(core::ptr::null(), table, flags, &raw mut options);
     }
 }

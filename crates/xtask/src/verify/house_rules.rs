@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 
 use super::imports;
 use super::source_text::{has_word, mask};
+use crate::server::Major;
 
 /// Names that would give a pure crate a socket, a clock, a thread, a file or randomness.
 const IMPURE: &[&str] = &[
@@ -105,6 +106,12 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
         if !version_file && mentions_version(with_strings) {
             report(number, "a PostgreSQL version's cfg outside src/pg/compat");
         }
+        if version_file && with_strings.contains(&format!("\"pg{}\"", Major::CANDIDATE)) {
+            report(
+                number,
+                "a cfg names the newest version; write it as not(any(the older ones))",
+            );
+        }
         if pure && !in_tests {
             for impurity in IMPURE.iter().filter(|impurity| has_word(code, impurity)) {
                 report(number, &format!("a pure crate uses {impurity}"));
@@ -171,6 +178,12 @@ mod tests {
         assert!(sentences("src/pg/compat.rs", &cfg).is_empty());
         assert!(sentences("src/pg/compat/walreceiver.rs", &cfg).is_empty());
         assert!(sentences("src/lib.rs", &format!("// {cfg}")).is_empty());
+    }
+
+    #[test]
+    fn no_cfg_names_the_newest_version() {
+        let cfg = format!("#[cfg({} = \"pg{}\")]", "feature", Major::CANDIDATE);
+        assert_eq!(sentences("src/pg/compat.rs", &cfg).len(), 1);
     }
 
     #[test]
