@@ -1,34 +1,48 @@
-//! Compiles the one C file of the extension against the headers of the server that it is built for.
+//! Compiles the one C file of the extension against the headers of the server that it is built for, and checks the
+//! declarations of that server's functions in `src/`.
 #![allow(
     clippy::print_stdout,
     reason = "cargo reads a build script's instructions there"
 )]
 
+#[path = "build/declarations.rs"]
+mod declarations;
+
 use std::error::Error;
+use std::path::{Path, PathBuf};
 
+#[cfg(not(feature = "next_pgrx"))]
 use pgrx_pg_config::{PgConfig, Pgrx};
-
-const SOURCE: &str = "src/router/login/hba.c";
+#[cfg(feature = "next_pgrx")]
+use pgrx_pg_config_next::{PgConfig, Pgrx};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={SOURCE}");
+    println!("cargo::rerun-if-changed=src");
+    println!("cargo::rerun-if-changed=build");
     println!("cargo::rerun-if-env-changed=PGRX_PG_CONFIG_PATH");
+    let major = (15..=19)
+        .find(|major| std::env::var_os(format!("CARGO_FEATURE_PG{major}")).is_some())
+        .ok_or("no PostgreSQL version is selected")?;
     let config = match std::env::var_os("PGRX_PG_CONFIG_PATH") {
         Some(path) => PgConfig::new_with_defaults(path.into()),
-        None => {
-            let major =
-                (15..=18).find(|major| std::env::var_os(format!("CARGO_FEATURE_PG{major}")).is_some());
-            Pgrx::from_config()?.get(&format!(
-                "pg{}",
-                major.ok_or("no PostgreSQL version is selected")?
-            ))?
-        }
+        None => Pgrx::from_config()?.get(&format!("pg{major}"))?,
     };
-    cc::Build::new()
-        .file(SOURCE)
+    let mut compiler = cc::Build::new();
+    compiler
         .include(config.includedir_server()?)
         .define("_GNU_SOURCE", None)
-        .extra_warnings(false)
-        .try_compile("pg_ha_hba")?;
+        .extra_warnings(false);
+    check_declarations(compiler.clone(), major)?;
+    compiler.file("src/router/login/hba.c").try_compile("pg_ha_hba")?;
+    Ok(())
+}
+
+fn check_declarations(mut compiler: cc::Build, major: u32) -> Result<(), Box<dyn Error>> {
+    let mut checks = "#include \"server.h\"\nvoid check(void) {\n".to_owned();
+    declarations::write_checks(Path::new("src"), major, &mut checks)?;
+    let file = PathBuf::from(std::env::var("OUT_DIR")?).join("declarations.c");
+    std::fs::write(&file, checks + "}\n")?;
+    compiler.include("build").file(file).opt_level(0).debug(false);
+    compiler.try_compile_intermediates()?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The activity of processes on PostgreSQL 15 to 18: transactions, and the `pg_stat_activity` row of a process without
+//! The activity of processes on PostgreSQL 15 to 19: transactions, and the `pg_stat_activity` row of a process without
 //! a database.
 
 use pgrx::pg_sys;
@@ -6,6 +6,11 @@ use pgrx::pg_sys;
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 unsafe extern "C-unwind" {
     fn SharedInvalBackendInit(send_only: bool);
+}
+
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
+unsafe extern "C-unwind" {
+    fn WaitEventExtensionNew(name: *const core::ffi::c_char) -> u32;
 }
 
 /// Whether another process has a transaction open.
@@ -54,9 +59,6 @@ pub(crate) fn wait_event(name: &core::ffi::CStr) -> u32 {
     }
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     {
-        unsafe extern "C-unwind" {
-            fn WaitEventExtensionNew(name: *const core::ffi::c_char) -> u32;
-        }
         // SAFETY: the name is copied. A name that is known already gets the same number.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| WaitEventExtensionNew(name.as_ptr())) }
     }
