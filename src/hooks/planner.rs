@@ -4,26 +4,17 @@
 //! group's values meanwhile. Advisory locks and notifications can reach other groups. The hook also keeps the planner from
 //! running a table owner's functions with the rights of pg_ha or of a subscriber.
 
-use std::ffi::{c_char, c_int};
+use std::ffi::c_char;
 use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::consistency::redirect as consistency;
 use crate::logical::output::copy_guard;
+use crate::pg::compat::planner::{self, PlannerCall, PlannerHook};
 use crate::pg::query::Dependencies;
 use crate::pg::raised::{self, Author};
 use crate::pg::{self, sequence};
-
-// Declared here to be called without the guard that pgrx puts around each call.
-unsafe extern "C-unwind" {
-    fn standard_planner(
-        query: *mut pg_sys::Query,
-        text: *const c_char,
-        options: c_int,
-        parameters: pg_sys::ParamListInfo,
-    ) -> *mut pg_sys::PlannedStmt;
-}
 
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
@@ -32,31 +23,33 @@ pub(crate) fn register() {
     // SAFETY: in _PG_init, in a process with one thread; the hook is a function of a library that is never unloaded.
     unsafe {
         if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
-            pg_sys::planner_hook = Some(on_plan);
+            pg_sys::planner_hook = Some(planner::hook::<Redirects>);
         }
     }
 }
 
-/// Not guarded: an ERROR of the planner jumps over this frame, which has nothing to drop.
-unsafe extern "C-unwind" fn on_plan(
-    query: *mut pg_sys::Query,
-    text: *const c_char,
-    options: c_int,
-    parameters: pg_sys::ParamListInfo,
-) -> *mut pg_sys::PlannedStmt {
-    let next = PREVIOUS.get().copied().flatten().unwrap_or(standard_planner);
-    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
-    unsafe {
-        if may_call_setval(&*query, text) {
-            redirect(query);
+struct Redirects;
+
+impl PlannerHook for Redirects {
+    unsafe fn plan(call: PlannerCall) -> *mut pg_sys::PlannedStmt {
+        let (query, text, previous) = (call.query, call.text, PREVIOUS.get().copied().flatten());
+        // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+        unsafe {
+            if may_call_setval(&*query, text) {
+                redirect(query);
+            }
+            if consistency::may_apply() {
+                redirect_to_groups(query);
+            }
+            if needs_other_rights(query) {
+                return plan_with_other_rights(query, text, &|query| {
+                    let mut call = call;
+                    call.query = query;
+                    call.pass_to(previous)
+                });
+            }
+            call.pass_to(previous)
         }
-        if consistency::may_apply() {
-            redirect_to_groups(query);
-        }
-        if needs_other_rights(query) {
-            return plan_with_other_rights(query, text, &|query| next(query, text, options, parameters));
-        }
-        next(query, text, options, parameters)
     }
 }
 

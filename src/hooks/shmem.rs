@@ -83,5 +83,5 @@ unsafe extern "C-unwind" fn startup() {
     }
 }
 
-/// Index of AddinShmemInitLock in the main array (lwlocknames.h; the same in 15 to 18).
+/// Index of AddinShmemInitLock in the main array (lwlocknames.h; the same in 15 to 19).
 const ADDIN_SHMEM_INIT_LOCK: usize = 21;

@@ -21,7 +21,7 @@ use pgrx::{pg_guard, pg_sys};
 use crate::guc;
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{latch, now, server, time_text, xact};
+use crate::pg::{compat, latch, now, server, time_text, xact};
 use crate::shmem::{self, layout};
 
 /// How many of the newest transactions are scanned after a start.
@@ -95,13 +95,7 @@ pub(crate) fn need_not_wait() -> bool {
     if !xact::wrote() {
         return true;
     }
-    // SAFETY: variables of this process.
-    let (origin, time) = unsafe {
-        (
-            pg_sys::replorigin_session_origin,
-            pg_sys::replorigin_session_origin_timestamp,
-        )
-    };
+    let (origin, time) = (compat::origin::id(), compat::origin::time());
     let applied = origin != 0 && u32::from(origin) != pg_sys::DoNotReplicateId && time != 0;
     if applied {
         // Raise the floor before the rows become visible.
@@ -262,7 +256,7 @@ fn newest_commit_time() -> i64 {
 unsafe extern "C-unwind" fn post_parse_analyze(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
-    jumble: *mut pg_sys::JumbleState,
+    jumble: compat::planner::Jumble,
 ) {
     // SAFETY: the server's arguments; a node's tag identifies its type.
     unsafe {

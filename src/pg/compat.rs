@@ -1,4 +1,6 @@
-//! Compatibility layer for PostgreSQL 15 to 18. Every function has the same signature on all versions.
+//! Compatibility layer for PostgreSQL 15 to 19. Every function has the same signature on all versions.
+//!
+//! The newest code is for "not the older versions". A further version then gets it too, and fails to compile where it differs.
 
 pub(crate) mod abi;
 pub(crate) mod activity;
@@ -6,14 +8,23 @@ pub(crate) mod column;
 pub(crate) mod executor;
 pub(crate) mod fast_path;
 pub(crate) mod guc;
+pub(crate) mod heap;
 pub(crate) mod lock;
+pub(crate) mod origin;
 pub(crate) mod partition;
 pub(crate) mod permissions;
+pub(crate) mod planner;
+pub(crate) mod repack;
 pub(crate) mod session;
 pub(crate) mod slot;
 pub(crate) mod storage;
+pub(crate) mod wal;
 
 use pgrx::pg_sys;
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+use pgrx::pg_sys::pqsignal;
+#[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+use pgrx::pg_sys::pqsignal_be as pqsignal;
 
 /// Column `index` (from 0) of a tuple descriptor.
 ///
@@ -67,7 +78,7 @@ pub(crate) unsafe fn change_rows(
 ///
 /// # Safety
 /// Not within a replication origin session already; in a transaction or with no need of one.
-pub(crate) unsafe fn origin_session_setup(origin: pg_sys::RepOriginId) {
+pub(crate) unsafe fn origin_session_setup(origin: u16) {
     #[cfg(feature = "pg15")]
     // SAFETY: this process has no origin session yet.
     unsafe {
@@ -95,10 +106,15 @@ pub(crate) unsafe fn index_beginscan(
     unsafe {
         pg_sys::index_beginscan(heap, index, snapshot, keys, 0)
     }
-    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    #[cfg(feature = "pg18")]
     // SAFETY: the caller's promise; no instrumentation wanted.
     unsafe {
         pg_sys::index_beginscan(heap, index, snapshot, core::ptr::null_mut(), keys, 0)
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: the caller's promise; no instrumentation and no flags wanted.
+    unsafe {
+        pg_sys::index_beginscan(heap, index, snapshot, core::ptr::null_mut(), keys, 0, 0)
     }
 }
 
@@ -183,7 +199,10 @@ pub(crate) unsafe fn eval_plan_qual_init(epq: *mut pg_sys::EPQState, estate: *mu
 pub(crate) unsafe fn commit_time(txn: *mut pg_sys::ReorderBufferTXN) -> i64 {
     // SAFETY: for a commit the union holds `commit_time`.
     unsafe {
-        (*txn).xact_time.commit_time
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return (*txn).xact_time.commit_time;
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        return (*txn).__bindgen_anon_1.commit_time;
     }
 }
 
@@ -251,16 +270,30 @@ pub(crate) unsafe fn is_logically_logged(relation: pg_sys::Relation) -> bool {
 /// At the start of a worker, with signals blocked.
 pub(crate) unsafe fn install_worker_signals() {
     // pgrx wraps these in functions that guard against errors, which cannot be handlers.
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
     unsafe extern "C-unwind" {
         fn die(signal: core::ffi::c_int);
         fn SignalHandlerForConfigReload(signal: core::ffi::c_int);
     }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    unsafe extern "C-unwind" {
+        fn die(signal: core::ffi::c_int, sender: *const pg_sys::pg_signal_info);
+        fn SignalHandlerForConfigReload(signal: core::ffi::c_int, sender: *const pg_sys::pg_signal_info);
+    }
     // SAFETY: both handlers only set flags and the latch.
     unsafe {
-        install_signal_handler(libc::SIGTERM, die);
-        install_signal_handler(libc::SIGHUP, SignalHandlerForConfigReload);
+        pqsignal(libc::SIGTERM, Some(die));
+        pqsignal(libc::SIGHUP, Some(SignalHandlerForConfigReload));
     }
 }
+
+/// Whether the server installs its signal handlers with `SA_SIGINFO`, to log who has sent a signal.
+pub(crate) const HANDLERS_TAKE_SENDER: bool = cfg!(not(any(
+    feature = "pg15",
+    feature = "pg16",
+    feature = "pg17",
+    feature = "pg18"
+)));
 
 /// Makes `handler` this process's handler of `signal`.
 ///
@@ -270,13 +303,16 @@ pub(crate) unsafe fn install_signal_handler(
     signal: core::ffi::c_int,
     handler: unsafe extern "C-unwind" fn(core::ffi::c_int),
 ) {
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: only C code calls it, and in the C calling convention a function may ignore further arguments.
+    let handler = unsafe {
+        core::mem::transmute::<
+            unsafe extern "C-unwind" fn(core::ffi::c_int),
+            unsafe extern "C-unwind" fn(core::ffi::c_int, *const pg_sys::pg_signal_info),
+        >(handler)
+    };
     // SAFETY: the handler is async-signal-safe.
-    unsafe {
-        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
-        pg_sys::pqsignal(signal, Some(handler));
-        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
-        pg_sys::pqsignal_be(signal, Some(handler));
-    }
+    unsafe { pqsignal(signal, Some(handler)) };
 }
 
 /// Installs `show` as the show hook of a built-in boolean setting. The setting's value does not change.
@@ -302,7 +338,11 @@ pub(crate) unsafe fn set_bool_show_hook(
             if (*setting).vartype == pg_sys::config_type::PGC_BOOL
                 && core::ffi::CStr::from_ptr((*setting).name) == name
             {
-                (*setting.cast::<pg_sys::config_bool>()).show_hook = Some(show);
+                #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+                let of_kind = setting.cast::<pg_sys::config_bool>();
+                #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+                let of_kind = &raw mut (*setting).__bindgen_anon_1._bool;
+                (*of_kind).show_hook = Some(show);
             }
         }
     }
@@ -366,6 +406,8 @@ pub(crate) unsafe fn update_tuple(
             &raw mut (*old).tts_tid,
             new,
             pg_sys::GetCurrentCommandId(true),
+            #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+            0,
             core::ptr::null_mut(),
             core::ptr::null_mut(),
             true,
@@ -429,7 +471,7 @@ pub(crate) unsafe fn insert_index_entries(
                 core::ptr::null_mut(),
             );
         }
-        #[cfg(not(feature = "pg15"))]
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
         pg_sys::ExecInsertIndexTuples(
             result,
             row,
@@ -440,6 +482,15 @@ pub(crate) unsafe fn insert_index_entries(
             core::ptr::null_mut(),
             matches!(which, IndexEntries::Summarizing),
         );
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        {
+            let flags = match which {
+                IndexEntries::All => pg_sys::EIIT_IS_UPDATE,
+                IndexEntries::Summarizing => pg_sys::EIIT_IS_UPDATE | pg_sys::EIIT_ONLY_SUMMARIZING,
+            };
+            let (arbiters, conflict) = (core::ptr::null_mut(), core::ptr::null_mut());
+            pg_sys::ExecInsertIndexTuples(result, estate, flags, row, arbiters, conflict);
+        }
     }
 }
 
@@ -517,7 +568,8 @@ pub(crate) unsafe fn mark_slot_lost(slot: *mut pg_sys::ReplicationSlot) {
 }
 
 /// Whether the server records the role as which a deferred trigger must fire.
-pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool = cfg!(not(any(feature = "pg15", feature = "pg16", feature = "pg17")));
+pub(crate) const RECORDS_DEFERRED_TRIGGER_ROLE: bool =
+    cfg!(not(any(feature = "pg15", feature = "pg16", feature = "pg17")));
 
 /// Whether a role could take on another by SET ROLE.
 ///
@@ -622,9 +674,14 @@ pub(crate) unsafe fn create_physical_slot(name: *const core::ffi::c_char) {
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false);
     }
-    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
     // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, false, persistent, false, false, false);
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: the name outlives the call, and no other slot is held.
+    unsafe {
+        pg_sys::ReplicationSlotCreate(name, false, persistent, false, false, false, false);
     }
 }

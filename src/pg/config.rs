@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use pgrx::pg_sys::{GucAction, GucContext, GucSource};
 use pgrx::{PgMemoryContexts, pg_guard, pg_sys};
 
-use super::compat::guc::find;
+use super::compat::guc::{find, string_fields};
 use super::server;
 
 static RELOAD_CALLBACK: OnceLock<fn()> = OnceLock::new();
@@ -22,7 +22,7 @@ static mut STARTUP_VALUE: c_int = 0;
 /// PostgreSQL has no hook for this, and calls a setting's own hooks only if a file mentions the setting. But each
 /// reload reinstalls the default of `timezone_abbreviations`, whatever the files say, so its check hook serves.
 pub(crate) fn on_reload(callback: fn()) {
-    let Some(setting) = string_setting(c"timezone_abbreviations") else {
+    let Some((_, setting)) = string_setting(c"timezone_abbreviations") else {
         return;
     };
     // SAFETY: in `_PG_init`, in a process with one thread. The library is never unloaded.
@@ -59,16 +59,18 @@ extern "C-unwind" fn run_reload_callback() {
     }
 }
 
-fn string_setting(name: &CStr) -> Option<*mut pg_sys::config_string> {
+/// The common fields of a text setting, and those of its kind.
+fn string_setting(name: &CStr) -> Option<(*mut pg_sys::config_generic, *mut pg_sys::config_string)> {
     let setting = find(name);
     // SAFETY: null or a record of the server, whose tag says what kind it is.
     let is_string = unsafe { setting.as_ref() }?.vartype == pg_sys::config_type::PGC_STRING;
-    is_string.then(|| setting.cast())
+    // SAFETY: the record is of that kind.
+    is_string.then(|| (setting, unsafe { string_fields(setting) }))
 }
 
 /// Overrides a reloadable text setting in this process. `None` returns it to [`configured_value`].
 pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
-    let Some(setting) = string_setting(name) else {
+    let Some((common, setting)) = string_setting(name) else {
         return;
     };
     let set = |value: *const c_char| {
@@ -88,7 +90,7 @@ pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
     };
     // SAFETY: the record lives as long as the process, which has one thread that uses it.
     unsafe {
-        if value.is_none() && (*setting).gen_.source != GucSource::PGC_S_OVERRIDE {
+        if value.is_none() && (*common).source != GucSource::PGC_S_OVERRIDE {
             return;
         }
         let text = match value {
@@ -98,10 +100,10 @@ pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
         };
         // An override would also become the value for RESET, unless that has a higher source. Left alone, the value for
         // RESET keeps following the files and the command line.
-        let reset_source = (*setting).gen_.reset_source;
-        (*setting).gen_.reset_source = GucSource::PGC_S_SESSION;
+        let reset_source = (*common).reset_source;
+        (*common).reset_source = GucSource::PGC_S_SESSION;
         set(text.as_ptr());
-        (*setting).gen_.reset_source = reset_source;
+        (*common).reset_source = reset_source;
     }
     if value.is_none() {
         // RESET restores the source. It cannot restore the value as well, since an open transaction may roll it back.
@@ -112,7 +114,7 @@ pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
 /// The value that the files or the command line give a text setting, whether or not it is overridden.
 pub(crate) fn configured_value(name: &CStr) -> String {
     // SAFETY: the record lives as long as the process, and its text is copied at once.
-    string_setting(name).map_or_else(String::new, |setting| unsafe { text((*setting).reset_val) })
+    string_setting(name).map_or_else(String::new, |(_, setting)| unsafe { text((*setting).reset_val) })
 }
 
 /// Whether the running server took this setting from its command line.

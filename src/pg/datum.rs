@@ -295,7 +295,7 @@ pub(crate) fn is_oid_alias(type_oid: pg_sys::Oid) -> bool {
             | pg_sys::REGNAMESPACEARRAYOID
             | pg_sys::REGCONFIGARRAYOID
             | pg_sys::REGDICTIONARYARRAYOID
-    )
+    ) || super::compat::column::NEWER_OID_ALIASES.contains(&type_oid)
 }
 
 // Exported by the server and not bound by pgrx.

@@ -6,9 +6,10 @@ use std::cell::{Cell, RefCell};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use pgrx::{pg_guard, pg_sys};
+use pgrx::pg_sys;
 
 use super::bgworker::{self, WorkerGuard};
+use super::compat::planner::{self, PlannerCall, PlannerHook};
 use super::shm_mq::{ReceiveResult, Receiver, Sender};
 
 /// The room that a queue needs beside its one message.
@@ -67,52 +68,25 @@ pub(crate) fn join(number: u32) -> Option<Vec<u8>> {
     has_joined.then(|| message.to_vec())
 }
 
-static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::get_relation_info_hook_type)> = OnceLock::new();
+static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
 /// A member of a group cannot lead another. Settings would not do, since a user's function can change them.
 fn forbid_parallel_workers() {
-    // SAFETY: this process has one thread; the hooks are functions of a library that is never unloaded.
+    // SAFETY: this process has one thread; the hook is a function of a library that is never unloaded.
     unsafe {
-        if PREVIOUS
-            .set((pg_sys::planner_hook, pg_sys::get_relation_info_hook))
-            .is_ok()
-        {
-            pg_sys::planner_hook = Some(plan_serially);
-            pg_sys::get_relation_info_hook = Some(build_serially);
+        if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
+            pg_sys::planner_hook = Some(planner::hook::<SerialPlans>);
         }
     }
+    planner::plan_tables_without_workers();
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn plan_serially(
-    query: *mut pg_sys::Query,
-    text: *const std::ffi::c_char,
-    options: std::ffi::c_int,
-    parameters: pg_sys::ParamListInfo,
-) -> *mut pg_sys::PlannedStmt {
-    let options = options & !pg_sys::CURSOR_OPT_PARALLEL_OK.cast_signed();
-    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
-    unsafe {
-        match PREVIOUS.get().and_then(|(planner, _)| *planner) {
-            Some(next) => pg_sys::ffi::pg_guard_ffi_boundary(|| next(query, text, options, parameters)),
-            None => pg_sys::standard_planner(query, text, options, parameters),
-        }
-    }
-}
+struct SerialPlans;
 
-/// An index build takes its number of workers from the planner's facts about the table.
-#[pg_guard]
-unsafe extern "C-unwind" fn build_serially(
-    root: *mut pg_sys::PlannerInfo,
-    table: pg_sys::Oid,
-    is_parent: bool,
-    facts: *mut pg_sys::RelOptInfo,
-) {
-    // SAFETY: the hook's own arguments. It exists to change the facts.
-    unsafe {
-        if let Some(next) = PREVIOUS.get().and_then(|(_, previous)| *previous) {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| next(root, table, is_parent, facts));
-        }
-        (*facts).rel_parallel_workers = 0;
+impl PlannerHook for SerialPlans {
+    unsafe fn plan(mut call: PlannerCall) -> *mut pg_sys::PlannedStmt {
+        call.options &= !pg_sys::CURSOR_OPT_PARALLEL_OK.cast_signed();
+        // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+        unsafe { call.pass_to(PREVIOUS.get().copied().flatten()) }
     }
 }

@@ -98,7 +98,7 @@ impl Origin {
     /// The session must have set up this origin.
     pub(crate) fn set_session_origin(self) {
         // SAFETY: a variable of this process; what ends the transaction takes it back.
-        unsafe { pg_sys::replorigin_session_origin = self.0 };
+        unsafe { compat::origin::set_id(self.0) };
     }
 
     /// As [`Self::set_session_origin`], while another process has the origin set up. It must be set up here before the
@@ -147,9 +147,7 @@ impl Origin {
     pub(crate) fn clear_session_origin() {
         // SAFETY: variables of this process (replication/origin.h), read when a transaction ends.
         unsafe {
-            pg_sys::replorigin_session_origin = 0;
-            pg_sys::replorigin_session_origin_lsn = 0;
-            pg_sys::replorigin_session_origin_timestamp = 0;
+            compat::origin::set(0, 0, 0);
         }
     }
 
@@ -161,9 +159,7 @@ impl Origin {
         // both are reset afterwards.
         unsafe {
             compat::origin_session_setup(self.0);
-            pg_sys::replorigin_session_origin = self.0;
-            pg_sys::replorigin_session_origin_lsn = 0;
-            pg_sys::replorigin_session_origin_timestamp = timestamp;
+            compat::origin::set(self.0, 0, timestamp);
             pg_sys::CommitTransactionCommand();
             Origin::clear_session_origin();
             pg_sys::replorigin_session_reset();
@@ -184,8 +180,9 @@ struct SessionOriginGuard {
 
 impl SessionOriginGuard {
     fn begin(mark: u16) -> SessionOriginGuard {
-        // SAFETY: a variable of this process.
-        let before = unsafe { (&raw mut pg_sys::replorigin_session_origin).replace(mark) };
+        let before = compat::origin::id();
+        // SAFETY: the guard takes the mark back before the transaction ends.
+        unsafe { compat::origin::set_id(mark) };
         SessionOriginGuard { before }
     }
 }
@@ -193,15 +190,14 @@ impl SessionOriginGuard {
 impl Drop for SessionOriginGuard {
     fn drop(&mut self) {
         // SAFETY: a variable of this process.
-        unsafe { pg_sys::replorigin_session_origin = self.before };
+        unsafe { compat::origin::set_id(self.before) };
     }
 }
 
 /// Runs `work` so that the output plugin accepts its messages as pg_ha's own. It must do nothing else, and must not
 /// process interrupts.
 pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
-    // SAFETY: a variable of this process.
-    let is_own = unsafe { pg_sys::replorigin_session_origin } == 0;
+    let is_own = compat::origin::id() == 0;
     // Else it belongs to what is being applied.
     let _until_done = is_own.then(|| SessionOriginGuard::begin(SIGNATURE));
     work()
@@ -221,8 +217,7 @@ pub(crate) fn is_signature(origin: u16) -> bool {
 
 /// The origin of this process's current writes; None if they are local or not replicated.
 pub(crate) fn of_changes() -> Option<Origin> {
-    // SAFETY: a variable of this process.
-    let origin = unsafe { pg_sys::replorigin_session_origin };
+    let origin = compat::origin::id();
     (origin != 0 && origin != pg_sys::DoNotReplicateId as u16).then_some(Origin(origin))
 }
 
@@ -240,14 +235,13 @@ pub(crate) fn unsent<R>(work: impl FnOnce() -> R) -> R {
 
 /// Whether the caller runs within [`unsent`]. Raises nothing.
 pub(crate) fn is_unsent() -> bool {
-    // SAFETY: a variable of this process.
-    (unsafe { pg_sys::replorigin_session_origin }) == pg_sys::DoNotReplicateId as u16
+    compat::origin::id() == pg_sys::DoNotReplicateId as u16
 }
 
 /// Runs `work` with its writes replicated, in a transaction marked by [`mark_unsent`].
 pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: a variable of this process; after an error the transaction is aborted, and what follows it is local.
-    unsafe { pg_sys::replorigin_session_origin = 0 };
+    unsafe { compat::origin::set_id(0) };
     let result = work();
     mark_unsent();
     result
@@ -258,7 +252,7 @@ pub(crate) fn unmarked<R>(work: impl FnOnce() -> R) -> R {
 pub(crate) fn mark_unsent() {
     // SAFETY: a variable of this process. The value is PostgreSQL's own "do not replicate", which commits without an
     // origin set up.
-    unsafe { pg_sys::replorigin_session_origin = pg_sys::DoNotReplicateId as u16 };
+    unsafe { compat::origin::set_id(pg_sys::DoNotReplicateId as u16) };
 }
 
 /// An upper bound (TimestampTz) for the commit times that the server no longer keeps; `i64::MIN` if it keeps none. It

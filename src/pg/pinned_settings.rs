@@ -10,7 +10,7 @@ use std::process::Command;
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
 use pgrx::pg_sys;
 
-use super::{bgworker, search_path, server};
+use super::{bgworker, compat, search_path, server};
 
 type Setting = (&'static CStr, &'static CStr);
 
@@ -101,8 +101,14 @@ pub(crate) fn pin_worker() {
             bgworker::set(name, value);
         }
     }
-    // The error that ends a worker is taken from the log.
-    if server::setting("log_min_messages").is_some_and(|level| ["log", "fatal", "panic"].contains(&&*level)) {
+    // The error that ends a worker is taken from the log. From PostgreSQL 19 on, each process type can have a level.
+    let levels = server::setting("log_min_messages")
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    let mut levels = levels
+        .split(',')
+        .map(|level| level.trim().trim_start_matches("bgworker:"));
+    if levels.any(|level| ["log", "fatal", "panic"].contains(&level)) {
         bgworker::set(c"log_min_messages", c"error");
     }
     // Receive functions and COPY convert from the client's encoding, although a worker has no client.
@@ -197,8 +203,8 @@ pub(crate) fn with_standard_syntax<R>(work: impl FnOnce() -> R) -> R {
         (c"standard_conforming_strings", c"on"),
         (c"quote_all_identifiers", c"off"),
     ];
-    // SAFETY: plain globals of this process.
-    let is_standard = unsafe { pg_sys::standard_conforming_strings && !pg_sys::quote_all_identifiers };
+    // SAFETY: a plain global of this process.
+    let is_standard = compat::guc::has_conforming_strings() && !unsafe { pg_sys::quote_all_identifiers };
     let level = (!is_standard).then(|| server::SettingsLevel::open(&SYNTAX));
     let result = work();
     if let Some(level) = level {

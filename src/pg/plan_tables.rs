@@ -32,7 +32,7 @@ impl PlanTables {
             calls_functions: !plan.invalItems.is_null(),
             ..PlanTables::default()
         };
-        // SAFETY: the range table is a list of its entries, and the result relations are a list of their numbers.
+        // SAFETY: the range table is a list of its entries.
         unsafe {
             for (number, entry) in (1..).zip(members(plan.rtable)) {
                 let entry = &*entry.cast::<pg_sys::RangeTblEntry>();
@@ -44,7 +44,7 @@ impl PlanTables {
                     continue;
                 }
                 tables.locked.push(entry.relid);
-                if pg_sys::list_member_int(plan.resultRelations, number) {
+                if super::compat::executor::is_target(plan, number) {
                     tables.targets.push(entry.relid);
                     let is_view = entry.relkind == pg_sys::RELKIND_VIEW as c_char;
                     tables.target_views.extend(is_view.then_some(entry.relid));

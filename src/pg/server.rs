@@ -9,6 +9,7 @@ use pg_ha_model::{Millis, raw_text};
 use pgrx::pg_sys;
 
 use super::encoding;
+use crate::pg::compat;
 
 /// Whether the postmaster is loading `shared_preload_libraries` right now.
 pub(crate) fn is_preloading() -> bool {
@@ -384,7 +385,7 @@ pub(crate) fn holds_rows(table: pg_sys::Oid) -> bool {
     unsafe {
         let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
         let slot = pg_sys::table_slot_create(relation, std::ptr::null_mut());
-        let scan = pg_sys::table_beginscan(relation, pg_sys::GetActiveSnapshot(), 0, std::ptr::null_mut());
+        let scan = compat::heap::begin_scan(relation, pg_sys::GetActiveSnapshot());
         let found = pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot);
         pg_sys::table_endscan(scan);
         pg_sys::ExecDropSingleTupleTableSlot(slot);

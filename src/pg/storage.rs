@@ -131,6 +131,7 @@ impl Open {
                 let base = pg_sys::getBaseTypeAndTypmod(column.atttypid, &raw mut modifier);
                 pg_sys::TupleDescInitEntry(columns, index as i16 + 1, std::ptr::null(), base, modifier, 0);
             }
+            compat::column::finalize(columns);
             ((*columns).tdtypeid, (*columns).tdtypmod) = (pg_sys::RECORDOID, -1);
             (*pg_sys::BlessTupleDesc(columns)).tdtypmod
         }
@@ -152,7 +153,7 @@ unsafe fn insert_row(
             (*result).ri_RelationDesc,
             row,
             command,
-            options as i32,
+            options as compat::heap::InsertOptions,
             null_mut(),
         );
         if (*result).ri_NumIndices > 0 {

@@ -154,6 +154,7 @@ unsafe fn input_record(type_oid: Oid, text: *mut c_char) -> Datum {
         for number in 1..=(*of_texts).natts as i16 {
             pg_sys::TupleDescInitEntry(of_texts, number, c"field".as_ptr(), pg_sys::TEXTOID, -1, 0);
         }
+        compat::column::finalize(of_texts);
         let typmod = (*pg_sys::BlessTupleDesc(of_texts)).tdtypmod;
         let texts = pg_sys::OidInputFunctionCall(pg_sys::F_RECORD_IN.into(), text, pg_sys::RECORDOID, typmod);
         let count = (*desc).natts as usize;

@@ -32,7 +32,6 @@ unsafe extern "C-unwind" {
     pub(crate) fn CommitTransactionCommand();
     pub(crate) fn AfterTriggerFireDeferred();
     pub(crate) fn ExecStoreVirtualTuple(slot: *mut pg_sys::TupleTableSlot) -> *mut pg_sys::TupleTableSlot;
-    pub(crate) fn heap_page_prune_opt(relation: pg_sys::Relation, buffer: pg_sys::Buffer);
     pub(crate) fn ReleaseBuffer(buffer: pg_sys::Buffer);
     pub(crate) fn ConditionalLockRelationOid(relation: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> bool;
     pub(crate) fn GetTopTransactionIdIfAny() -> pg_sys::TransactionId;

@@ -50,7 +50,6 @@ parse_nodes! {
     AlterSeqStmt: T_AlterSeqStmt,
     AlterSubscriptionStmt: T_AlterSubscriptionStmt,
     AlterTableStmt: T_AlterTableStmt,
-    ClusterStmt: T_ClusterStmt,
     CommentStmt: T_CommentStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,

@@ -78,13 +78,14 @@ pub(crate) fn recovery_waits_for_delay() -> bool {
 
 /// Whether the startup process waits for a session: for its lock, its pin of a buffer, its snapshot or its files.
 pub(crate) fn recovery_waits_for_reads() -> bool {
-    // The second one's name is not the same in all versions.
-    const CLASSES: [u32; 2] = [pg_sys::PG_WAIT_LOCK, 0x0400_0000];
-    const WAITS: [u32; 2] = [
+    // Its name is not the same in all versions. From 19 on, its class also has the locks on a buffer's content.
+    const BUFFER_PIN: u32 = 0x0400_0000;
+    const WAITS: [u32; 3] = [
+        BUFFER_PIN,
         pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT,
         pg_sys::WaitEventIPC::WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
     ];
-    recovery_waits(|event| CLASSES.contains(&(event & 0xFF00_0000)) || WAITS.contains(&event))
+    recovery_waits(|event| event & 0xFF00_0000 == pg_sys::PG_WAIT_LOCK || WAITS.contains(&event))
 }
 
 /// Whether the startup process waits for something that none of the server's other own processes ever waits for.
@@ -219,11 +220,7 @@ pub(crate) fn terminate_receiver() {
 
 /// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long.
 pub(crate) fn cancel_reads() {
-    let reason = pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT;
-    // SAFETY: signals the sessions of all databases, under a lock that no process holds for long. An idle backend
-    // ignores it.
-    let cancelled = bgworker::catch(|| unsafe { pg_sys::CancelDBBackends(pg_sys::InvalidOid, reason, true) });
-    if cancelled.is_err() {
+    if bgworker::catch(compat::wal::signal_snapshot_conflict).is_err() {
         release_after_error();
     }
 }
@@ -277,7 +274,7 @@ pub(crate) fn request_checkpoint() {
     unsafe extern "C-unwind" {
         fn RequestCheckpoint(flags: core::ffi::c_int);
     }
-    let flags = pg_sys::CHECKPOINT_IMMEDIATE | pg_sys::CHECKPOINT_FORCE;
+    let flags = compat::wal::FAST_CHECKPOINT | pg_sys::CHECKPOINT_FORCE;
     // SAFETY: without the flag to wait it sets a flag in shared memory and signals the checkpointer.
     let asked = bgworker::catch(|| unsafe {
         pg_sys::ffi::pg_guard_ffi_boundary(|| RequestCheckpoint(flags as core::ffi::c_int));
@@ -349,7 +346,7 @@ pub(crate) fn slot_reader(name: &str) -> Option<i32> {
     // SAFETY: looks the name up under the slots' lock; a slot's entry is never freed, and its reader is one word.
     unsafe {
         let slot = pg_sys::SearchNamedReplicationSlot(name.as_ptr(), true);
-        slot.as_ref().map(|slot| slot.active_pid)
+        (!slot.is_null()).then(|| compat::slot::client_of(slot))
     }
 }
 

@@ -31,6 +31,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 use crate::group::fence;
 use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, large_object, server};
@@ -216,7 +217,7 @@ unsafe extern "C-unwind" fn flush() -> c_int {
 unsafe extern "C-unwind" fn after_analysis(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
-    jumble: *mut pg_sys::JumbleState,
+    jumble: compat::planner::Jumble,
 ) {
     // SAFETY: the hook's own arguments, passed on to the previous hook.
     unsafe {
@@ -237,7 +238,7 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
     let next = PREVIOUS_HOOKS.get().and_then(|previous| previous.1);
     // SAFETY: the hook's own argument, which has a plan, passed on to the previous hook or to the server.
     unsafe {
-        if !(*(*query).plannedstmt).resultRelations.is_null() && directive::is_used() {
+        if has_targets(&*(*query).plannedstmt) && directive::is_used() {
             sequences::after_change(&*query);
         }
         next.unwrap_or(standard_ExecutorEnd)(query);
@@ -529,7 +530,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
     IS_COMPILED.store(plan.jitFlags != 0, Relaxed);
     // SAFETY: it reads only the plan, and calls nothing that can raise.
-    if !plan.resultRelations.is_null() && unsafe { sequences::before_change(plan) } {
+    if has_targets(plan) && unsafe { sequences::before_change(plan) } {
         USED_SEQUENCES.store(true, Relaxed);
     }
 }

@@ -1,5 +1,5 @@
 //! A reader for the few WAL records that backups and `ha.lost_commits` depend on. `pg_waldump` would cost a process per segment and skip the
-//! records that cross a segment's end. The layouts that are read here are the same in PostgreSQL 15 to 18.
+//! records that cross a segment's end. The layouts that are read here are the same in PostgreSQL 15 to 19.
 //!
 //! Checksums are not verified: a recovery does that, and nothing here replaces one.
 

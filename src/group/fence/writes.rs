@@ -15,6 +15,7 @@ use pgrx::pg_sys::NodeTag::{T_AlterSystemStmt, T_ExecuteStmt, T_ExplainStmt, T_P
 
 use super::reads::is_user_table;
 use crate::group::fence;
+use crate::pg::compat::executor::has_targets;
 use crate::pg::plan_tables::PlanTables;
 use crate::pg::utility::Statement;
 use crate::pg::{bgworker, server};
@@ -30,9 +31,7 @@ pub(super) fn take_has_tried() -> bool {
 /// Whether [`before_query`] has anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    !plan.resultRelations.is_null()
-        && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-        && fence::is_active()
+    has_targets(plan) && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && fence::is_active()
 }
 
 /// # Safety

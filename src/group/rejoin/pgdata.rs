@@ -17,7 +17,7 @@ pub(super) const WAL: &str = "pg_wal";
 pub(super) const TABLESPACES: &str = "pg_tblspc";
 pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
-/// The directories that `initdb` creates, the same in PostgreSQL 15 to 18.
+/// The directories that `initdb` creates, the same in PostgreSQL 15 to 19.
 pub(super) const DIRECTORIES: [&str; 17] = [
     "base",
     "global",

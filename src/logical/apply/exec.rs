@@ -49,7 +49,7 @@ use pgrx::pg_sys;
 use crate::logical::conflict::parked_rows;
 use crate::pg::lock::origin_lock_tag;
 use crate::pg::origin::Origin;
-use crate::pg::{raised, run_as, unguarded, walwriter};
+use crate::pg::{compat, raised, run_as, unguarded, walwriter};
 
 /// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]
@@ -291,9 +291,7 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
             unguarded::AfterTriggerFireDeferred();
             suspended.resume();
             let wrote = unguarded::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
-            pg_sys::replorigin_session_origin = origin.0;
-            pg_sys::replorigin_session_origin_lsn = origin_lsn;
-            pg_sys::replorigin_session_origin_timestamp = commit_ts;
+            compat::origin::set(origin.0, origin_lsn, commit_ts);
             let held_back = wrote && walwriter::hold_back();
             unguarded::CommitTransactionCommand();
             (wrote, held_back)

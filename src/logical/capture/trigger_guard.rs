@@ -10,6 +10,7 @@ use std::ffi::{CStr, c_char};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::logical::catalog::{membership, merge_columns};
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
 use crate::pg::relation::inheritors;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
@@ -65,7 +66,7 @@ pub(crate) fn is_bypassed() -> bool {
 /// # Safety
 /// The executor is about to start this plan.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
-    if plan.resultRelations.is_null() {
+    if !has_targets(plan) {
         return;
     }
     // SAFETY: a node's tag identifies its type.

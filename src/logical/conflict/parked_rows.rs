@@ -244,10 +244,7 @@ fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) -> bool {
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         for mut tid in tids {
-            let mut failure = pg_sys::TM_FailureData::default();
-            let command = pg_sys::GetCurrentCommandId(true);
-            let none = core::ptr::null_mut();
-            let outcome = pg_sys::heap_delete(heap, &mut tid, command, none, true, &mut failure, false);
+            let outcome = compat::heap::delete(heap, &mut tid, true);
             all &= outcome != pg_sys::TM_Result::TM_Updated;
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
@@ -309,7 +306,7 @@ pub(crate) fn delete_all(relation: pg_sys::Oid) {
         let heap = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
         let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
         let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
-        let scan = pg_sys::table_beginscan(heap, snapshot, 0, core::ptr::null_mut());
+        let scan = compat::heap::begin_scan(heap, snapshot);
         while pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot) {
             if [1, 3]
                 .into_iter()
@@ -346,7 +343,7 @@ fn check_capacity() {
         if capacity >= limit {
             let slot = pg_sys::table_slot_create(heap, core::ptr::null_mut());
             let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
-            let scan = pg_sys::table_beginscan(heap, snapshot, 0, core::ptr::null_mut());
+            let scan = compat::heap::begin_scan(heap, snapshot);
             while pg_sys::table_scan_getnextslot(scan, pg_sys::ScanDirection::ForwardScanDirection, slot) {
                 count += 1;
             }

@@ -360,11 +360,8 @@ pub(crate) fn remove(table: pg_sys::Oid, tids: Vec<pg_sys::ItemPointerData>) {
     unsafe {
         let heap = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         for mut tid in tids {
-            let mut failure = pg_sys::TM_FailureData::default();
-            let command = pg_sys::GetCurrentCommandId(true);
-            let none = core::ptr::null_mut();
             // Do not wait for a concurrent delete.
-            pg_sys::heap_delete(heap, &mut tid, command, none, false, &mut failure, false);
+            compat::heap::delete(heap, &mut tid, false);
         }
         pg_sys::table_close(heap, pg_sys::NoLock as i32);
     }

@@ -20,6 +20,7 @@ use crate::logical::catalog::tokens as catalog;
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::ddl;
 use crate::node::identity;
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::large_object::AccessChange;
 use crate::pg::plan_tables::PlanTables;
@@ -41,7 +42,7 @@ thread_local! {
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
     write_sets::may_exist()
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-        && (!plan.resultRelations.is_null()
+        && (has_targets(plan)
             || !plan.rowMarks.is_null()
             || ddl::lock::is_due()
             || snapshot::is_per_transaction()

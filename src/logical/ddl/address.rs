@@ -5,7 +5,8 @@ use pgrx::pg_sys::{self, NodeTag, ObjectType as Kind};
 
 use super::observed::Object;
 use super::privileges;
-use crate::pg::utility::{find_table, members};
+use crate::pg::compat::repack::Repack;
+use crate::pg::utility::members;
 use crate::pg::{datum, server};
 
 /// Whether objects of this kind, which are no relations, can be temporary.
@@ -93,21 +94,21 @@ pub(super) unsafe fn unreported(node: *mut pg_sys::Node) -> Vec<Object> {
     }
 }
 
-/// For CLUSTER with another index than before: the statement that marks that index, as CLUSTER is about to.
-pub(super) fn cluster_mark(cluster: &pg_sys::ClusterStmt) -> Option<String> {
-    if cluster.indexname.is_null() {
+/// For CLUSTER or REPACK with another index than before: the statement that marks that index, as they are about to.
+pub(super) fn cluster_mark(cluster: &Repack) -> Option<String> {
+    if cluster.index_name().is_null() {
         return None;
     }
     // SAFETY: catalog lookups by the names of a parse tree. The last one is made only for an index of the table.
     let (table, index) = unsafe {
-        let table = find_table(cluster.relation).filter(|table| privileges::owns(*table))?;
-        let index = pg_sys::get_relname_relid(cluster.indexname, pg_sys::get_rel_namespace(table));
+        let table = cluster.find_table().filter(|table| privileges::owns(*table))?;
+        let index = pg_sys::get_relname_relid(cluster.index_name(), pg_sys::get_rel_namespace(table));
         let is_new_mark = pg_sys::get_rel_relkind(index) as u8 == pg_sys::RELKIND_INDEX
             && pg_sys::IndexGetRelation(index, true) == table
             && !pg_sys::get_index_isclustered(index);
         (
             is_new_mark.then_some(table)?,
-            datum::identifier(cluster.indexname),
+            datum::identifier(cluster.index_name()),
         )
     };
     let (schema, name) =

@@ -14,6 +14,7 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::group::clients;
 use crate::logical::capture::trigger_guard::in_own_worker;
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement, members};
 use crate::pg::{server, systable};
@@ -46,7 +47,7 @@ fn unchecked_generation() -> Option<u64> {
 /// Whether [`before_query`] has anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    !plan.resultRelations.is_null()
+    has_targets(plan)
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
         && unchecked_generation().is_some()
 }

@@ -11,7 +11,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::plugin;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{server, wal};
+use crate::pg::{compat, server, wal};
 
 // Declared here to be handed on as they are: pgrx makes other functions of them.
 unsafe extern "C-unwind" {
@@ -51,7 +51,7 @@ pub(crate) fn all(start: u64) -> SqlResult<Vec<(u16, u64)>> {
         if reader.is_null() {
             return Err(unreadable(start, "out of memory"));
         }
-        let first = pg_sys::XLogFindNextRecord(reader, start);
+        let first = compat::wal::find_next_record(reader, start);
         let mut message: *mut c_char = std::ptr::null_mut();
         loop {
             // Each record that is read moves it.

@@ -424,10 +424,7 @@ unsafe extern "C-unwind" fn message(
 }
 
 #[pg_guard]
-unsafe extern "C-unwind" fn filter_by_origin(
-    ctx: *mut pg_sys::LogicalDecodingContext,
-    origin: pg_sys::RepOriginId,
-) -> bool {
+unsafe extern "C-unwind" fn filter_by_origin(ctx: *mut pg_sys::LogicalDecodingContext, origin: u16) -> bool {
     // SAFETY: the reader is positioned on the record that is being decoded.
     unsafe {
         if is_skipped(ctx) {
@@ -439,7 +436,7 @@ unsafe extern "C-unwind" fn filter_by_origin(
             Some((prefix, _)) if prefix.to_bytes().starts_with(MESSAGE_PREFIX.as_bytes()) => return true,
             _ => origin,
         };
-        if origin == pg_sys::InvalidRepOriginId as pg_sys::RepOriginId {
+        if origin == 0 {
             return false;
         }
         // Slots are made with a context that has no session yet.
@@ -479,7 +476,7 @@ unsafe fn is_skipped(ctx: *mut pg_sys::LogicalDecodingContext) -> bool {
 }
 
 /// The origin of the changes that a signed message belongs to; 0: the local node.
-fn origin_of_message(prefix: &CStr, content: &[u8]) -> pg_sys::RepOriginId {
+fn origin_of_message(prefix: &CStr, content: &[u8]) -> u16 {
     Relay::origin(content)
         .filter(|_| prefix == RELAY_MESSAGE)
         .unwrap_or(0)

@@ -37,3 +37,35 @@ pub(crate) unsafe fn check_as(plan: *mut pg_sys::PlannedStmt, relation: pg_sys::
         entry.checkAsUser = user;
     }
 }
+
+/// Whether a plan inserts, updates or deletes rows. Raises nothing.
+#[inline]
+pub(crate) fn has_targets(plan: &pg_sys::PlannedStmt) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let targets = plan.resultRelations;
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    let targets = plan.resultRelationRelids;
+    !targets.is_null()
+}
+
+/// Whether a plan changes the rows of this entry (from 1) of its range table.
+///
+/// # Safety
+/// The planner has made this plan.
+pub(crate) unsafe fn is_target(plan: &pg_sys::PlannedStmt, entry: core::ffi::c_int) -> bool {
+    // SAFETY: a search in the plan's own list or set.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return pg_sys::list_member_int(plan.resultRelations, entry);
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        return pg_sys::bms_is_member(entry, plan.resultRelationRelids);
+    }
+}
+
+/// Whether the check of a foreign key looks its parent row up by itself, without a query that a hook would see.
+pub(crate) const CHECKS_KEYS_DIRECTLY: bool = cfg!(not(any(
+    feature = "pg15",
+    feature = "pg16",
+    feature = "pg17",
+    feature = "pg18"
+)));

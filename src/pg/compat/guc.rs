@@ -63,3 +63,30 @@ pub(crate) fn any(test: impl Fn(&pg_sys::config_generic) -> bool) -> bool {
         found
     }
 }
+
+/// The fields that only a text setting has.
+///
+/// # Safety
+/// The record is the server's own, and of that kind.
+pub(crate) unsafe fn string_fields(record: *mut pg_sys::config_generic) -> *mut pg_sys::config_string {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    {
+        record.cast()
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: only an address within the record is computed.
+    unsafe {
+        &raw mut (*record).__bindgen_anon_1._string
+    }
+}
+
+/// The value of `standard_conforming_strings`, which cannot be turned off from 19 on.
+pub(crate) fn has_conforming_strings() -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    // SAFETY: a variable of this process.
+    unsafe {
+        pg_sys::standard_conforming_strings
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    true
+}

@@ -1,4 +1,4 @@
-//! Replication slot differences between PostgreSQL 15 and 18.
+//! Replication slot differences between PostgreSQL 15 and 19.
 
 use pgrx::pg_sys;
 
@@ -13,10 +13,15 @@ pub(crate) unsafe fn create_ephemeral_slot(name: *const core::ffi::c_char, two_p
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase);
     }
-    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
     // SAFETY: the name outlives the call, and no other slot is held.
     unsafe {
         pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase, false, false);
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: the name outlives the call, and no other slot is held.
+    unsafe {
+        pg_sys::ReplicationSlotCreate(name, true, persistency, two_phase, false, false, false);
     }
 }
 
@@ -49,9 +54,13 @@ pub(crate) fn slot_is_synced(data: &pg_sys::ReplicationSlotPersistentData) -> bo
         let _ = data;
         false
     }
-    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
     {
         data.synced != 0
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    {
+        data.synced
     }
 }
 
@@ -59,9 +68,14 @@ pub(crate) fn slot_is_synced(data: &pg_sys::ReplicationSlotPersistentData) -> bo
 pub(crate) fn set_synced(data: &mut pg_sys::ReplicationSlotPersistentData, copied: bool, failover: bool) {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     let _ = (data, copied, failover);
-    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    #[cfg(any(feature = "pg17", feature = "pg18"))]
     {
         data.synced = core::ffi::c_char::from(copied);
+        data.failover = failover;
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    {
+        data.synced = copied;
         data.failover = failover;
     }
 }
@@ -76,4 +90,45 @@ pub(crate) fn physical_slot_is_invalidated(data: &pg_sys::ReplicationSlotPersist
     {
         data.invalidated != pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_NONE
     }
+}
+
+/// The process id of a slot's client, or 0.
+///
+/// # Safety
+/// `slot` points into the server's array of slots.
+pub(crate) unsafe fn client_of(slot: *const pg_sys::ReplicationSlot) -> i32 {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    // SAFETY: one word, which is read whole without the spinlock.
+    unsafe {
+        (&raw const (*slot).active_pid).read_volatile()
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: two such words. A number that is not negative is an index into the array of processes, and a process
+    // releases its slot before its entry there.
+    unsafe {
+        usize::try_from((&raw const (*slot).active_proc).read_volatile()).map_or(0, |number| {
+            (&raw const (*(*pg_sys::ProcGlobal).allProcs.add(number)).pid).read_volatile()
+        })
+    }
+}
+
+/// The length of the server's array of slots. From 19 on it ends with those of `REPACK (CONCURRENTLY)`.
+pub(crate) fn capacity() -> i32 {
+    // SAFETY: settings that are fixed while the server runs.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return pg_sys::max_replication_slots;
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        return pg_sys::max_replication_slots + pg_sys::max_repack_replication_slots;
+    }
+}
+
+/// Whether this is the physical slot that the server itself keeps for subscriptions with `retain_dead_tuples`.
+pub(crate) fn is_reserved(name: &core::ffi::CStr) -> bool {
+    cfg!(not(any(
+        feature = "pg15",
+        feature = "pg16",
+        feature = "pg17",
+        feature = "pg18"
+    ))) && name == c"pg_conflict_detection"
 }

@@ -65,7 +65,9 @@ pub(crate) unsafe fn index_new_row(
     unsafe {
         #[cfg(feature = "pg15")]
         pg_sys::ExecInsertIndexTuples(result, row, estate, false, false, conflict, arbiters);
-        #[cfg(not(feature = "pg15"))]
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
         pg_sys::ExecInsertIndexTuples(result, row, estate, false, false, conflict, arbiters, false);
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        pg_sys::ExecInsertIndexTuples(result, estate, 0, row, arbiters, conflict);
     }
 }

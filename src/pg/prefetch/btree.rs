@@ -8,6 +8,8 @@ use core::ffi::c_void;
 
 use pgrx::pg_sys;
 
+use crate::pg::compat;
+
 // access/nbtree.h, which pgrx does not bind. The page layout is part of the on-disk format.
 unsafe extern "C-unwind" {
     fn _bt_mkscankey(index: pg_sys::Relation, tuple: pg_sys::IndexTuple) -> *mut c_void;
@@ -224,7 +226,7 @@ unsafe fn with_page<T>(
     // SAFETY: the caller's promise; the page is used only while it is pinned and locked.
     unsafe {
         let buffer = pg_sys::ReadBuffer(index, block);
-        pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as i32);
+        pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as compat::heap::BufferLockMode);
         let result = read(pg_sys::BufferGetPage(buffer));
         pg_sys::UnlockReleaseBuffer(buffer);
         result

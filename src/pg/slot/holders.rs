@@ -20,9 +20,7 @@ pub(crate) struct Holder {
 }
 
 pub(crate) fn all() -> Vec<Holder> {
-    // SAFETY: reads a setting.
-    let entries = unsafe { pg_sys::max_replication_slots };
-    (0..entries).filter_map(read).collect()
+    (0..slot::capacity()).filter_map(read).collect()
 }
 
 fn read(index: i32) -> Option<Holder> {
@@ -39,7 +37,7 @@ fn read(index: i32) -> Option<Holder> {
         }
         (
             std::ptr::read_volatile(&raw const (*slot).data),
-            std::ptr::read_volatile(&raw const (*slot).active_pid),
+            slot::client_of(slot),
         )
     };
     // SAFETY: the server pads names with zeros, and these are copies that nothing changes.

@@ -10,7 +10,7 @@ use crate::pg::compat::{self, slot};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, wal};
 
-/// All persistent physical slots. An invalidated one has position 0.
+/// All persistent physical slots, except the server's own. An invalidated one has position 0.
 pub(crate) fn physical_slots() -> Vec<PhysicalSlot> {
     // SAFETY: reads a setting.
     let entries = unsafe { pg_sys::max_replication_slots };
@@ -20,7 +20,9 @@ pub(crate) fn physical_slots() -> Vec<PhysicalSlot> {
         let in_use = unsafe { pg_sys::ReplicationSlotName(index, &mut name) };
         // SAFETY: the name is zero-terminated.
         let name = unsafe { CStr::from_ptr(name.data.as_ptr()) };
-        in_use.then(|| read(name))?.map(|(slot, _)| slot)
+        (in_use && !slot::is_reserved(name))
+            .then(|| read(name))?
+            .map(|(slot, _)| slot)
     };
     (0..entries).filter_map(read).collect()
 }
@@ -36,7 +38,7 @@ fn read(name: &CStr) -> Option<(PhysicalSlot, bool)> {
         }
         (
             std::ptr::read_volatile(&raw const (*slot).data),
-            std::ptr::read_volatile(&raw const (*slot).active_pid),
+            slot::client_of(slot),
         )
     };
     let persistent = data.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;

@@ -16,8 +16,10 @@ const PAGE: u64 = 8192;
 /// Page headers: that of a segment's first page is longer.
 const SHORT_HEADER: u64 = 24;
 const LONG_HEADER: u64 = 40;
-/// A record's header, a short data header, and a CheckPoint, which has had this size since 9.5 at the least.
-const RECORD: u32 = 24 + 2 + 88;
+/// 88 bytes, and 96 from PostgreSQL 19 on.
+const CHECKPOINT: u8 = size_of::<pgrx::pg_sys::CheckPoint>() as u8;
+/// A record's header, a short data header, and a CheckPoint.
+const RECORD: u32 = 24 + 2 + CHECKPOINT as u32;
 /// Records begin at multiples of eight bytes.
 const ALIGNED: usize = (RECORD as usize).next_multiple_of(8);
 
@@ -96,6 +98,6 @@ fn read(directory: &Path, timeline: Timeline, at: Lsn, segment_size: u64, into: 
 
 fn is_shutdown_checkpoint(bytes: &[u8; ALIGNED]) -> bool {
     let length = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    // xl_info and xl_rmid: the WAL's own resource manager, XLOG_CHECKPOINT_SHUTDOWN; then a short data header of 88 bytes.
-    length == RECORD && bytes[16] & 0xF0 == 0 && bytes[17] == 0 && bytes[24] == 255 && bytes[25] == 88
+    // xl_info and xl_rmid: the WAL's own resource manager, XLOG_CHECKPOINT_SHUTDOWN; then a short data header with the size.
+    length == RECORD && bytes[16] & 0xF0 == 0 && bytes[17] == 0 && bytes[24] == 255 && bytes[25] == CHECKPOINT
 }

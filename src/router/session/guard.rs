@@ -4,7 +4,7 @@
 //! catch the error of its write. So the refusal is also reported beside the result, where nothing can catch it.
 #![allow(unsafe_code)]
 
-use std::ffi::{c_char, c_int};
+use std::ffi::c_int;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
+use crate::pg::compat::planner::{self, PlannerCall, PlannerHook};
 use crate::pg::error::Report;
 use crate::pg::utility;
 
@@ -28,16 +29,6 @@ const PRIMARY_KINDS: [u8; 2] = [pg_sys::RELKIND_FOREIGN_TABLE, pg_sys::RELKIND_S
 static PREVIOUS: OnceLock<(pg_sys::planner_hook_type, pg_sys::emit_log_hook_type)> = OnceLock::new();
 static HAS_REFUSED: AtomicBool = AtomicBool::new(false);
 
-// Declared here to be called without the guard that pgrx puts around each call.
-unsafe extern "C-unwind" {
-    fn standard_planner(
-        query: *mut pg_sys::Query,
-        text: *const c_char,
-        options: c_int,
-        parameters: pg_sys::ParamListInfo,
-    ) -> *mut pg_sys::PlannedStmt;
-}
-
 /// Sets the hooks, in this backend only.
 pub(super) fn install() {
     // SAFETY: globals of this process; the hooks are functions of a library that is never unloaded.
@@ -46,7 +37,7 @@ pub(super) fn install() {
             .set((pg_sys::planner_hook, pg_sys::emit_log_hook))
             .is_ok()
         {
-            pg_sys::planner_hook = Some(on_planner);
+            pg_sys::planner_hook = Some(planner::hook::<ReadGuard>);
             pg_sys::emit_log_hook = Some(on_emit_log);
         }
     }
@@ -57,23 +48,17 @@ pub(super) fn take_refusal() -> bool {
     HAS_REFUSED.swap(false, Relaxed)
 }
 
-/// Not guarded: an ERROR of the planner jumps over this frame, which has nothing to drop.
-unsafe extern "C-unwind" fn on_planner(
-    query: *mut pg_sys::Query,
-    text: *const c_char,
-    options: c_int,
-    parameters: pg_sys::ParamListInfo,
-) -> *mut pg_sys::PlannedStmt {
-    let next = PREVIOUS
-        .get()
-        .and_then(|previous| previous.0)
-        .unwrap_or(standard_planner);
-    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
-    unsafe {
-        check_query(query);
-        let plan = next(query, text, options, parameters);
-        check_plan(&*plan);
-        plan
+struct ReadGuard;
+
+impl PlannerHook for ReadGuard {
+    unsafe fn plan(call: PlannerCall) -> *mut pg_sys::PlannedStmt {
+        // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+        unsafe {
+            check_query(call.query);
+            let plan = call.pass_to(PREVIOUS.get().and_then(|previous| previous.0));
+            check_plan(&*plan);
+            plan
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
 
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::confinement;
@@ -18,7 +19,7 @@ use crate::pg::{relation, spi};
 /// The executor is about to start this plan.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
     // The actions of a rule run outside any function.
-    if plan.resultRelations.is_null() || spi::is_running() && !confinement::is_in_call() {
+    if !has_targets(plan) || spi::is_running() && !confinement::is_in_call() {
         return;
     }
     let lock = pg_sys::RowExclusiveLock as i32;

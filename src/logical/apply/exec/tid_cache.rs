@@ -9,7 +9,7 @@ use std::cell::Cell;
 
 use pgrx::pg_sys;
 
-use crate::pg::{compat, unguarded};
+use crate::pg::compat;
 
 /// The number of entries for all tables together: few enough to stay in the processor's cache.
 const CACHE_SIZE: usize = 1024;
@@ -68,11 +68,8 @@ impl RowSearch {
             {
                 return false;
             }
-            unguarded::guarded(|| {
-                // Prune as an index scan would, or the page has no space for the next version.
-                unguarded::heap_page_prune_opt(relation, buffer);
-                unguarded::ReleaseBuffer(buffer);
-            });
+            // Prune as an index scan would, or the page has no space for the next version.
+            compat::heap::prune_and_release(relation, buffer);
             if !pg_sys::table_tuple_fetch_row_version(relation, &mut entry.row, &mut dirty, row) {
                 return false;
             }

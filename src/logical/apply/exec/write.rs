@@ -159,20 +159,10 @@ impl Applying<'_> {
     /// Deletes the row without locking it first, which saves a WAL record and a visit of the page. False when the row is
     /// no longer the one that was found.
     pub(super) fn delete_row(&mut self) -> bool {
-        let mut failure = pg_sys::TM_FailureData::default();
         // SAFETY: the relation is open and the slot belongs to it.
         unsafe {
             pg_sys::CheckCmdReplicaIdentity(self.relation, pg_sys::CmdType::CMD_DELETE);
-            let result = pg_sys::table_tuple_delete(
-                self.relation,
-                &raw mut (*self.found_row()).tts_tid,
-                pg_sys::GetCurrentCommandId(true),
-                core::ptr::null_mut(),
-                core::ptr::null_mut(),
-                true,
-                &mut failure,
-                false,
-            );
+            let result = compat::heap::delete(self.relation, &raw mut (*self.found_row()).tts_tid, true);
             result == pg_sys::TM_Result::TM_Ok
         }
     }

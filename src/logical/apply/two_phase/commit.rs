@@ -7,6 +7,7 @@ use std::ffi::CString;
 use pgrx::pg_sys;
 
 use crate::logical::catalog::messages::GID_PREFIX;
+use crate::pg::compat;
 use crate::pg::origin::Origin;
 use crate::pg::run_as;
 
@@ -25,9 +26,7 @@ pub(crate) fn gid_prefix(subscription_id: i32) -> String {
 unsafe fn set_session_origin(origin: Origin, origin_lsn: u64, timestamp: i64) {
     // SAFETY: the caller's promise; the variables are what the records take (replication/origin.h).
     unsafe {
-        pg_sys::replorigin_session_origin = origin.0;
-        pg_sys::replorigin_session_origin_lsn = origin_lsn;
-        pg_sys::replorigin_session_origin_timestamp = timestamp;
+        compat::origin::set(origin.0, origin_lsn, timestamp);
     }
 }
 

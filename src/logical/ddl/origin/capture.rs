@@ -26,6 +26,7 @@ use crate::logical::ddl::replay::{jobs, rerun};
 use crate::logical::ddl::{
     ON_EACH_NODE, address, bookkeeping, context, privileged, refusal, sets, traits, transaction,
 };
+use crate::pg::compat::repack::Repack;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{server, session, snapshot, spi};
@@ -44,9 +45,7 @@ pub(crate) fn note(access: Access) {
 /// The feature of the utility hook.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     // CLUSTER is local, but the index that it remembers is a part of the schema.
-    if let Some(mark) = statement
-        .node::<pg_sys::ClusterStmt>()
-        .and_then(address::cluster_mark)
+    if let Some(mark) = statement.node::<Repack>().and_then(address::cluster_mark)
         && context::is_users()
         && context::is_automatic_for_session()
     {

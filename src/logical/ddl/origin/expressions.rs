@@ -8,6 +8,7 @@ use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, Oid};
 
 use crate::logical::catalog::{membership, parked_rows};
 use crate::logical::ddl::{context, observed, privileged, refusal, transaction};
+use crate::pg::compat::executor::has_targets;
 use crate::pg::error::SqlResult;
 use crate::pg::utility::members;
 use crate::pg::{datum, relation, server, spi};
@@ -150,7 +151,7 @@ unsafe extern "C-unwind" fn calls_mutable_function(node: *mut pg_sys::Node, cont
 
 /// Whether [`before_query`] must see this plan. Raises no error.
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt) -> bool {
-    !plan.resultRelations.is_null() && (transaction::is_capturing() || context::is_replaying())
+    has_targets(plan) && (transaction::is_capturing() || context::is_replaying())
 }
 
 /// Fails if a function or an event trigger changes a replicated table within a statement, in a way that other nodes could

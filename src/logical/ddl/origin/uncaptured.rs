@@ -7,6 +7,7 @@ use pgrx::pg_sys;
 use super::unsupported;
 use crate::logical::catalog::dormancy::{self, State, UNCAPTURED_DDL};
 use crate::logical::ddl::context;
+use crate::pg::compat::repack::Repack;
 use crate::pg::utility::{AfterStep, Statement};
 
 /// A feature of the utility hook.
@@ -36,7 +37,7 @@ fn concerns_schema(statement: &Statement) -> bool {
         return false;
     }
     tags::class(statement.tag()) != Some(Class::Local)
-        || statement.node::<pg_sys::ClusterStmt>().is_some()
+        || statement.node::<Repack>().is_some()
         || statement.node::<pg_sys::ReindexStmt>().is_some()
         || unsupported::is_explained_creation(statement)
 }

@@ -8,6 +8,7 @@ use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::{ApplyError, CommitInfo, truncate};
 use crate::logical::conflict::commit_info;
 use crate::logical::conflict::row_versions::{self, KeyDigest};
+use crate::pg::compat;
 use crate::pg::stored_row::StoredRow;
 
 /// A row of a table or of one of its partitions.
@@ -75,7 +76,7 @@ fn scan<E>(table: &Target, visit: &mut impl FnMut(&ScannedRow<'_>) -> Result<(),
         pg_sys::PushActiveSnapshot(snapshot);
         let relation = pg_sys::table_open(table.oid, pg_sys::NoLock as i32);
         let slot = pg_sys::table_slot_create(relation, core::ptr::null_mut());
-        let scan = pg_sys::table_beginscan(relation, snapshot, 0, core::ptr::null_mut());
+        let scan = compat::heap::begin_scan(relation, snapshot);
         let context = pg_sys::CreateStandaloneExprContext();
         let memory = (*context).ecxt_per_tuple_memory;
         let mut outcome = Ok(());

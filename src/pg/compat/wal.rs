@@ -1,0 +1,47 @@
+//! Checkpoints, recovery conflicts, and reading the WAL.
+
+use pgrx::pg_sys;
+
+/// The flag for a checkpoint that is not spread over time.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub(crate) const FAST_CHECKPOINT: u32 = pg_sys::CHECKPOINT_IMMEDIATE;
+#[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+pub(crate) const FAST_CHECKPOINT: u32 = pg_sys::CHECKPOINT_FAST;
+
+/// Startup options that make a walsender send all WAL before its server stops, whatever the server's settings are.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub(crate) const SEND_ALL_AT_SHUTDOWN: &str = "";
+#[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+pub(crate) const SEND_ALL_AT_SHUTDOWN: &str = " -c wal_sender_shutdown_timeout=-1";
+
+/// Tells the sessions of all databases that their snapshots conflict with recovery. An idle backend ignores it.
+pub(crate) fn signal_snapshot_conflict() {
+    // SAFETY: it signals them under a lock that no process holds for long.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        pg_sys::CancelDBBackends(
+            pg_sys::InvalidOid,
+            pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT,
+            true,
+        );
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        pg_sys::SignalRecoveryConflictWithDatabase(
+            pg_sys::InvalidOid,
+            pg_sys::RecoveryConflictReason::RECOVERY_CONFLICT_SNAPSHOT,
+        );
+    }
+}
+
+/// Positions a reader at the first record from `start` on, and returns its LSN; 0 if there is none.
+///
+/// # Safety
+/// The reader is allocated, and its callbacks work in this process.
+pub(crate) unsafe fn find_next_record(reader: *mut pg_sys::XLogReaderState, start: u64) -> u64 {
+    // SAFETY: the caller's promise; the reader owns the text of an error.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return pg_sys::XLogFindNextRecord(reader, start);
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        return pg_sys::XLogFindNextRecord(reader, start, &mut std::ptr::null_mut());
+    }
+}
