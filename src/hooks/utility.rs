@@ -43,6 +43,7 @@ const FEATURES: &[Feature] = &[
     labels::before_utility,
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
+    rewrite::concurrent::before_utility,
     ddl::capture::before_utility,
     admission::before_captured_ddl,
     fills::before_utility,

@@ -9,7 +9,7 @@ use pg_ha_replication::ddl::give_way::{DeadlockWatch, Patience, Turns};
 use pg_ha_replication::ddl::protocol::{self, Request};
 use pg_ha_replication::ddl::tags::{self, Class};
 
-/// The union of `tcop/cmdtaglist.h` of PostgreSQL 15 to 18.
+/// The union of `tcop/cmdtaglist.h` of PostgreSQL 15 to 19.
 const TAGS: &str = include_str!("command_tags.txt");
 
 #[test]

@@ -4,10 +4,11 @@
 //! are still in transit would lose against it. The old rows are therefore read first. Those above the applied watermark
 //! get their own entry in `ha.row_versions`, and one entry without a key covers all others.
 //!
-//! VACUUM FULL, CLUSTER and SET TABLESPACE keep each row's `xmin`, and need none of this.
+//! VACUUM FULL, CLUSTER, plain REPACK and SET TABLESPACE keep each row's `xmin`, and need none of this.
 #![allow(unsafe_code)]
 
 pub(crate) mod alter_table;
+pub(crate) mod concurrent;
 pub(crate) mod repack;
 
 use std::collections::HashSet;

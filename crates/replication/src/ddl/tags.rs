@@ -107,6 +107,7 @@ pub const LOCAL_VERBS: &[&str] = &[
     "PREPARE",
     "REINDEX",
     "RELEASE",
+    "REPACK",
     "RESET",
     "ROLLBACK",
     "SAVEPOINT",
@@ -118,6 +119,7 @@ pub const LOCAL_VERBS: &[&str] = &[
     "UNLISTEN",
     "UPDATE",
     "VACUUM",
+    "WAIT",
 ];
 
 /// The class of a command tag. None for a tag of a later PostgreSQL version; the caller refuses it.
