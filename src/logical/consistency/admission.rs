@@ -14,7 +14,7 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
-use super::{is_session, isolation, stale_reads, writer};
+use super::{is_session, isolation, key_checks, stale_reads, writer};
 use crate::guc;
 use crate::logical::catalog::tokens as catalog;
 use crate::logical::catalog::write_sets::{self, WriteSet};
@@ -76,6 +76,9 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
     }
     // SAFETY: a query has a receiver and a plan.
     let (receiver, tables) = unsafe { ((*query.dest).mydest, PlanTables::of(&*query.plannedstmt)) };
+    if !tables.targets.is_empty() {
+        key_checks::install()?;
+    }
     // The trigger of a view writes what is behind it, with values from this query.
     let mut written = tables.locked.clone();
     written.extend(relation::through_views(tables.target_views.clone()));
@@ -193,6 +196,7 @@ fn before_copy(copy: &pg_sys::CopyStmt) -> SqlResult<Option<AfterStep>> {
     if !copy.is_from {
         return before_read(table, snapshot::renew_for_statement);
     }
+    key_checks::install()?;
     let admitted = admit(&relation::through_views(vec![table]))?;
     let is_outdated = admitted
         .iter()
@@ -232,6 +236,14 @@ pub(crate) fn before_large_object_read() {
         && let Some(table) = write_sets::large_objects()
     {
         or_raise(before_read(table, || None));
+    }
+}
+
+/// The check of a foreign key is about to lock a row of this table, with a snapshot that it takes afterwards.
+pub(super) fn before_key_check(parent: Oid) {
+    if write_sets::may_exist() && write_sets::of(parent).is_some() && applies() {
+        isolation::note_reads(&[parent], None);
+        or_raise(admit(&[parent]));
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod advisory;
 pub(crate) mod commit;
 pub(crate) mod deadlock;
 mod isolation;
+mod key_checks;
 pub(crate) mod levels;
 pub(crate) mod notify;
 pub(crate) mod position;
