@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use pg_ha_model::Conninfo;
 
+use crate::pg::compat::wal::SEND_ALL_AT_SHUTDOWN;
 use crate::pg::{config, random};
 use crate::shmem::streams;
 
@@ -42,12 +43,16 @@ pub(super) fn of_boot_id(boot_id: u64) -> u32 {
     (boot_id >> 32) as u32
 }
 
-/// Adds the run id to a `primary_conninfo`. An empty one stays empty.
+/// Adds the run id to a `primary_conninfo`, and what lets a switchover get the last record. An empty one stays empty.
 pub(super) fn add_to(conninfo: &str) -> String {
     let added = || {
         let mut parsed = Conninfo::parse(conninfo).ok().filter(|_| !conninfo.is_empty())?;
         let own = parsed.get("options").unwrap_or_default();
-        let options = format!("{own} -c {}={}", OPTION.to_string_lossy(), get());
+        let options = format!(
+            "{own}{SEND_ALL_AT_SHUTDOWN} -c {}={}",
+            OPTION.to_string_lossy(),
+            get()
+        );
         parsed.set("options", options.trim_start()).ok()?;
         Some(parsed.to_conninfo())
     };

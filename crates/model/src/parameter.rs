@@ -16,7 +16,7 @@ pub enum Excluded {
     Unverifiable,
 }
 
-const PER_MEMBER: [&str; 28] = [
+const PER_MEMBER: [&str; 29] = [
     "cluster_name",
     "config_file",
     "data_directory",
@@ -33,6 +33,7 @@ const PER_MEMBER: [&str; 28] = [
     "ha.router_read_port",
     "ha.state_directory",
     "hba_file",
+    "hosts_file",
     "huge_page_size",
     "huge_pages",
     "ident_file",

@@ -26,6 +26,7 @@ const ORIGINAL_ONLY: &[&str] = &[
     "ha.router",
     "ha.state_directory",
     "hba_file",
+    "hosts_file",
     "ident_file",
     "listen_addresses",
     "port",

@@ -86,7 +86,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         None,
         Settings::default(),
     )?;
-    local.locks = Some(settings::LOCKS);
+    local.locks = Some(settings::least_locks(local.programs.major));
     local.is_failover_only = options.failover_only;
     let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {

@@ -61,7 +61,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     local.is_failover_only = crate::setup::failover_only::is_on(source.connection())?;
     if local.destination.server.is_some() {
         // It inherits no settings, and would pause its replay with fewer locks than `init` has given the primary.
-        let (name, _) = settings::LOCKS;
+        let name = settings::LOCKS;
         let value = source
             .connection()
             .value("SELECT current_setting($1)", &[&name])?;

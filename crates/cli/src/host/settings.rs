@@ -21,9 +21,13 @@ pub(crate) const MINIMUMS: [(&str, u32); 4] = [
     ("max_active_replication_origins", 32),
 ];
 
+pub(crate) const LOCKS: &str = "max_locks_per_transaction";
+
 /// The least size of the lock table. One transaction adopts all tables, or copies their schema. This is room for about
-/// 10,000 with a key and a sequence.
-pub(crate) const LOCKS: (&str, u32) = ("max_locks_per_transaction", 256);
+/// 10,000 with a key and a sequence. PostgreSQL 19 needs twice the value for the same room.
+pub(crate) fn least_locks(major: u32) -> (&'static str, u32) {
+    (LOCKS, if major < 19 { 256 } else { 512 })
+}
 
 /// The settings that only multi-master needs, and the one that lets a server do without them.
 pub(crate) const MULTI_MASTER: [(&str, &str); 2] =
@@ -31,11 +35,12 @@ pub(crate) const MULTI_MASTER: [(&str, &str); 2] =
 pub(crate) const FAILOVER_ONLY: &str = "ha.failover_only";
 
 /// Settings that say which server this is and where its files are. A new member never inherits them.
-pub(crate) const NOT_INHERITED: [&str; 17] = [
+pub(crate) const NOT_INHERITED: [&str; 18] = [
     "data_directory",
     "config_file",
     "hba_file",
     "ident_file",
+    "hosts_file",
     "external_pid_file",
     "cluster_name",
     "listen_addresses",

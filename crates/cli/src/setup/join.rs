@@ -47,7 +47,7 @@ pub(crate) fn create_server<'a>(
         major,
         inherited,
     )?;
-    local.locks = Some(settings::LOCKS);
+    local.locks = Some(settings::least_locks(local.programs.major));
     let registered = source.check_newcomer(&local, false)?;
     let networks = source.admit(&local)?;
     let fill = |directory: &mut NewDirectory| {

@@ -107,6 +107,8 @@ impl Needs {
             }
             // It changes the name of every role that logs in.
             "db_user_namespace" => Requirement::Keep("off"),
+            // The router would still show the certificate of ssl_cert_file, and members verify that one.
+            "ssl_sni" => Requirement::Keep("off"),
             "pre_auth_delay" | "post_auth_delay" => Requirement::Keep("0"),
             // Each other member has a session, and a rewind or a base backup takes more.
             _ if CONNECTION_LIMITS.contains(&name) => Requirement::FreeConnections(self.members + 5),
@@ -288,6 +290,7 @@ mod tests {
             (["wal_sender_timeout", "60000", "5"], false),
             (["wal_sender_timeout", "60000", "0"], true),
             (["pre_auth_delay", "0", "60"], false),
+            (["ssl_sni", "off", "on"], false),
             (["log_filename", "a.log", "absent/a.log"], false),
             (["ssl", "on", "off"], true),
         ] {

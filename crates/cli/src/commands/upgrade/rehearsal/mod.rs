@@ -80,7 +80,7 @@ impl Rehearsal {
                 problems.push(self.problem(&format!("Setting {name}"), &reason, &removal(old, name)?));
             } else if of_sessions.iter().any(|known| known == name) && !name.ends_with("_timeout")
                 || name.contains('.')
-                || name == settings::LOCKS.0
+                || name == settings::LOCKS
             {
                 kept.set(name, value);
             }
