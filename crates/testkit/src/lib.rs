@@ -30,6 +30,9 @@ use std::time::{Duration, Instant};
 /// Why the scenarios with Citus are skipped. No run can install it, so this skip alone fails none.
 pub const NEEDS_CITUS: &str = "needs Citus 13 or 14, installed for this server";
 
+/// The reason for skipping a scenario that cannot run on the main version. A run accepts this skip too.
+pub const OTHER_VERSIONS_ONLY: &str = "is for other versions of PostgreSQL";
+
 /// The directory for large downloads that all checkouts share. It may not exist yet.
 pub fn cache_directory() -> PathBuf {
     if let Some(chosen) = std::env::var_os("PG_HA_CACHE") {

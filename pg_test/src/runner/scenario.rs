@@ -49,6 +49,8 @@ pub(crate) enum Need {
     OtherVersion,
     /// PostgreSQL 15, and 18 as the second server.
     From15To18,
+    /// PostgreSQL 19 or later.
+    Postgres19,
     /// A PostgreSQL that is too old for pg_ha, see [`old_server`].
     OldServer,
     /// The server of etcd, for Patroni.
@@ -123,8 +125,10 @@ impl Need {
             Need::From15To18 => {
                 install.major == 15 && install.other.as_ref().is_some_and(|other| other.major == 18)
             }
+            Need::Postgres19 => install.major >= 19,
             Need::OldServer => old_server().is_some(),
             Need::Etcd => answers("etcd", "--version"),
+            Need::Release(_) if install.major >= 19 => return Some(testkit::OTHER_VERSIONS_ONLY),
             Need::Release(version) => private_copy::release_files(version).is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
             Need::BackupTools => {
@@ -164,6 +168,7 @@ impl Need {
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::From15To18 => "needs PostgreSQL 15, and 18 in PG_HA_INSTALL_OTHER",
+            Need::Postgres19 => testkit::OTHER_VERSIONS_ONLY,
             Need::OldServer => {
                 "needs the programs of PostgreSQL 13 in PG_HA_OLD_SERVER (conda-forge package: postgresql)"
             }

@@ -181,6 +181,8 @@ fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static s
             .strip_prefix("Release(\"")
             .and_then(|rest| rest.strip_suffix("\")"))
         {
+            // No earlier release can be built for it.
+            Some(_) if server.major == Major::CANDIDATE => return Ok(None),
             Some(version) => ("PG_HA_RELEASES", release::files(server, version)?),
             None => return Ok(None),
         },

@@ -308,7 +308,9 @@ impl Run {
                         .map(Major::number)
                         .contains(&major)
                 };
-                skips_fail && test.major.is_none_or(is_tested) && attempt.note != testkit::NEEDS_CITUS
+                skips_fail
+                    && test.major.is_none_or(is_tested)
+                    && ![testkit::NEEDS_CITUS, testkit::OTHER_VERSIONS_ONLY].contains(&attempt.note.as_str())
             };
             Line {
                 is_required: matches!(&result, Some((Verdict::Skipped, attempt)) if is_required(attempt)),

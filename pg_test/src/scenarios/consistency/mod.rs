@@ -9,6 +9,7 @@ mod handover;
 pub(super) mod history;
 mod isolation;
 mod membership;
+mod postgres_19;
 mod serializable;
 mod silence;
 mod stale_reads;
@@ -35,4 +36,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     commits::SCENARIOS,
     serializable::SCENARIOS,
     strict::SCENARIOS,
+    postgres_19::SCENARIOS,
 ];

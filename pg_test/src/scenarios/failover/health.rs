@@ -103,7 +103,7 @@ const RAISED: [(&str, &str); 5] = [
     ("max_worker_processes", "50"),
     ("max_wal_senders", "25"),
     ("max_prepared_transactions", "5"),
-    ("max_locks_per_transaction", "100"),
+    ("max_locks_per_transaction", "200"),
 ];
 
 /// Restarts node 1 with higher settings, and keeps it the primary.

@@ -12,6 +12,7 @@ mod login_cache;
 mod lost_host;
 mod memory;
 mod pooling;
+mod postgres_19;
 mod reads;
 mod release;
 mod session;
@@ -54,6 +55,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     sharing::SCENARIOS,
     memory::SCENARIOS,
     eviction::SCENARIOS,
+    postgres_19::SCENARIOS,
 ];
 
 /// A client that waits for itself must fail before the scenario's own time is over.
