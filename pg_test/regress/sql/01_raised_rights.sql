@@ -40,7 +40,11 @@ CREATE FUNCTION app.noisy(integer) RETURNS integer IMMUTABLE LANGUAGE plpgsql AS
 CREATE DOMAIN app.reading AS integer CHECK (pg_catalog.pg_read_file('PG_VERSION') IS NOT NULL);
 RESET ROLE;
 SELECT ha.restore_statement('CREATE TABLE public.folded (n integer GENERATED ALWAYS AS (app.noisy(1)) STORED);', 'raised_owner');
+-- only some versions name a position
+\set VERBOSITY sqlstate
 SELECT ha.restore_statement($$CREATE TABLE app.reader (list app.reading[] DEFAULT '{1}');$$, 'raised_owner');
+\set VERBOSITY default
+\echo :LAST_ERROR_MESSAGE
 -- a superuser's object does not lend its rights to the check of an ordinary role's domain
 SELECT ha.restore_statement($$CREATE VIEW public.reader AS SELECT '{1}'::app.reading[];$$, quote_ident(current_user));
 SELECT current_user = session_user AS same_user, current_setting('is_superuser') AS is_superuser;

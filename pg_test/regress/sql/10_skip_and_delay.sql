@@ -12,19 +12,21 @@ SELECT ha.sub_skip_lsn('s', '0/1000');
 SELECT skip_lsn FROM ha.subscriptions;
 SELECT ha.sub_skip_lsn('s', '0/1001');
 SELECT ha.sub_skip_lsn('s', '0/1001');
-SELECT skip_lsn FROM ha.subscriptions;
+SELECT skip_lsn = '0/1001' AS is_set FROM ha.subscriptions;
 SELECT ha.sub_skip_lsn('s', '0/2000');
-SELECT skip_lsn FROM ha.subscriptions;
+SELECT skip_lsn = '0/2000' AS is_set FROM ha.subscriptions;
 BEGIN;
 SELECT ha.sub_skip_lsn('s', NULL);
 ROLLBACK;
-SELECT skip_lsn FROM ha.subscriptions;
+SELECT skip_lsn = '0/2000' AS is_set FROM ha.subscriptions;
 SELECT ha.sub_skip_lsn('s', NULL);
 SELECT ha.sub_skip_lsn('s', NULL);
 SELECT skip_lsn FROM ha.subscriptions;
 -- Delays
 SELECT ha.sub_alter_options('s', '{"apply_delay": "-1 s"}');
+\set SHOW_CONTEXT never
 SELECT ha.sub_alter_options('s', '{"apply_delay": "soon"}');
+\set SHOW_CONTEXT errors
 SELECT ha.sub_alter_options('s', '{"apply_delay": "90 minutes"}');
 SELECT apply_delay FROM ha.subscriptions;
 SELECT ha.sub_alter_options('s', '{"apply_delay": "5400 s"}');
