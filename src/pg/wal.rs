@@ -4,6 +4,8 @@
 pub(crate) mod files;
 
 use std::ffi::{CStr, CString};
+use std::sync::atomic::Ordering::Acquire;
+use std::sync::atomic::fence;
 
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::wal::history_name;
@@ -309,35 +311,51 @@ pub(crate) struct Sender {
 }
 
 /// All walsenders that run, logical ones too.
+///
+/// One that is just starting may show the positions of its entry's previous owner. To rely on a walsender's positions,
+/// learn that it has got further than that *before* this call, as [`crate::shmem::streams::MemberSenders`] does.
 pub(crate) fn senders() -> Vec<Sender> {
-    let mut found = Vec::new();
-    // SAFETY: the array has max_wal_senders elements and lives as long as the server. Its words are read without their
-    // spinlock, each of them whole: what is read may be a moment old, and is read again.
+    // SAFETY: the array has max_wal_senders elements and lives as long as the server.
     unsafe {
         if pg_sys::WalSndCtl.is_null() {
-            return found;
+            return Vec::new();
         }
-        let senders = (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>();
-        for index in 0..usize::try_from(pg_sys::max_wal_senders).unwrap_or_default() {
-            let sender = senders.add(index);
-            let pid = std::ptr::read_volatile(&raw const (*sender).pid);
-            if pid != 0 {
-                found.push(Sender {
-                    pid,
-                    streams: std::ptr::read_volatile(&raw const (*sender).state)
-                        == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
-                    sent: Lsn(std::ptr::read_volatile(&raw const (*sender).sentPtr)),
-                    flushed: Lsn(std::ptr::read_volatile(&raw const (*sender).flush)),
-                    applied: Lsn(std::ptr::read_volatile(&raw const (*sender).apply)),
-                    replied_at: pg_ha_model::PgTimestamp(std::ptr::read_volatile(
-                        &raw const (*sender).replyTime,
-                    )),
-                    synchronous_priority: std::ptr::read_volatile(&raw const (*sender).sync_standby_priority),
-                });
-            }
-        }
+        let entries = (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>();
+        (0..usize::try_from(pg_sys::max_wal_senders).unwrap_or_default())
+            .filter_map(|index| read_sender(entries.add(index)))
+            .collect()
     }
-    found
+}
+
+/// None if the entry is free, or has changed its owner meanwhile: the next owner's positions must not count for this one.
+///
+/// The entry's spinlock is not taken, since a walsender that is stopped while it holds it would block the caller.
+///
+/// # Safety
+/// `entry` points into the server's array of walsenders.
+unsafe fn read_sender(entry: *const pg_sys::WalSnd) -> Option<Sender> {
+    // SAFETY: the caller's promise. Each field is one aligned word, which is read whole.
+    unsafe {
+        let owner = || (&raw const (*entry).pid).read_volatile();
+        let pid = owner();
+        if pid == 0 {
+            return None;
+        }
+        // The fences keep these reads between the two of the owner. A processor such as arm64 would reorder them.
+        fence(Acquire);
+        let sender = Sender {
+            pid,
+            streams: (&raw const (*entry).state).read_volatile()
+                == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
+            sent: Lsn((&raw const (*entry).sentPtr).read_volatile()),
+            flushed: Lsn((&raw const (*entry).flush).read_volatile()),
+            applied: Lsn((&raw const (*entry).apply).read_volatile()),
+            replied_at: pg_ha_model::PgTimestamp((&raw const (*entry).replyTime).read_volatile()),
+            synchronous_priority: (&raw const (*entry).sync_standby_priority).read_volatile(),
+        };
+        fence(Acquire);
+        (owner() == pid).then_some(sender)
+    }
 }
 
 /// The pid of a slot's client: 0 if the slot is inactive, None if there is no such slot.

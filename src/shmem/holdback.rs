@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering::Acquire;
 use pg_ha_failover::slots::{self, Holdback};
 use pg_ha_model::{Lsn, NodeId, slot_name};
 
+use super::fence;
 use super::layout::{Area, HoldsView, MAX_HOLDS, MAX_MEMBERS};
-use super::{fence, streams};
+use super::streams::MemberSenders;
 use crate::pg::wal;
 
 /// How far WAL may be sent to subscribers.
@@ -56,8 +57,8 @@ fn nodes(numbers: &[u32; MAX_MEMBERS]) -> impl Iterator<Item = NodeId> {
 
 /// How far a standby that streams from here has flushed. During shutdown the slot position of a standby that has just
 /// disconnected counts, since it has received everything by then.
-fn flushed(area: &Area, senders: &[wal::Sender], node: NodeId) -> Lsn {
-    match streams::sender_of(area, senders, node) {
+fn flushed(area: &Area, senders: &MemberSenders, node: NodeId) -> Lsn {
+    match senders.of(node) {
         Some(sender) => sender.flushed,
         None if area.controller_pid.load(Acquire) == 0 => wal::slot_position(&slot_name::of_standby(node)),
         None => Lsn(0),
@@ -68,7 +69,7 @@ pub(crate) fn released(area: &Area) -> Released {
     match holds(area) {
         Some(holds) if holds.is_empty() => Released::All,
         Some(holds) => {
-            let senders = wal::senders();
+            let senders = MemberSenders::read(area);
             Released::UpTo(slots::released(&holds, |node| flushed(area, &senders, node)))
         }
         None => Released::UpTo(Lsn(0)),
@@ -86,7 +87,7 @@ pub(crate) fn awaited(area: &Area, pid: i32) -> Vec<NodeId> {
     if pid == 0 || position == 0 {
         return awaited;
     }
-    let senders = wal::senders();
+    let senders = MemberSenders::read(area);
     for hold in holds(area).unwrap_or_default() {
         let lacks = |node: &&NodeId| flushed(area, &senders, **node).0 < position;
         let lacking: Vec<NodeId> = hold.standbys.iter().filter(lacks).copied().collect();

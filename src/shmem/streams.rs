@@ -30,10 +30,8 @@ fn entry(key: u32, value: u32) -> u64 {
     u64::from(key) << 32 | u64::from(value)
 }
 
-fn lookup(entries: &[AtomicU64], key: u32) -> Option<u32> {
+fn lookup(mut entries: impl Iterator<Item = u64>, key: u32) -> Option<u32> {
     entries
-        .iter()
-        .map(|entry| entry.load(Acquire))
         .find(|entry| *entry != 0 && entry >> 32 == u64::from(key))
         .map(|entry| entry as u32)
 }
@@ -56,7 +54,8 @@ fn clear_run_id(index: usize) {
 
 /// The run id that the client of this walsender gave.
 pub(crate) fn run_id(area: &Area, pid: i32) -> Option<u32> {
-    lookup(&area.streams.run_ids, pid.unsigned_abs())
+    let entries = area.streams.run_ids.iter().map(|entry| entry.load(Acquire));
+    lookup(entries, pid.unsigned_abs())
 }
 
 /// Replaces the list of the walsenders that serve members.
@@ -71,13 +70,30 @@ pub(crate) fn set_verified(area: &Area, senders: &[(NodeId, i32)]) {
     }
 }
 
-/// The one of `senders` that is known to serve this member.
-pub(crate) fn sender_of(area: &Area, senders: &[wal::Sender], node: NodeId) -> Option<wal::Sender> {
-    let pid = lookup(&area.streams.verified, node.get().into())?;
-    senders
-        .iter()
-        .find(|sender| sender.pid.unsigned_abs() == pid)
-        .copied()
+/// The walsenders at one moment, and which of them serve members.
+pub(crate) struct MemberSenders {
+    verified: [u64; MAX_MEMBERS],
+    pub(crate) all: Vec<wal::Sender>,
+}
+
+impl MemberSenders {
+    pub(crate) fn read(area: &Area) -> MemberSenders {
+        // In this order: a walsender that is verified has already reset the positions of its entry's previous owner.
+        let verified = area.streams.verified.each_ref().map(|entry| entry.load(Acquire));
+        MemberSenders {
+            verified,
+            all: wal::senders(),
+        }
+    }
+
+    /// The one that is known to serve this member.
+    pub(crate) fn of(&self, node: NodeId) -> Option<wal::Sender> {
+        let pid = lookup(self.verified.iter().copied(), node.get().into())?;
+        self.all
+            .iter()
+            .find(|sender| sender.pid.unsigned_abs() == pid)
+            .copied()
+    }
 }
 
 /// Sets the rule that commits must meet from now on.
@@ -101,11 +117,11 @@ pub(crate) fn is_confirmed(area: &Area, end: Lsn) -> bool {
     if rule.required == 0 {
         return true;
     }
-    let senders = wal::senders();
+    let senders = MemberSenders::read(area);
     let confirming = rule
         .standbys
         .iter()
-        .filter_map(|number| sender_of(area, &senders, NodeId::new(*number).ok()?))
+        .filter_map(|number| senders.of(NodeId::new(*number).ok()?))
         .filter(|sender| sender.flushed >= end);
     confirming.count() >= rule.required as usize
 }

@@ -38,12 +38,12 @@ pub(super) struct Follower {
 
 /// The members whose streams are verified.
 pub(super) fn followers(state: &GroupState) -> Vec<Follower> {
-    let senders = wal::senders();
+    let senders = shmem::area().map(streams::MemberSenders::read);
     state
         .members
         .keys()
         .filter_map(|node| {
-            let sender = streams::sender_of(shmem::area()?, &senders, *node)?;
+            let sender = senders.as_ref()?.of(*node)?;
             Some(Follower {
                 node: *node,
                 flushed: sender.flushed,
@@ -67,19 +67,18 @@ impl StreamWatch {
         else {
             return;
         };
-        let senders = wal::senders();
+        let senders = streams::MemberSenders::read(area);
         let (mut verified, mut foreign, mut first_seen) = (Vec::new(), Vec::new(), BTreeMap::new());
         for (node, member) in &state.members {
             let reader = wal::slot_reader(&application_name::slot_name(*node));
-            let Some(sender) = senders.iter().find(|sender| Some(sender.pid) == reader) else {
+            let Some(sender) = senders.all.iter().find(|sender| Some(sender.pid) == reader) else {
                 continue;
             };
             let since = self.first_seen.get(&sender.pid);
             let stream = Stream {
                 run_id: streams::run_id(area, sender.pid),
                 since: since.copied().unwrap_or_else(now),
-                verified: streams::sender_of(area, &senders, *node)
-                    .is_some_and(|known| known.pid == sender.pid),
+                verified: senders.of(*node).is_some_and(|known| known.pid == sender.pid),
             };
             first_seen.insert(sender.pid, stream.since);
             match stream_owner::owner(stream, Self::last_reply(view, member)) {
