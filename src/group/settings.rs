@@ -173,6 +173,8 @@ fn apply() {
         .map(|area| &area.startup_detached);
     // Cleared before the file is read: while the flag is set, the next values are those of a later read.
     flag.inspect(|flag| flag.store(0, SeqCst));
+    // On arm64, that store alone is not ordered before the kernel's plain reads.
+    std::sync::atomic::fence(SeqCst);
     let Some(stored) = load() else { return };
     let is_standby = stored.primary_conninfo.is_some()
         && server::data_directory().join("standby.signal").exists()

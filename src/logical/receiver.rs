@@ -322,7 +322,7 @@ fn pump(
             feed.liveness.note_message();
             let ahead = skew.read(PgTimestamp(now), PgTimestamp(sent_at));
             shared.clock_skew.store(ahead, Relaxed);
-            shared.clock_measured.store(1, Relaxed);
+            shared.clock_measured.store(1, Release);
             feed.heard(position, wal_end);
             if reply && shutdown.should_disconnect(shared.applied_lsn.load(Acquire)) {
                 return Err(StreamEnd::ProviderStopping);

@@ -335,9 +335,13 @@ pub(crate) fn is_idle_or_gone(process_id: i32) -> bool {
     // it writes without a lock.
     unsafe {
         let process = pg_sys::BackendPidGetProc(process_id);
-        process.is_null()
-            || (std::ptr::read_volatile(&raw const (*process).wait_event_info) == CLIENT_READ
-                && !super::compat::activity::is_in_transaction(process))
+        if process.is_null() {
+            return true;
+        }
+        let awaits_client = std::ptr::read_volatile(&raw const (*process).wait_event_info) == CLIENT_READ;
+        // In the other order, a backend that begins a transaction and then waits for its client would pass as idle.
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Acquire);
+        awaits_client && !super::compat::activity::is_in_transaction(process)
     }
 }
 

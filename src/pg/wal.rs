@@ -94,14 +94,17 @@ pub(crate) fn recovery_waits_for_reads() -> bool {
 fn recovery_waits(is_meant: impl Fn(u32) -> bool) -> bool {
     // SAFETY: the array has as many elements as its head says, those of sessions and workers first, and lives as long as the
     // server. What a process waits for is one word, which it writes without a lock.
-    unsafe {
+    let waits = unsafe {
         let Some(header) = pg_sys::ProcGlobal.as_ref() else {
             return false;
         };
         (pg_sys::MaxBackends as usize..header.allProcCount as usize)
             .map(|index| std::ptr::read_volatile(&raw const (*header.allProcs.add(index)).wait_event_info))
             .any(is_meant)
-    }
+    };
+    // Callers conclude that a position which they read next is final, so it must not be read before this.
+    fence(Acquire);
+    waits
 }
 
 /// The end of the WAL of a primary, on disk or not.

@@ -274,7 +274,7 @@ fn remote_row(view: &layout::NodeView, known: &[layout::NodeView]) -> NodeRow {
         // Without a stream it is not known how far the provider has got.
         lag_bytes: (provider_lsn != 0 && entry.status() != Status::Down).then(|| lag(entry)),
         last_seen: (seen != 0).then_some(seen),
-        clock_skew: (entry.clock_measured.load(Relaxed) != 0).then(|| entry.clock_skew.load(Relaxed)),
+        clock_skew: (entry.clock_measured.load(Acquire) != 0).then(|| entry.clock_skew.load(Relaxed)),
         ..catalog_row(view)
     }
 }

@@ -162,7 +162,8 @@ pub(crate) fn make(
             own.data.confirmed_flush = slot.position.confirmed.0;
             own.data.two_phase_at = slot.two_phase_at;
             slot::set_synced(&mut own.data, synced, slot.failover);
-            // Last: it makes a logical slot of it, whose snapshots checkpoints keep.
+            // Last: it makes a logical slot of it, whose snapshots checkpoints keep. No lock orders these writes.
+            std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
             own.data.database = pg_sys::Oid::from(slot.database);
             super::horizon::lower();
             pg_sys::ReplicationSlotsComputeRequiredLSN();
