@@ -13,7 +13,7 @@ mod liveness;
 mod provider;
 mod slot_takeover;
 
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::is_secret;
@@ -70,7 +70,7 @@ pub(crate) fn run(index: usize) {
     };
     if shared
         .receiver_pid
-        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .compare_exchange(0, bgworker::process_id(), SeqCst, SeqCst)
         .is_err()
     {
         bgworker::exit(0);

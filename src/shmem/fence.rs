@@ -1,7 +1,7 @@
 //! The commit fence: one word that says until when this server may acknowledge commits. The controller writes it,
 //! every backend reads it at its commit ([`crate::group::fence`]).
 
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{Acquire, Release, SeqCst};
 
 use pg_ha_router_api::lease::{CLOSED, OPEN, RELEASE_AFTER};
 
@@ -98,6 +98,9 @@ fn set(fence: &layout::Fence, until: u64) {
     if let Some(word) = FOR_ROUTER.get() {
         word.store(until, Release);
     }
+    // A backend flushes its commit and then reads the fence; the controller closes the fence and then reads the end of the
+    // WAL. One of them must see the other's write. The backend's barrier is the lock with which it ends its transaction.
+    std::sync::atomic::fence(SeqCst);
 }
 
 /// None: commits may go on. Else why they may not.

@@ -1,6 +1,7 @@
 //! A subscription's entry in shared memory.
 
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::fence;
 
 use super::layout::Subscription;
 use super::tablesync;
@@ -184,12 +185,15 @@ impl Subscription {
         self.text.write(|text| text.last_error.clear());
     }
 
+    /// A worker that starts now is either found by [`Self::has_workers`], or finds that it is not wanted. That needs a full
+    /// barrier on both sides: the worker enters its process id with `SeqCst`.
     pub(crate) fn stop(&self) {
         self.wanted.store(0, Release);
+        fence(SeqCst);
     }
 
     pub(crate) fn is_wanted(&self) -> bool {
-        self.wanted.load(Acquire) == 1
+        self.wanted.load(SeqCst) == 1
     }
 
     /// The position of this entry in shared memory.
@@ -201,6 +205,8 @@ impl Subscription {
     /// Tells the early applier, if there is one, to roll back and exit.
     pub(crate) fn cancel_early_apply(&self) {
         self.early_queue.store(0, Release);
+        // As in `stop`.
+        fence(SeqCst);
         latch::wake(self.early_applier_pid.load(Acquire));
     }
 

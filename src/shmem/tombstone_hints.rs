@@ -8,7 +8,7 @@
 //! again *afterwards*, has therefore missed nothing: a delete is counted before its key becomes free.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::tombstone_hash::TombstoneHash;
@@ -235,6 +235,9 @@ pub(crate) fn clear(counts: &Counts) {
 pub(crate) fn set_scope(wanted: TombstoneScope) {
     if let Some(hints) = hints() {
         hints.wanted.store(wanted as u32, Release);
+        // The supervisor then looks whether the catalogs have changed meanwhile. If it looked before this store took effect,
+        // the store could undo the reset by that change, and deletes would go unrecorded.
+        std::sync::atomic::fence(SeqCst);
     }
 }
 

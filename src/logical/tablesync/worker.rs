@@ -12,7 +12,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
 use std::time::Duration;
 
 use pg_ha_model::{Lsn, NodeId};
@@ -216,7 +216,7 @@ pub(crate) fn run(index: usize) {
     };
     if copy
         .pid
-        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .compare_exchange(0, bgworker::process_id(), SeqCst, SeqCst)
         .is_err()
     {
         bgworker::exit(0);

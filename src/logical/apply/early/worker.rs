@@ -4,7 +4,7 @@
 //! its applier. It therefore rolls back as soon as any process waits for it, and waits only briefly itself.
 
 use std::ffi::CStr;
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+use std::sync::atomic::Ordering::{Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
@@ -50,7 +50,7 @@ pub(crate) fn run(index: usize, number: u32) {
     };
     let pid = &shared.early_applier_pid;
     if pid
-        .compare_exchange(0, bgworker::process_id(), AcqRel, Acquire)
+        .compare_exchange(0, bgworker::process_id(), SeqCst, SeqCst)
         .is_err()
     {
         bgworker::exit(0);
@@ -88,7 +88,7 @@ fn clear_pid(index: usize) {
 
 /// The exit rolls the transaction back.
 fn exit_if_canceled(shared: &layout::Subscription, number: u32) {
-    if shared.early_queue.load(Acquire) != number {
+    if shared.early_queue.load(SeqCst) != number {
         bgworker::exit(0);
     }
 }
