@@ -95,7 +95,8 @@ impl Plain {
     pub(crate) fn decode(self, bytes: &[u8]) -> Option<pg_sys::Datum> {
         Some(match self {
             Plain::Bool => pg_sys::Datum::from(*single(bytes)? != 0),
-            Plain::Char => pg_sys::Datum::from(*single(bytes)? as i8),
+            // The server extends the sign only where C's `char` has one, and it compares whole datums.
+            Plain::Char => pg_sys::Datum::from(*single(bytes)? as core::ffi::c_char),
             Plain::Int2 => pg_sys::Datum::from(i16::from_le_bytes(bytes.try_into().ok()?)),
             Plain::Int4 => pg_sys::Datum::from(i32::from_le_bytes(bytes.try_into().ok()?)),
             Plain::Int8 => pg_sys::Datum::from(i64::from_le_bytes(bytes.try_into().ok()?)),

@@ -51,6 +51,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Only the controller drops lost standbys. If it is missing this long, the server is shutting down or has a fault.
 const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 
+/// The message of the frontend protocol that carries those of replication.
+const COPY_DATA: c_char = b'd' as c_char;
 /// Header of a message of the replication protocol: its kind and a position.
 const HEADER: usize = 9;
 const DATA: u8 = b'w';
@@ -135,7 +137,7 @@ unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, content: *const c_
         cork::release();
     }
     let mut changed = None;
-    if kind.cast_unsigned() == b'd'
+    if kind == COPY_DATA
         && let Some((&tag, position)) = message.get(..HEADER).and_then(<[u8]>::split_first)
         && let Ok(position) = position.try_into().map(u64::from_be_bytes)
         && is_held()
@@ -252,7 +254,7 @@ fn send_keepalive() {
     // SAFETY: the server's own functions; between two messages another one may go.
     let lost = unsafe {
         pg_sys::ffi::pg_guard_ffi_boundary(|| {
-            (methods.put_message_noblock)(b'd'.cast_signed(), message.as_ptr().cast(), message.len());
+            (methods.put_message_noblock)(COPY_DATA, message.as_ptr().cast(), message.len());
             (methods.flush_if_writable)()
         })
     };

@@ -255,7 +255,7 @@ fn change(name: &str, set: impl FnOnce(&mut pg_sys::ReplicationSlot)) -> SqlResu
 fn set_name(name: &mut pg_sys::NameData, text: &str) {
     let capacity = name.data.len() - 1;
     for (target, byte) in name.data.iter_mut().zip(text.bytes().take(capacity)) {
-        *target = byte.cast_signed();
+        *target = byte as core::ffi::c_char;
     }
 }
 
