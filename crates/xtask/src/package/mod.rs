@@ -1,5 +1,6 @@
 //! `cargo xtask package`: Debian packages and an archive for other systems, with the debug symbols apart.
 
+mod checksums;
 mod deb;
 mod notices;
 
@@ -95,6 +96,8 @@ pub(crate) fn write(
         };
         written.extend(deb::write(&release, &tree, &work, directory)?);
     }
+    written.push(checksums::write(directory)?);
+    written.push(checksums::write(&directory.join("debug"))?);
     step.done("");
     Ok(written)
 }
