@@ -179,7 +179,7 @@ pub(crate) struct ImageArguments {
 }
 
 /// The parts of a verification. The last two are released names for tests that are now among `pure` and `scenarios`.
-const PARTS: [&str; 16] = [
+const PARTS: [&str; 17] = [
     "format",
     "rules",
     "simulation",
@@ -188,6 +188,7 @@ const PARTS: [&str; 16] = [
     "pure",
     "docs",
     "dependencies",
+    "workflows",
     "site",
     "regression",
     "scenarios",

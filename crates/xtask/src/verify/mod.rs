@@ -141,6 +141,7 @@ fn tier(run: &Run) -> Result<()> {
         }
         if has(Tier::Full) {
             run.dependencies();
+            run.workflows();
             run.site();
         }
         for version in &versions {

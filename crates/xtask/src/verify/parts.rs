@@ -50,6 +50,24 @@ impl Run {
         });
     }
 
+    /// The forge's workflows, and the shell commands in them.
+    pub(super) fn workflows(&self) {
+        self.part(whole("workflows", None), |_| {
+            let tools = prerequisites::from_conda_forge("actionlint=1.7")
+                .and_then(|actionlint| Ok((actionlint, prerequisites::from_conda_forge("shellcheck")?)));
+            let (actionlint, shellcheck) = match tools {
+                Ok(prefixes) => prefixes,
+                Err(error) => return Ok(PartOutcome::Skipped(format!("{error:#}"))),
+            };
+            let mut command = Command::new(actionlint.join("bin/actionlint"));
+            command
+                .args(["-no-color", "-shellcheck"])
+                .arg(shellcheck.join("bin/shellcheck"))
+                .current_dir(layout::repository());
+            program::run("workflows", command, Counting::Nothing)
+        });
+    }
+
     /// The unit tests of all crates. The simulation's can be left to its own part, which optimises them.
     pub(super) fn pure(&self, with_simulation: bool) {
         self.part(whole("pure", None), |_| {
