@@ -21,6 +21,7 @@ check() {
     version=$1
     has_line Cargo.toml "version = \"$version\""
     has_line pg_ha.control "default_version = '$version'"
+    has_line packaging/rpm/pg_ha.spec "Version:        $version"
     has_line packaging/helm/pg-ha/Chart.yaml "version: $version"
     has_line packaging/helm/pg-ha/Chart.yaml "appVersion: $version"
     has_line packaging/helm/pg-ha/values.yaml "  tag: $version-pg15"

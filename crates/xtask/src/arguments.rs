@@ -27,7 +27,7 @@ pub(crate) enum Command {
     Build(SystemBuildArguments),
     /// Build and install into the system's PostgreSQL
     Install(InstallArguments),
-    /// Build Debian packages and an archive, in target/dist
+    /// Build Debian packages or RPMs, and an archive, in target/dist
     Package(PackageArguments),
     /// Build the container image, with docker or podman
     Image(ImageArguments),
@@ -148,7 +148,10 @@ pub(crate) struct PackageArguments {
     /// Package what `cargo xtask build` has built
     #[arg(long)]
     pub(crate) no_build: bool,
-    /// Debian's revision of the packages
+    /// Build RPMs for the layout of PGDG, in place of the Debian packages
+    #[arg(long)]
+    pub(crate) rpm: bool,
+    /// The revision of the packages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) revision: u32,
 }

@@ -1,8 +1,9 @@
-//! `cargo xtask package`: Debian packages and an archive for other systems, with the debug symbols apart.
+//! `cargo xtask package`: Debian packages or RPMs, and an archive for other systems, with the debug symbols apart.
 
 mod checksums;
 mod deb;
 mod notices;
+pub(crate) mod rpm;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,33 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 const MOST_CODE_BYTES: u64 = 16_000_000;
 const TOOLS: &[&str] = &["dpkg-dev", "binutils"];
 
+/// The packages that are made beside the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// None on a system without dpkg.
+    Deb,
+    Rpm,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Options {
+    pub(crate) format: Format,
+    /// That of the library's build.
+    pub(crate) profile: Profile,
+    pub(crate) revision: u32,
+}
+
+impl Options {
+    /// For the first revision.
+    pub(crate) fn new(format: Format, profile: Profile) -> Self {
+        Self {
+            format,
+            profile,
+            revision: 1,
+        }
+    }
+}
+
 pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
     let server = arguments.server.find()?;
     let profile = if arguments.debug {
@@ -27,9 +55,14 @@ pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
     } else {
         Profile::Release
     };
+    let options = Options {
+        format: if arguments.rpm { Format::Rpm } else { Format::Deb },
+        profile,
+        revision: arguments.revision,
+    };
     let library = extension::build_unless(arguments.no_build, &server, profile)?;
     let directory = layout::target(Some("dist"));
-    for file in write(&server, &library, profile, arguments.revision, &directory)? {
+    for file in write(&server, &library, options, &directory)? {
         say!("{}", file.display());
     }
     Ok(())
@@ -39,10 +72,12 @@ pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
 pub(crate) fn write(
     server: &Server,
     library: &Path,
-    profile: Profile,
-    revision: u32,
+    options: Options,
     directory: &Path,
 ) -> Result<Vec<PathBuf>> {
+    let Options {
+        profile, revision, ..
+    } = options;
     apt::install(TOOLS)?;
     if profile == Profile::Release {
         check_code_size(library)?;
@@ -88,7 +123,9 @@ pub(crate) fn write(
         process::trimmed_output(tar.arg(&archive).arg("-C").arg(&work).arg(name))?;
         written.push(archive);
     }
-    if process::succeeds(Command::new("dpkg-deb").arg("--version")) {
+    if options.format == Format::Rpm {
+        written.extend(rpm::write(server.major, options, directory, &work)?);
+    } else if process::succeeds(Command::new("dpkg-deb").arg("--version")) {
         let release = deb::Release {
             major: server.major,
             version: format!("{VERSION}-{revision}"),

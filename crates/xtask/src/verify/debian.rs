@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::run::Run;
 use crate::console::Step;
+use crate::package::{Format, Options};
 use crate::server::{Major, Server};
 use crate::{apt, extension, layout, package, process};
 
@@ -19,11 +20,16 @@ impl Run {
         // Another version's build may have replaced the library since.
         let library = extension::build(server, profile)?;
         let directory = self.directory()?.join("debian");
-        let mut files = package::write(server, &library, profile, 1, &directory.join("packages"))?;
+        let options = Options::new(Format::Deb, profile);
+        let mut files = package::write(server, &library, options, &directory.join("packages"))?;
         files.retain(|file| file.extension().is_some_and(|extension| extension == "deb"));
         let mut lintian = Command::new("lintian");
         process::trimmed_output(lintian.args(["--allow-root", "--fail-on", "error"]).args(files))?;
-        package::write(server, &library, profile, 2, &directory.join("newer"))?;
+        let newer = Options {
+            revision: 2,
+            ..options
+        };
+        package::write(server, &library, newer, &directory.join("newer"))?;
         std::os::unix::fs::symlink(system(major)?, directory.join("root"))?;
         Ok(directory)
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use super::run::Run;
 use super::scenarios::Selection;
 use crate::extension::{self, Profile};
-use crate::package::{self, VERSION};
+use crate::package::{self, Format, Options, VERSION};
 use crate::server::{self, Prefix, Server};
 use crate::{layout, process};
 
@@ -21,7 +21,12 @@ impl Run {
             let built = layout::target(Some("dist"));
             if directory.is_none() {
                 let library = extension::build(server, Profile::Release)?;
-                package::write(server, &library, Profile::Release, 1, &built)?;
+                package::write(
+                    server,
+                    &library,
+                    Options::new(Format::Deb, Profile::Release),
+                    &built,
+                )?;
             }
             unpack(
                 directory.unwrap_or(&built),
