@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use crate::host::debian::DebianCluster;
-use crate::host::{backup_program, directory, machine};
+use crate::host::{backup_program, directory, machine, programs};
 use crate::terminal::error::Result;
 
 #[derive(Debug, clap::Args)]
@@ -66,7 +66,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     let (mut command, major) = backup_program::find(
         &options.from,
         options.bindir.as_deref(),
-        DebianCluster::major_in(&path),
+        programs::major_in(&path),
     )?;
     let registered = DebianCluster::find(&path, major)
         .filter(|found| machine::is_writable(&found.configuration_directory()));

@@ -53,18 +53,6 @@ impl DebianCluster {
         (valid && possible).then_some(cluster)
     }
 
-    /// The major version that a path such as /var/lib/postgresql/15/main stands for.
-    pub(crate) fn major_in(data_directory: &Path) -> Option<u32> {
-        data_directory
-            .strip_prefix(DATA)
-            .ok()?
-            .iter()
-            .next()?
-            .to_str()?
-            .parse()
-            .ok()
-    }
-
     /// Moves the configuration of a data directory that was just built to /etc/postgresql.
     ///
     /// Never for a server that has run: when pg_createcluster fails, it removes the data directory.

@@ -59,11 +59,17 @@ impl Programs {
             }
         }
         if let Some(Programs { bindir, major }) = without_extension {
-            return Err(Error::new(format!("pg_ha is not installed for PostgreSQL {major}"))
-                .detail(format!("The installation in \"{}\" has no pg_ha.control.", bindir.display()))
-                .hint(format!(
-                    "Install the package postgresql-{major}-pg-ha, or name another installation with --bindir."
-                )));
+            let package = package_for(&bindir, major);
+            return Err(
+                Error::new(format!("pg_ha is not installed for PostgreSQL {major}"))
+                    .detail(format!(
+                        "The installation in \"{}\" has no pg_ha.control.",
+                        bindir.display()
+                    ))
+                    .hint(format!(
+                        "Install the package {package}, or name another installation with --bindir."
+                    )),
+            );
         }
         if let Some(other) = other_version.as_ref().filter(|_| major.is_none()) {
             require_supported(other.major)?;
@@ -102,6 +108,22 @@ impl Programs {
     pub(crate) fn command(&self, name: &str) -> Command {
         command(&self.bindir.join(name))
     }
+}
+
+/// The name of pg_ha's package for an installation: PGDG's RPMs, or else Debian's.
+fn package_for(bindir: &Path, major: u32) -> String {
+    match bindir.starts_with(format!("/usr/pgsql-{major}")) {
+        true => format!("pg_ha_{major}"),
+        false => format!("postgresql-{major}-pg-ha"),
+    }
+}
+
+/// The major version that a path such as /var/lib/postgresql/15/main or /var/lib/pgsql/15/data stands for.
+pub(crate) fn major_in(data_directory: &Path) -> Option<u32> {
+    let below = ["/var/lib/postgresql", "/var/lib/pgsql"]
+        .into_iter()
+        .find_map(|home| data_directory.strip_prefix(home).ok())?;
+    below.iter().next()?.to_str()?.parse().ok()
 }
 
 fn require_supported(major: u32) -> Result<()> {
@@ -271,6 +293,18 @@ mod tests {
         };
         assert_eq!(run("echo 1 >&2; sleep 60; echo done", 200), None);
         assert_eq!(run("echo 1 >&2; echo done", 60_000).as_deref(), Some("done"));
+    }
+
+    #[test]
+    fn both_layouts_name_their_version_and_package() {
+        assert_eq!(major_in(Path::new("/var/lib/postgresql/15/main")), Some(15));
+        assert_eq!(major_in(Path::new("/var/lib/pgsql/17/data")), Some(17));
+        assert_eq!(major_in(Path::new("/var/lib/pgsql/data")), None);
+        assert_eq!(package_for(Path::new("/usr/pgsql-17/bin"), 17), "pg_ha_17");
+        assert_eq!(
+            package_for(Path::new("/usr/lib/postgresql/15/bin"), 15),
+            "postgresql-15-pg-ha"
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::cluster::session::POLL_INTERVAL;
 use crate::cluster::{roles, superuser};
 use crate::host::directory::NewDirectory;
 use crate::host::settings::{self, Settings};
-use crate::host::{debian, hba};
+use crate::host::{hba, programs};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 use crate::terminal::stall::Stall;
@@ -37,8 +37,8 @@ pub(crate) fn create_server<'a>(
         return Err(destination::other_server(server).detail("It holds another PostgreSQL server."));
     }
     // Another major version works too, but only if the user asks for it.
-    let major = (common.bindir.is_none() && debian::DebianCluster::major_in(&destination.path).is_none())
-        .then_some(source.major);
+    let major =
+        (common.bindir.is_none() && programs::major_in(&destination.path).is_none()).then_some(source.major);
     let mut local = Local::plan(
         common,
         destination,

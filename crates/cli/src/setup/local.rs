@@ -69,7 +69,7 @@ impl<'a> Local<'a> {
             Some(server) => server.programs.clone(),
             None => Programs::find(
                 options.bindir.as_deref(),
-                major.or(debian::DebianCluster::major_in(&destination.path)),
+                major.or(programs::major_in(&destination.path)),
             )?,
         };
         let host = options.host.clone().or_else(|| Some(cluster?.host.clone()));
