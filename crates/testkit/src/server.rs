@@ -1,7 +1,7 @@
 //! One PostgreSQL server: its data directory, its processes and its log.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -66,8 +66,10 @@ pub fn initdb(user: &ServerUser, bin: &Path, data: &Path) -> Result<()> {
             "--no-sync",
             "-D",
         ])
-        .arg(user.inside(data)))
-    .map(drop)
+        .arg(user.inside(data)))?;
+    // PGDG's RPMs turn it on, and the tests read the server's standard error.
+    let mut settings = File::options().append(true).open(data.join("postgresql.conf"))?;
+    Ok(settings.write_all(b"logging_collector = off\n")?)
 }
 
 /// Where a server's files are, as we see them; `bin` as the server sees it.
