@@ -182,7 +182,7 @@ pub(crate) struct ImageArguments {
 }
 
 /// The parts of a verification. The last two are released names for tests that are now among `pure` and `scenarios`.
-const PARTS: [&str; 17] = [
+const PARTS: [&str; 18] = [
     "format",
     "rules",
     "simulation",
@@ -195,6 +195,7 @@ const PARTS: [&str; 17] = [
     "site",
     "regression",
     "scenarios",
+    "rpm",
     "package",
     "shipped",
     "containers",
@@ -221,6 +222,9 @@ pub(crate) struct VerifyArguments {
     /// Only the smoke tests, on the release packages in this directory or on new ones
     #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "full", "long", "containers"])]
     pub(crate) packages: Option<Option<PathBuf>>,
+    /// Only the tests in PGDG's layout, on the RPMs in this directory or on new ones
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "full", "long", "containers", "packages"])]
+    pub(crate) rpm: Option<Option<PathBuf>>,
     /// Go on with the latest run that has these options, or that is unfinished: run what has not passed
     #[arg(long)]
     pub(crate) resume: bool,
@@ -266,11 +270,13 @@ impl VerifyArguments {
             ("--long", self.long),
             ("--containers", self.containers),
             ("--packages", self.packages == Some(None)),
+            ("--rpm", self.rpm == Some(None)),
             ("--release", self.build.release),
         ];
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let values = [
             ("--packages", self.packages.as_ref().and_then(path)),
+            ("--rpm", self.rpm.as_ref().and_then(path)),
             ("--image", path(&self.image)),
             ("--pg", self.build.server.pg.map(|major| major.to_string())),
             ("--pg-config", path(&self.build.server.pg_config)),
@@ -418,6 +424,7 @@ mod tests {
             "--containers --image=a.tar --only=x",
             "--packages --pg-config=/opt/pg_config",
             "--packages=dist",
+            "--rpm=dist",
         ] {
             let selection = verify(&format!("{line} --jobs 2 --for 1h")).selection();
             assert_eq!(selection.join(" "), line);

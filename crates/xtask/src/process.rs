@@ -22,19 +22,23 @@ pub(crate) fn is_root() -> bool {
 /// A copy of the command that gets only the processor time that others leave over.
 pub(crate) fn with_low_priority(command: &Command) -> Command {
     let mut nice = Command::new("nice");
-    nice.args(["-n", "19"])
-        .arg(command.get_program())
-        .args(command.get_args());
+    nice.args(["-n", "19"]);
+    wrapped(nice, command)
+}
+
+/// `wrapper` with the command as its last arguments, and with the command's environment and directory.
+pub(crate) fn wrapped(mut wrapper: Command, command: &Command) -> Command {
+    wrapper.arg(command.get_program()).args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
-            Some(value) => nice.env(name, value),
-            None => nice.env_remove(name),
+            Some(value) => wrapper.env(name, value),
+            None => wrapper.env_remove(name),
         };
     }
     if let Some(directory) = command.get_current_dir() {
-        nice.current_dir(directory);
+        wrapper.current_dir(directory);
     }
-    nice
+    wrapper
 }
 
 /// Runs to the end with both outputs in `log`, each line also shown to `on_line`. The program gets a process

@@ -65,6 +65,8 @@ pub(crate) enum Need {
     S3Server,
     /// pg_ha's packages, and a clean Debian system to install them into.
     Packages,
+    /// A clean system in the layout of PGDG's RPMs, in which pg_ha's RPMs are installed.
+    Rpms,
     /// The container image, see [`image`].
     Image,
     /// The programs of Kubernetes, and Helm.
@@ -136,6 +138,7 @@ impl Need {
             }
             Need::S3Server => std::process::Command::new(weed()).arg("version").output().is_ok(),
             Need::Packages => install.is_root() && std::env::var_os("PG_HA_DEBIAN").is_some(),
+            Need::Rpms => install.is_root() && std::env::var_os("PG_HA_PGDG").is_some(),
             Need::Image => install.is_root() && image().is_ok(),
             Need::Kubernetes => testkit::kubernetes::is_available(),
             Need::Citus => install.has_library("citus"),
@@ -178,6 +181,7 @@ impl Need {
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
             Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",
+            Need::Rpms => "needs root, and a system with the RPMs in PG_HA_PGDG (see cargo verify --rpm)",
             Need::Image => "needs root, and an image archive in PG_HA_IMAGE (see cargo verify --containers)",
             Need::Kubernetes => "needs its programs in PG_HA_KUBERNETES (see cargo verify --containers)",
             Need::Citus => testkit::NEEDS_CITUS,

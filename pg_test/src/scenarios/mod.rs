@@ -90,7 +90,12 @@ pub(crate) fn first_of_each() -> Vec<Scenario> {
             !["all_features_1", "many_tables", "backlog", "postgresql_suite"].contains(&scenario.name)
         })
         .filter(|scenario| {
-            let is_costly = |need: &Need| matches!(need, Need::Packages | Need::Python | Need::Release(_));
+            let is_costly = |need: &Need| {
+                matches!(
+                    need,
+                    Need::Packages | Need::Rpms | Need::Python | Need::Release(_)
+                )
+            };
             scenario.tier != Tier::Containers && !scenario.needs.iter().any(is_costly)
         })
         .map(with_user)

@@ -7,6 +7,7 @@ mod imports;
 mod needs;
 mod packages;
 mod parts;
+mod pgdg;
 mod pgrx_package;
 mod plan;
 mod program;
@@ -79,6 +80,8 @@ pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
         run.scenarios(run.main(), "containers", selection(Selection::Containers));
     } else if let Some(directory) = &arguments.packages {
         run.shipped(directory.as_deref(), selection(Selection::Smoke));
+    } else if arguments.rpm.is_some() {
+        run.rpm_alone(selection(Selection::Smoke));
     } else if arguments.long {
         long(&run, selection(Selection::Repeatable));
     } else if only.is_some_and(regress::exists) {
@@ -153,6 +156,7 @@ fn tier(run: &Run) -> Result<()> {
         }
     });
     if has(Tier::Full) {
+        run.rpm(Selection::Smoke);
         run.pgrx_package(main);
         run.shipped(None, Selection::Smoke);
     }

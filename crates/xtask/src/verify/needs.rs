@@ -45,6 +45,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),
     ("BackupTools", Tier::Full, &["pgbackrest", "barman"]),
     ("Packages", Tier::Full, &["debootstrap", "lintian", "systemd"]),
+    ("Rpms", Tier::Full, super::pgdg::PACKAGES),
 ];
 
 /// The needs that have Debian packages for each version of the server, whose names begin with `postgresql-N-`.
@@ -74,11 +75,19 @@ pub(super) fn is_basic(need: &str) -> bool {
 
 /// Whether it exists only for a server from the host's Debian packages.
 pub(super) fn is_of_host_packages(need: &str) -> bool {
-    ["Debian", "BackupTools", "Repack", "Extensions", "Packages"].contains(&need)
+    [
+        "Debian",
+        "BackupTools",
+        "Repack",
+        "Extensions",
+        "Packages",
+        "Rpms",
+    ]
+    .contains(&need)
 }
 
 fn is_out_of_reach(need: &str) -> bool {
-    ["Root", "LoopDevice", "Packages", "Image"].contains(&need) && !process::is_root()
+    ["Root", "LoopDevice", "Packages", "Rpms", "Image"].contains(&need) && !process::is_root()
 }
 
 /// The needs of those scenarios that this user can run.
@@ -155,7 +164,7 @@ pub(super) fn provide(
             Ok(None) => {}
             Err(error) if error.is::<NotBuilt>() => return Err(error),
             // These are built from this repository.
-            Err(error) if ["Packages", "Image"].contains(need) => return Err(error),
+            Err(error) if ["Packages", "Rpms", "Image"].contains(need) => return Err(error),
             Err(error) => say!("{error:#}"),
         }
     }
@@ -165,6 +174,7 @@ pub(super) fn provide(
 fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static str, PathBuf)>> {
     Ok(Some(match need {
         "Packages" if server.is_packaged() => ("PG_HA_DEBIAN", run.debian(server)?),
+        "Rpms" if server.is_packaged() => ("PG_HA_PGDG", run.pgdg(server)?),
         "OtherVersion" | "From15To18" => (
             "PG_HA_INSTALL_OTHER",
             run.installed(&run.server(server.major.partner())?)?.bin,

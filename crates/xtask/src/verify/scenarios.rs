@@ -66,8 +66,24 @@ impl Selection<'_> {
     }
 }
 
-/// Gives the server that scenarios run against.
-pub(super) type Installer<'a> = &'a dyn Fn(&Server) -> Result<Prefix>;
+/// The server that scenarios run against.
+pub(super) struct Testbed {
+    /// Its programs, as the runner sees them.
+    pub(super) bin: PathBuf,
+    /// A command that prepares the runner's surroundings, and then executes its further arguments.
+    pub(super) wrapper: Option<Command>,
+}
+
+impl From<Prefix> for Testbed {
+    fn from(prefix: Prefix) -> Self {
+        Self {
+            bin: prefix.bin,
+            wrapper: None,
+        }
+    }
+}
+
+pub(super) type Installer<'a> = &'a dyn Fn(&Server) -> Result<Testbed>;
 
 /// Scenarios that one process of the runner gets.
 struct Batch<'a> {
@@ -81,7 +97,7 @@ impl Run {
     pub(super) fn scenarios(&self, major: Major, part: &str, selection: Selection<'_>) {
         let has_points = self.profile(major).has_injection_points();
         self.scenarios_on(major, part, selection, has_points, &|server| {
-            self.installed(server)
+            self.installed(server).map(Testbed::from)
         });
     }
 
@@ -117,7 +133,9 @@ impl Run {
             self.guarded(major, part, |server| {
                 let mut failed = list()?;
                 failed.retain(|scenario| has_failed(&test_of(part, scenario)));
-                self.run_due(server, part, failed, &|server| self.installed(server))
+                self.run_due(server, part, failed, &|server| {
+                    self.installed(server).map(Testbed::from)
+                })
             });
         }
     }
@@ -138,7 +156,9 @@ impl Run {
                 seed,
                 time: Some(time),
             };
-            self.run_batch(server, &batch, &|server| self.installed(server))
+            self.run_batch(server, &batch, &|server| {
+                self.installed(server).map(Testbed::from)
+            })
         });
         let tried = self.progress.tried(part);
         tried.iter().for_each(|test| self.progress.plan(test));
@@ -193,12 +213,15 @@ impl Run {
         let needs = needs::of(&batch.scenarios);
         // Before the server is copied, since a package may add to it.
         needs::install(&needs, server);
+        let mut wrapper = None;
         if batch
             .scenarios
             .iter()
             .any(|scenario| scenario.tier != "containers")
         {
-            command.env("PG_HA_INSTALL", install(server)?.bin);
+            let testbed = install(server)?;
+            command.env("PG_HA_INSTALL", testbed.bin);
+            wrapper = testbed.wrapper;
         }
         needs::provide(self, &needs, server, &mut command)?;
         let (part, progress) = (batch.part, &self.progress);
@@ -221,6 +244,9 @@ impl Run {
                 .iter()
                 .map(|scenario| format!("--only={}", scenario.name)),
         );
+        if let Some(wrapper) = wrapper {
+            command = process::wrapped(wrapper, &command);
+        }
 
         let name = format!("{}-pg{}", part.part.replace(' ', "-"), server.major);
         // The log of a run is kept through its slices, with the output of both attempts at a scenario.

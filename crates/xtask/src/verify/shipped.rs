@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::run::Run;
-use super::scenarios::Selection;
+use super::scenarios::{Selection, Testbed};
 use crate::extension::{self, Profile};
 use crate::package::{self, Format, Options, VERSION};
 use crate::server::{self, Prefix, Server};
@@ -33,6 +33,7 @@ impl Run {
                 server,
                 &self.directory()?.join("shipped"),
             )
+            .map(Testbed::from)
         });
     }
 }
@@ -51,7 +52,7 @@ fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
         ] {
             run(Command::new("dpkg-deb")
                 .arg("-x")
-                .arg(newest(packages, &name)?)
+                .arg(newest(packages, &name, ".deb")?)
                 .arg(&unpacked))?;
         }
         run(Command::new("cp")
@@ -61,7 +62,7 @@ fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
         // The scenarios look for the command among the server's programs.
         fs::rename(prefix.root.join("bin/pg_ha"), prefix.program("pg_ha"))?;
     } else {
-        let archive = newest(packages, &format!("pg_ha-{VERSION}-pg{major}-"))?;
+        let archive = newest(packages, &format!("pg_ha-{VERSION}-pg{major}-"), ".tar.gz")?;
         run(Command::new("tar")
             .args(["--strip-components=1", "-xf"])
             .arg(archive)
@@ -74,17 +75,20 @@ fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
     Ok(prefix)
 }
 
-/// The most recently written file whose name begins with `start`.
-fn newest(directory: &Path, start: &str) -> Result<PathBuf> {
+/// The most recently written file whose name begins with `start` and ends with `end`.
+pub(super) fn newest(directory: &Path, start: &str, end: &str) -> Result<PathBuf> {
     let entries =
         fs::read_dir(directory).with_context(|| format!("could not read {}", directory.display()))?;
-    let named = entries
-        .flatten()
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(start));
+    let named = entries.flatten().filter(|entry| {
+        entry
+            .file_name()
+            .to_str()
+            .is_some_and(|name| name.starts_with(start) && name.ends_with(end))
+    });
     let newest = named.max_by_key(|entry| entry.metadata().and_then(|data| data.modified()).ok());
     newest.map(|entry| entry.path()).with_context(|| {
         format!(
-            "{} has no {start}*; cargo xtask package builds it",
+            "{} has no {start}*{end}; cargo xtask package builds it",
             directory.display()
         )
     })

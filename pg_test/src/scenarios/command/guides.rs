@@ -55,8 +55,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const INSTALL: &str = include_str!("../../../../docs/install.md");
-const SUBNET: [&str; 4] = ["10.1.0.11", "10.1.0.12", "10.1.0.13", "10.1.0.14"];
-const ORDERS: &str = "CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
+pub(super) const SUBNET: [&str; 4] = ["10.1.0.11", "10.1.0.12", "10.1.0.13", "10.1.0.14"];
+pub(super) const ORDERS: &str =
+    "CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
 
 /// Hosts with the packages installed and Debian's server running on db1, and the rest of the installation page.
 fn installed(stage: &Stage, addresses: &[&str]) -> Result<(Hosts, Page)> {
@@ -68,7 +69,7 @@ fn installed(stage: &Stage, addresses: &[&str]) -> Result<(Hosts, Page)> {
 }
 
 /// A script's first line, which makes psql and pgbench the application, connected to these hosts' routers.
-fn application(hosts: &Hosts, names: &str) -> Result<String> {
+pub(super) fn application(hosts: &Hosts, names: &str) -> Result<String> {
     let password = hosts
         .password("shop")
         .context("no password was generated for the application")?;
@@ -78,7 +79,7 @@ fn application(hosts: &Hosts, names: &str) -> Result<String> {
 }
 
 /// A command that succeeds if the query's result is true.
-fn holds(query: &str) -> String {
+pub(super) fn holds(query: &str) -> String {
     format!("test \"$(psql -XAt shop -c \"{query}\")\" = t")
 }
 
@@ -293,6 +294,7 @@ fn systemd(stage: &Stage) -> Result<()> {
         format!("PGPASSWORD={password} pg_ha standby -D {DIRECTORY} --name n2 --from db1.example.com");
     hosts.run(2, "postgres", &standby)?;
     let mut page = Page::parse(include_str!("../../../../docs/guides/systemd.md"))?;
+    page.skip("PGDG's RPMs");
     for (number, heading, unit) in [
         (1, "Debian's clusters", "postgresql@15-main.service"),
         (2, "Other data directories", "pg_ha@srv-pg-shop.service"),

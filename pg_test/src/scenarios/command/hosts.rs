@@ -1,4 +1,4 @@
-//! Clean Debian hosts without Rust or the checkout: each is a network namespace and an overlay on one small system.
+//! Clean hosts without Rust or the checkout: each is a network namespace and an overlay on one small system.
 //!
 //! They are named db1, db2 and so on. No init system runs on them.
 
@@ -16,7 +16,17 @@ use crate::runner::scenario::Stage;
 
 pub(super) const DATA: &str = "/var/lib/postgresql/15/main";
 
+/// Where a system keeps PostgreSQL's data.
+pub(super) struct Layout {
+    /// The variable that names what xtask has prepared.
+    pub(super) variable: &'static str,
+    /// The home of the user postgres.
+    pub(super) home: &'static str,
+    pub(super) data: String,
+}
+
 pub(super) struct Hosts {
+    layout: Layout,
     /// What xtask has prepared.
     material: PathBuf,
     directory: PathBuf,
@@ -26,12 +36,25 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// One host for each address, with the packages in root's home. `shop.example.com` has all addresses.
+    /// Debian hosts, with the packages in root's home.
     pub(super) fn start(stage: &Stage, addresses: &[&str]) -> Result<Self> {
+        let layout = Layout {
+            variable: "PG_HA_DEBIAN",
+            home: "/var/lib/postgresql",
+            data: DATA.to_owned(),
+        };
+        let hosts = Self::with_layout(stage, layout, addresses)?;
+        (1..=addresses.len()).try_for_each(|number| hosts.offer(number, "packages"))?;
+        Ok(hosts)
+    }
+
+    /// One host for each address. `shop.example.com` has all addresses.
+    pub(super) fn with_layout(stage: &Stage, layout: Layout, addresses: &[&str]) -> Result<Self> {
         let mut hosts = Self {
-            material: std::env::var_os("PG_HA_DEBIAN")
-                .context("PG_HA_DEBIAN is not set")?
+            material: std::env::var_os(layout.variable)
+                .with_context(|| format!("{} is not set", layout.variable))?
                 .into(),
+            layout,
             directory: stage.install.base.join(stage.name),
             guards: Vec::new(),
             switch: Switch::create(
@@ -67,7 +90,6 @@ impl Hosts {
                 "root",
                 "install -d -m 1777 /dev/shm; install -d -o postgres /run/postgresql",
             )?;
-            hosts.offer(number, "packages")?;
         }
         Ok(hosts)
     }
@@ -89,8 +111,10 @@ impl Hosts {
             .args(["-t", "overlay", "-o", &options, "overlay"])
             .arg(&root))?;
         self.guards.push(cleanup::guard(Resource::Mount(root.clone())));
-        self.guards
-            .insert(0, cleanup::guard(Resource::Server(self.path(number, DATA))));
+        self.guards.insert(
+            0,
+            cleanup::guard(Resource::Server(self.path(number, &self.layout.data))),
+        );
         run(Command::new("mount")
             .args(["-t", "proc", "proc"])
             .arg(root.join("proc")))
@@ -119,15 +143,11 @@ impl Machines for Hosts {
     }
 
     fn password_file(&self) -> PathBuf {
-        self.path(1, "/var/lib/postgresql/.pgpass")
+        self.path(1, self.layout.home).join(".pgpass")
     }
 
     fn shell(&self, number: usize, user: &str, script: &str) -> Result<Command> {
-        let home = if user == "root" {
-            "/root"
-        } else {
-            "/var/lib/postgresql"
-        };
+        let home = if user == "root" { "/root" } else { self.layout.home };
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", self.switch.namespace(number)?, "chroot"])

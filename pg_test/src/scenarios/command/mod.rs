@@ -20,6 +20,7 @@ mod operator;
 mod page;
 mod parameters;
 mod patroni;
+mod red_hat;
 mod repeated;
 mod residency;
 mod run;
@@ -35,6 +36,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     guides::SCENARIOS,
+    red_hat::SCENARIOS,
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     dormant::SCENARIOS,
