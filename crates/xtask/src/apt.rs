@@ -58,6 +58,17 @@ pub(crate) fn is_available() -> bool {
         .all(|program| process::succeeds(Command::new(program).arg("--version")))
 }
 
+/// The name of the host's release, such as `bookworm`.
+pub(crate) fn codename() -> Result<String> {
+    let release = std::fs::read_to_string("/etc/os-release")?;
+    let codename = release
+        .lines()
+        .find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+    codename
+        .map(str::to_owned)
+        .context("/etc/os-release names no release")
+}
+
 /// Whether the host's archives have this package.
 pub(crate) fn offers(package: &str) -> bool {
     ensure_lists();

@@ -151,6 +151,9 @@ pub(crate) struct PackageArguments {
     /// Build RPMs for the layout of PGDG, in place of the Debian packages
     #[arg(long)]
     pub(crate) rpm: bool,
+    /// Cross-build for arm64, into target/dist/arm64
+    #[arg(long, conflicts_with_all = ["pg_config", "no_build", "rpm"])]
+    pub(crate) arm64: bool,
     /// The revision of the packages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) revision: u32,

@@ -29,14 +29,14 @@ pub(crate) enum Profile {
 
 impl Profile {
     /// Its directory below `target`.
-    fn directory(self) -> &'static str {
+    pub(crate) fn directory(self) -> &'static str {
         match self {
             Profile::Debug | Profile::Test => "debug",
             other => other.cargo_name(),
         }
     }
 
-    fn cargo_name(self) -> &'static str {
+    pub(crate) fn cargo_name(self) -> &'static str {
         match self {
             Profile::Debug | Profile::Test => "dev",
             Profile::Scenarios => "scenarios",
@@ -194,7 +194,7 @@ fn build_library_with(toolchain: &Toolchain, server: &Server, profile: Profile) 
     Ok(())
 }
 
-const LIBRARY: &str = "libpg_ha.so";
+pub(crate) const LIBRARY: &str = "libpg_ha.so";
 
 const RUNNER: &str = "pg_ha_test";
 
@@ -242,7 +242,7 @@ pub(crate) fn build_unless(built: bool, server: &Server, profile: Profile) -> Re
     Ok(library(profile))
 }
 
-fn compile(command: Command, what: &str, log_name: &str) -> Result<()> {
+pub(crate) fn compile(command: Command, what: &str, log_name: &str) -> Result<()> {
     let mut step = Step::begin(&format!("building {what}"));
     let log = log(log_name)?;
     let mut crates = 0;

@@ -14,6 +14,7 @@ macro_rules! say {
 
 mod apt;
 mod arguments;
+mod arm64;
 mod bench;
 mod console;
 mod demo;

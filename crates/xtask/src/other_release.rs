@@ -23,6 +23,8 @@ pub(crate) struct Selection<'a> {
     pub(crate) experimental: Option<&'a str>,
     /// A second architecture, which a package's name may have as a suffix: `libc6:arm64`.
     pub(crate) architecture: Option<&'a str>,
+    /// The processor of that architecture, such as `aarch64`, if all packages are to be for it.
+    pub(crate) foreign_machine: Option<&'a str>,
     pub(crate) with_dependencies: &'a [&'a str],
     pub(crate) without_dependencies: &'a [&'a str],
     /// The directory with the programs that will be run, relative to the root.
@@ -48,7 +50,13 @@ pub(crate) fn unpack(selection: &Selection<'_>, root: &Path, step: &mut Step) ->
         process::trimmed_output(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
     step.progress("setting the library paths of the programs");
-    adopt_libraries(&tree, root, selection.programs)?;
+    match selection.foreign_machine {
+        None => adopt_libraries(&tree, root, selection.programs)?,
+        Some(machine) => {
+            patch_programs(&tree, root, &tree.join(selection.programs), machine)?;
+            keep_library_versions(&packages, &tree)?;
+        }
+    }
     let _ = fs::remove_dir_all(root);
     // Another run may have been faster.
     if fs::rename(&tree, root).is_err() && !root.join(selection.programs).is_dir() {
@@ -108,6 +116,9 @@ fn fetch(selection: &Selection<'_>, partial: &Path, log: &Path, step: &mut Step)
             command
                 .arg("-o")
                 .arg(format!("APT::Architectures::={architecture}"));
+            if selection.foreign_machine.is_some() {
+                command.arg("-o").arg(format!("APT::Architecture={architecture}"));
+            }
         }
         if process::is_root() {
             // Its sandbox user cannot write to our directories.
@@ -143,7 +154,7 @@ fn fetch(selection: &Selection<'_>, partial: &Path, log: &Path, step: &mut Step)
         .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
         .filter(|path| !useless.iter().any(|start| file_name(path).starts_with(start)))
         .collect();
-    if !has_newer_libc(&packages)? {
+    if selection.foreign_machine.is_none() && !has_newer_libc(&packages)? {
         packages.retain(|path| {
             !SYSTEM_LIBRARIES
                 .iter()
@@ -181,9 +192,9 @@ fn has_newer_libc(packages: &[PathBuf]) -> Result<bool> {
 
 /// Points every program at its own release's libraries, and at its dynamic loader if that was unpacked too. DT_RPATH,
 /// not DT_RUNPATH: it also holds for what the libraries and the modules that the server loads depend on.
-fn adopt_libraries(tree: &Path, final_root: &Path, programs: &str) -> Result<()> {
+pub(crate) fn patch_programs(tree: &Path, final_root: &Path, programs: &Path, machine: &str) -> Result<()> {
     // Before Debian 13, some libraries are below /lib.
-    let directories = ["usr/lib", "lib"].map(|top| format!("{top}/{}-linux-gnu", std::env::consts::ARCH));
+    let directories = ["usr/lib", "lib"].map(|top| format!("{top}/{machine}-linux-gnu"));
     let loader = directories.iter().find_map(|directory| {
         let mut files = fs::read_dir(tree.join(directory))
             .ok()?
@@ -196,7 +207,7 @@ fn adopt_libraries(tree: &Path, final_root: &Path, programs: &str) -> Result<()>
         )
     });
     let libraries = std::env::join_paths(directories.iter().map(|directory| final_root.join(directory)))?;
-    for entry in fs::read_dir(tree.join(programs))? {
+    for entry in fs::read_dir(programs)? {
         let program = entry?.path();
         if !is_elf(&program) || program.is_symlink() {
             continue;
@@ -212,12 +223,34 @@ fn adopt_libraries(tree: &Path, final_root: &Path, programs: &str) -> Result<()>
                 .arg(&program),
         )?;
     }
+    Ok(())
+}
+
+/// Makes the packages' programs, which are for the host's processor, use the packages' libraries.
+fn adopt_libraries(tree: &Path, final_root: &Path, programs: &str) -> Result<()> {
+    let machine = std::env::consts::ARCH;
+    patch_programs(tree, final_root, &tree.join(programs), machine)?;
     // A library with a search path of its own ignores the program's. Only LLVM's has one.
-    for entry in fs::read_dir(tree.join(&directories[0]))? {
+    for entry in fs::read_dir(tree.join(format!("usr/lib/{machine}-linux-gnu")))? {
         let library = entry?.path();
         if file_name(&library).starts_with("libLLVM") && is_elf(&library) && !library.is_symlink() {
             process::trimmed_output(Command::new("patchelf").arg("--remove-rpath").arg(&library))?;
         }
+    }
+    Ok(())
+}
+
+/// Records which package has each library, and since when each symbol. `dpkg-shlibdeps` looks in this place for libraries
+/// that are not installed.
+fn keep_library_versions(packages: &[PathBuf], tree: &Path) -> Result<()> {
+    fs::create_dir(tree.join("DEBIAN"))?;
+    for name in ["shlibs", "symbols"] {
+        // Most packages have neither.
+        let read = |package| {
+            process::trimmed_output(Command::new("dpkg-deb").arg("--info").arg(package).arg(name)).ok()
+        };
+        let parts: Vec<String> = packages.iter().filter_map(read).collect();
+        fs::write(tree.join("DEBIAN").join(name), parts.join("\n") + "\n")?;
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ pub(crate) fn kubernetes() -> Result<OsString> {
 }
 
 /// Unpacks Debian packages, without their dependencies, into a directory of the cache. Returns it.
-fn unpacked(name: &str, packages: &[&str]) -> Result<PathBuf> {
+pub(crate) fn unpacked(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let root = layout::cache()?.join(name);
     let complete = root.join("complete");
     if !complete.exists() {

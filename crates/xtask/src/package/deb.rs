@@ -10,17 +10,19 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::{Tree, copy, normalize_modes, notices, put};
+use crate::arm64::{self, Arm64};
 use crate::extension::Profile;
 use crate::process::trimmed_output;
 use crate::server::Major;
 
 const COMMAND: &str = "pg_ha";
 
-pub(super) struct Release {
+pub(super) struct Release<'a> {
     pub(super) major: Major,
     /// With Debian's revision.
     pub(super) version: String,
     pub(super) profile: Profile,
+    pub(super) cross: Option<&'a Arm64>,
 }
 
 struct Package {
@@ -35,12 +37,21 @@ struct Package {
     description: String,
 }
 
-pub(super) fn write(release: &Release, tree: &Tree, work: &Path, directory: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn write(
+    release: &Release<'_>,
+    tree: &Tree,
+    work: &Path,
+    directory: &Path,
+) -> Result<Vec<PathBuf>> {
     // dpkg-shlibdeps insists on a source package.
     put(&work.join("debian/control"), "Source: pg-ha\n")?;
     let mut written = Vec::new();
     for mut package in [extension(release, tree, work)?, command(tree, work)?] {
         let mut shlibdeps = Command::new("dpkg-shlibdeps");
+        if let Some(cross) = release.cross {
+            shlibdeps.env("DEB_HOST_ARCH", arm64::ARCHITECTURE);
+            shlibdeps.args(cross.libraries().map(|path| format!("-l{}", path.display())));
+        }
         let libraries = trimmed_output(shlibdeps.arg("-O").args(&package.binaries).current_dir(work))?;
         package
             .depends
@@ -56,7 +67,7 @@ pub(super) fn write(release: &Release, tree: &Tree, work: &Path, directory: &Pat
     Ok(written)
 }
 
-fn extension(release: &Release, tree: &Tree, work: &Path) -> Result<Package> {
+fn extension(release: &Release<'_>, tree: &Tree, work: &Path) -> Result<Package> {
     let major = release.major;
     let name = format!("postgresql-{major}-pg-ha");
     let root = work.join(&name);
@@ -134,7 +145,7 @@ fn command(tree: &Tree, work: &Path) -> Result<Package> {
 }
 
 /// The package from which a debugger gets the symbols, by build id.
-fn symbols(release: &Release, tree: &Tree, work: &Path, package: &Package) -> Result<Package> {
+fn symbols(release: &Release<'_>, tree: &Tree, work: &Path, package: &Package) -> Result<Package> {
     let name = format!("{}-dbgsym", package.name);
     let root = work.join(&name);
     let mut ids = Vec::new();
@@ -173,7 +184,7 @@ fn symbols(release: &Release, tree: &Tree, work: &Path, package: &Package) -> Re
     })
 }
 
-fn add_documentation(release: &Release, tree: &Tree, package: &Package) -> Result<()> {
+fn add_documentation(release: &Release<'_>, tree: &Tree, package: &Package) -> Result<()> {
     let directory = package.root.join("usr/share/doc").join(&package.name);
     copy(&tree.root.join("LICENSE"), &directory.join("copyright"))?;
     copy(&tree.root.join(notices::FILE), &directory.join(notices::FILE))?;
@@ -205,7 +216,7 @@ fn maintainer() -> String {
     format!("{name} <{}>", variable("DEBEMAIL", "pg-ha@example.org"))
 }
 
-fn build(release: &Release, package: &Package, directory: &Path) -> Result<PathBuf> {
+fn build(release: &Release<'_>, package: &Package, directory: &Path) -> Result<PathBuf> {
     let Package {
         name,
         root,
@@ -216,7 +227,10 @@ fn build(release: &Release, package: &Package, directory: &Path) -> Result<PathB
     let shell = |script: &str| trimmed_output(Command::new("sh").args(["-ec", script]).current_dir(root));
     let size = shell("du -sk --apparent-size . | cut -f1")?;
     let sums = shell("find * -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum")?;
-    let architecture = shell("dpkg --print-architecture")?;
+    let architecture = match release.cross {
+        Some(_) => arm64::ARCHITECTURE.to_owned(),
+        None => shell("dpkg --print-architecture")?,
+    };
     let control = format!(
         "Package: {name}\nSource: pg-ha\nVersion: {}\nArchitecture: {architecture}\nMaintainer: {}\n\
          Installed-Size: {size}\nDepends: {}\n{fields}Priority: optional\nDescription: {description}\n",

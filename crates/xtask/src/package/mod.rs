@@ -12,6 +12,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::arguments::PackageArguments;
+use crate::arm64::{self, Arm64};
 use crate::console::Step;
 use crate::extension::{self, Kind, Profile};
 use crate::server::{self, Server};
@@ -30,26 +31,44 @@ pub(crate) enum Format {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Options {
+pub(crate) struct Options<'a> {
     pub(crate) format: Format,
     /// That of the library's build.
     pub(crate) profile: Profile,
     pub(crate) revision: u32,
+    /// Set if the library is from a cross build.
+    pub(crate) cross: Option<&'a Arm64>,
 }
 
-impl Options {
-    /// For the first revision.
+impl Options<'_> {
+    /// For the first revision, on the host's processor.
     pub(crate) fn new(format: Format, profile: Profile) -> Self {
         Self {
             format,
             profile,
             revision: 1,
+            cross: None,
         }
+    }
+
+    fn machine(&self) -> &'static str {
+        self.cross.map_or(std::env::consts::ARCH, |_| arm64::MACHINE)
+    }
+
+    /// One of the binary utilities, for the packages' processor.
+    fn tool(&self, name: &str) -> Command {
+        Command::new(self.cross.map_or_else(|| name.to_owned(), |_| arm64::tool(name)))
     }
 }
 
 pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
-    let server = arguments.server.find()?;
+    let cross = arguments
+        .arm64
+        .then(|| Arm64::prepare(server::chosen(arguments.server.pg)))
+        .transpose()?;
+    let server = cross
+        .as_ref()
+        .map_or_else(|| arguments.server.find(), Arm64::server)?;
     let profile = if arguments.debug {
         Profile::Debug
     } else {
@@ -59,9 +78,16 @@ pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
         format: if arguments.rpm { Format::Rpm } else { Format::Deb },
         profile,
         revision: arguments.revision,
+        cross: cross.as_ref(),
     };
-    let library = extension::build_unless(arguments.no_build, &server, profile)?;
-    let directory = layout::target(Some("dist"));
+    let dist = layout::target(Some("dist"));
+    let (library, directory) = match &cross {
+        Some(cross) => (cross.build(&server, profile)?, dist.join(arm64::ARCHITECTURE)),
+        None => (
+            extension::build_unless(arguments.no_build, &server, profile)?,
+            dist,
+        ),
+    };
     for file in write(&server, &library, options, &directory)? {
         say!("{}", file.display());
     }
@@ -72,7 +98,7 @@ pub(crate) fn run(arguments: &PackageArguments) -> Result<()> {
 pub(crate) fn write(
     server: &Server,
     library: &Path,
-    options: Options,
+    options: Options<'_>,
     directory: &Path,
 ) -> Result<Vec<PathBuf>> {
     let Options {
@@ -80,7 +106,7 @@ pub(crate) fn write(
     } = options;
     apt::install(TOOLS)?;
     if profile == Profile::Release {
-        check_code_size(library)?;
+        check_code_size(library, options)?;
     }
     let step = Step::begin("packaging");
     let work = layout::target(Some("package"));
@@ -88,16 +114,12 @@ pub(crate) fn write(
         fs::remove_dir_all(&work)?;
     }
     fs::create_dir_all(directory.join("debug"))?;
-    let name = format!(
-        "pg_ha-{VERSION}-pg{}-linux-{}",
-        server.major,
-        std::env::consts::ARCH
-    );
+    let name = format!("pg_ha-{VERSION}-pg{}-linux-{}", server.major, options.machine());
     let tree = Tree {
         root: work.join(&name),
         symbols: work.join(format!("{name}-debug")),
     };
-    tree.fill(server.major, library)?;
+    tree.fill(server.major, library, options)?;
     let mut written = Vec::new();
     for (from, to) in [
         (&tree.root, directory.to_owned()),
@@ -130,6 +152,7 @@ pub(crate) fn write(
             major: server.major,
             version: format!("{VERSION}-{revision}"),
             profile,
+            cross: options.cross,
         };
         written.extend(deb::write(&release, &tree, &work, directory)?);
     }
@@ -141,8 +164,8 @@ pub(crate) fn write(
 
 /// Every server process maps the library's machine code. Much growth usually means that a generic function calls the
 /// server: see `src/pg/mod.rs`.
-fn check_code_size(library: &Path) -> Result<()> {
-    let sections = process::trimmed_output(Command::new("size").args(["-A", "-d"]).arg(library))?;
+fn check_code_size(library: &Path, options: Options<'_>) -> Result<()> {
+    let sections = process::trimmed_output(options.tool("size").args(["-A", "-d"]).arg(library))?;
     let bytes =
         text_size(&sections).with_context(|| format!("{} has no section .text", library.display()))?;
     ensure!(
@@ -169,7 +192,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn fill(&self, major: server::Major, library: &Path) -> Result<()> {
+    fn fill(&self, major: server::Major, library: &Path, options: Options<'_>) -> Result<()> {
         fs::create_dir_all(&self.symbols)?;
         for (kind, from, name) in extension::files(library)? {
             let to = self.root.join(match kind {
@@ -179,11 +202,14 @@ impl Tree {
             });
             copy(&from, &to.join(&name))?;
             if kind != Kind::Script {
-                strip(&to.join(&name), &self.symbols_of(&name))?;
+                strip(&to.join(&name), &self.symbols_of(&name), options)?;
             }
         }
         let generate = |words: &[&str]| {
-            let mut command = Command::new(self.root.join("bin/pg_ha"));
+            let program = self.root.join("bin/pg_ha");
+            let mut command = options
+                .cross
+                .map_or_else(|| Command::new(&program), |cross| cross.emulate(&program));
             command.arg("generate").args(words).current_dir(&self.root);
             testkit::command::run(&mut command)
         };
@@ -213,7 +239,7 @@ impl Tree {
             &self.root.join("LICENSE"),
             &fs::read_to_string(repository.join("LICENSE"))?,
         )?;
-        put(&self.root.join(notices::FILE), &notices::text()?)?;
+        put(&self.root.join(notices::FILE), &notices::text(options.machine())?)?;
         put(&self.root.join("PG_MAJOR"), &format!("{major}\n"))
     }
 
@@ -223,9 +249,9 @@ impl Tree {
 }
 
 /// Moves a binary's debug information into a file of its own.
-fn strip(binary: &Path, symbols: &Path) -> Result<()> {
-    let objcopy = |options: &[&str], files: &[&Path]| {
-        process::trimmed_output(Command::new("objcopy").args(options).args(files))
+fn strip(binary: &Path, symbols: &Path, options: Options<'_>) -> Result<()> {
+    let objcopy = |words: &[&str], files: &[&Path]| {
+        process::trimmed_output(options.tool("objcopy").args(words).args(files))
     };
     objcopy(
         &["--only-keep-debug", "--compress-debug-sections"],

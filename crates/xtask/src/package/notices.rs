@@ -25,19 +25,20 @@ struct LinkedCrate {
     texts: Vec<String>,
 }
 
-pub(super) fn text() -> Result<String> {
-    render(&linked_crates()?)
+/// For the build for a processor, such as `x86_64`.
+pub(super) fn text(machine: &str) -> Result<String> {
+    render(&linked_crates(machine)?)
 }
 
-fn linked_crates() -> Result<Vec<LinkedCrate>> {
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+fn linked_crates(machine: &str) -> Result<Vec<LinkedCrate>> {
+    let target = format!("{machine}-unknown-linux-gnu");
     let mut tree = plain_cargo(&[
         "tree",
         "--locked",
         "--edges=normal,no-proc-macro",
         "--prefix=none",
     ]);
-    tree.args(["--package", "pg_ha"]);
+    tree.args(["--target", &target, "--package", "pg_ha"]);
     for program in programs::list(&layout::repository())? {
         tree.args(["--package", &program.package]);
     }
@@ -118,7 +119,7 @@ mod tests {
 
     #[test]
     fn notices_cover_what_is_linked_and_not_the_tools() {
-        let text = text().unwrap();
+        let text = text(std::env::consts::ARCH).unwrap();
         let lists = |name: &str| text.lines().any(|line| line.starts_with(&format!("{name} ")));
         assert!(lists("pgrx") && lists("mio") && lists("clap"));
         assert!(!lists("proptest") && !lists("bindgen") && !lists("pg_ha_model"));

@@ -15,7 +15,7 @@ use crate::{apt, layout, process};
 pub(crate) const SPEC: &str = "packaging/rpm/pg_ha.spec";
 
 /// `sources` is the directory that has the archive.
-pub(super) fn write(major: Major, options: Options, sources: &Path, work: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn write(major: Major, options: Options<'_>, sources: &Path, work: &Path) -> Result<Vec<PathBuf>> {
     apt::install(&["rpm"])?;
     let built = work.join("rpm/built");
     let payload = match options.profile {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::run::Run;
 use crate::console::Step;
@@ -38,11 +38,7 @@ impl Run {
 /// A minimal system of the host's Debian release with PostgreSQL. It is made once and kept in the cache.
 pub(crate) fn system(major: Major) -> Result<PathBuf> {
     ensure!(process::is_root(), "only root can run debootstrap");
-    let release = fs::read_to_string("/etc/os-release")?;
-    let codename = release
-        .lines()
-        .find_map(|line| line.strip_prefix("VERSION_CODENAME="));
-    let codename = codename.context("/etc/os-release names no release")?;
+    let codename = &apt::codename()?;
     let root = layout::cache()?.join(format!("debian-{codename}-pg{major}"));
     if root.exists() {
         return Ok(root);
