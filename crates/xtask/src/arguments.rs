@@ -228,6 +228,9 @@ pub(crate) struct VerifyArguments {
     /// Only the tests in PGDG's layout, on the RPMs in this directory or on new ones
     #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "full", "long", "containers", "packages"])]
     pub(crate) rpm: Option<Option<PathBuf>>,
+    /// Only the tests under emulation, on the arm64 packages in this directory or on new ones
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "full", "long", "containers", "packages", "rpm", "pg_config"])]
+    pub(crate) arm64: Option<Option<PathBuf>>,
     /// Go on with the latest run that has these options, or that is unfinished: run what has not passed
     #[arg(long)]
     pub(crate) resume: bool,
@@ -274,12 +277,14 @@ impl VerifyArguments {
             ("--containers", self.containers),
             ("--packages", self.packages == Some(None)),
             ("--rpm", self.rpm == Some(None)),
+            ("--arm64", self.arm64 == Some(None)),
             ("--release", self.build.release),
         ];
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let values = [
             ("--packages", self.packages.as_ref().and_then(path)),
             ("--rpm", self.rpm.as_ref().and_then(path)),
+            ("--arm64", self.arm64.as_ref().and_then(path)),
             ("--image", path(&self.image)),
             ("--pg", self.build.server.pg.map(|major| major.to_string())),
             ("--pg-config", path(&self.build.server.pg_config)),
@@ -428,6 +433,7 @@ mod tests {
             "--packages --pg-config=/opt/pg_config",
             "--packages=dist",
             "--rpm=dist",
+            "--arm64 --release",
         ] {
             let selection = verify(&format!("{line} --jobs 2 --for 1h")).selection();
             assert_eq!(selection.join(" "), line);

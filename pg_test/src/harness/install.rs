@@ -5,7 +5,7 @@ pub(crate) mod private_copy;
 use std::collections::BTreeSet;
 use std::env;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) const PG_CTLCLUSTER: &str = "/usr/bin/pg_ctlcluster";
 /// The start of the name of a run's directory. The process id follows.
 const RUN_DIRECTORY: &str = "pgha-";
 
-/// Names a second prefix, of another major version.
+/// Names a second prefix, of another major version or for another processor.
 const OTHER: &str = "PG_HA_INSTALL_OTHER";
 
 #[derive(Debug)]
@@ -33,6 +33,8 @@ pub(crate) struct Install {
     pub(crate) bin: PathBuf,
     pub(crate) user: ServerUser,
     pub(crate) major: u32,
+    /// The number of the processor in the header of its programs.
+    pub(crate) machine: u16,
     /// Whether pg_ha's library is among the server's.
     pub(crate) has_extension: bool,
     /// Every setting that this server knows.
@@ -43,7 +45,7 @@ pub(crate) struct Install {
     /// The directory that replaces `base` for scenarios that are about the disk.
     pub(crate) on_disk: PathBuf,
     pub(crate) keep: bool,
-    /// A server of another major version, for clusters of both.
+    /// A server of another major version or for another processor, for clusters of both.
     pub(crate) other: Option<Arc<Install>>,
     /// The files are one node's own; the directories belong to the installation that they were copied from.
     pub(crate) is_private_copy: bool,
@@ -68,7 +70,7 @@ impl Install {
         let mut install = Self::at("PG_HA_INSTALL", None, keep)?;
         if env::var_os(OTHER).is_some_and(|value| !value.is_empty()) {
             let other = Self::at(OTHER, Some(&install.base.join("other")), keep)?;
-            if other.major == install.major || !other.has_extension {
+            if (other.major, other.machine) == (install.major, install.machine) || !other.has_extension {
                 bail!(
                     "{OTHER} must hold pg_ha on another major version than {}, and holds {}",
                     install.major,
@@ -116,6 +118,7 @@ impl Install {
 
         let mut install = Self {
             major: 0,
+            machine: machine_of(&outside(&bin.join("postgres")))?,
             has_extension: false,
             settings: BTreeSet::new(),
             pgbench: find_pgbench(&outside(&bin), chroot.is_some()),
@@ -296,6 +299,13 @@ fn find_pgbench(bin: &Path, in_chroot: bool) -> Option<PathBuf> {
         .collect();
     found.sort();
     found.pop()
+}
+
+/// The field `e_machine` of an ELF file.
+fn machine_of(program: &Path) -> Result<u16> {
+    let mut field = [0; 2];
+    fs::File::open(program)?.read_exact_at(&mut field, 18)?;
+    Ok(u16::from_le_bytes(field))
 }
 
 fn major_version(answer: &str) -> Result<u32> {

@@ -29,7 +29,7 @@ pub(crate) struct NodeSpec {
     /// Instead of `n` and its number.
     pub(crate) name: Option<String>,
     pub(crate) namespace: Option<String>,
-    /// Runs the other major version (`Need::OtherVersion`).
+    /// Runs the second server (`Need::OtherVersion` or `Need::OtherProcessor`).
     pub(crate) other_version: bool,
     /// The address that other nodes reach it at.
     pub(crate) address: String,

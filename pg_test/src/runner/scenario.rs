@@ -47,6 +47,8 @@ pub(crate) enum Need {
     InjectionPoints,
     /// A second server, of another major version.
     OtherVersion,
+    /// A second server, for another processor.
+    OtherProcessor,
     /// PostgreSQL 15, and 18 as the second server.
     From15To18,
     /// PostgreSQL 19 or later.
@@ -123,7 +125,14 @@ impl Need {
                 .all(|name| install.has_library(name)),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::InjectionPoints => install.has_injection_points(),
-            Need::OtherVersion => install.other.is_some(),
+            Need::OtherVersion => install
+                .other
+                .as_ref()
+                .is_some_and(|other| other.major != install.major),
+            Need::OtherProcessor => install
+                .other
+                .as_ref()
+                .is_some_and(|other| other.machine != install.machine),
             Need::From15To18 => {
                 install.major == 15 && install.other.as_ref().is_some_and(|other| other.major == 18)
             }
@@ -170,6 +179,7 @@ impl Need {
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
+            Need::OtherProcessor => "needs a server for another processor (see cargo verify --arm64)",
             Need::From15To18 => "needs PostgreSQL 15, and 18 in PG_HA_INSTALL_OTHER",
             Need::Postgres19 => testkit::OTHER_VERSIONS_ONLY,
             Need::OldServer => {

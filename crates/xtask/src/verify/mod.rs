@@ -2,6 +2,7 @@
 
 mod counting;
 pub(crate) mod debian;
+mod emulated;
 mod house_rules;
 mod imports;
 mod needs;
@@ -82,6 +83,8 @@ pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
         run.shipped(directory.as_deref(), selection(Selection::Smoke));
     } else if arguments.rpm.is_some() {
         run.rpm_alone(selection(Selection::Smoke));
+    } else if let Some(directory) = &arguments.arm64 {
+        run.emulated(directory.as_deref(), selection(Selection::Emulated));
     } else if arguments.long {
         long(&run, selection(Selection::Repeatable));
     } else if only.is_some_and(regress::exists) {

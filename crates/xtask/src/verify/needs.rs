@@ -179,6 +179,9 @@ fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static s
             "PG_HA_INSTALL_OTHER",
             run.installed(&run.server(server.major.partner())?)?.bin,
         ),
+        "OtherProcessor" if run.arguments.arm64.is_some() => {
+            ("PG_HA_INSTALL_OTHER", run.installed(server)?.bin)
+        }
         "NodeJs" if !application::has_node() => ("PG_HA_NODE", prerequisites::node()?),
         "OldServer" => (
             "PG_HA_OLD_SERVER",

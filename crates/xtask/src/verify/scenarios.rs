@@ -28,6 +28,8 @@ pub(super) enum Selection<'a> {
     /// All that need no other software than the server.
     Repeatable,
     Containers,
+    /// The smoke tests, one failover, and those with a peer on another processor.
+    Emulated,
     /// One scenario, or all with this prefix.
     Named(&'a str),
 }
@@ -58,6 +60,11 @@ impl Selection<'_> {
                     tier != "containers" && scenario.needs.iter().all(|need| needs::is_basic(need))
                 }
                 Selection::Containers => tier == "containers",
+                Selection::Emulated => {
+                    tier == "smoke"
+                        || scenario.name == "group_failover_processes"
+                        || scenario.needs.iter().any(|need| need == "OtherProcessor")
+                }
                 Selection::Named(name) if is_exact => scenario.name == name,
                 Selection::Named(start) => scenario.name.starts_with(start),
             }
@@ -288,6 +295,7 @@ fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool)
     let mut chosen = selection.apply(list()?);
     let applies = |need: &String| match need.as_str() {
         "InjectionPoints" => has_injection_points,
+        "OtherProcessor" => selection == Selection::Emulated,
         "From15To18" => server.major.number() == 15,
         need => server.is_packaged() || !needs::is_of_host_packages(need),
     };

@@ -46,21 +46,7 @@ fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
     fs::create_dir_all(&unpacked)?;
     let run = |command: &mut Command| process::trimmed_output(command).map(drop);
     if server.is_packaged() {
-        for name in [
-            format!("postgresql-{major}-pg-ha_{VERSION}-"),
-            format!("pg-ha_{VERSION}-"),
-        ] {
-            run(Command::new("dpkg-deb")
-                .arg("-x")
-                .arg(newest(packages, &name, ".deb")?)
-                .arg(&unpacked))?;
-        }
-        run(Command::new("cp")
-            .arg("-a")
-            .arg(unpacked.join("usr/."))
-            .arg(&prefix.root))?;
-        // The scenarios look for the command among the server's programs.
-        fs::rename(prefix.root.join("bin/pg_ha"), prefix.program("pg_ha"))?;
+        install_debs(packages, &prefix, &unpacked)?;
     } else {
         let archive = newest(packages, &format!("pg_ha-{VERSION}-pg{major}-"), ".tar.gz")?;
         run(Command::new("tar")
@@ -73,6 +59,29 @@ fn unpack(packages: &Path, server: &Server, work: &Path) -> Result<Prefix> {
             .env_remove("DESTDIR"))?;
     }
     Ok(prefix)
+}
+
+/// Installs the Debian packages into a copy of Debian's server, by way of the directory `unpacked`.
+pub(super) fn install_debs(packages: &Path, prefix: &Prefix, unpacked: &Path) -> Result<()> {
+    let run = |command: &mut Command| process::trimmed_output(command).map(drop);
+    for name in [
+        format!("postgresql-{}-pg-ha_{VERSION}-", prefix.major),
+        format!("pg-ha_{VERSION}-"),
+    ] {
+        run(Command::new("dpkg-deb")
+            .arg("-x")
+            .arg(newest(packages, &name, ".deb")?)
+            .arg(unpacked))?;
+    }
+    run(Command::new("cp")
+        .arg("-a")
+        .arg(unpacked.join("usr/."))
+        .arg(&prefix.root))?;
+    // The scenarios look for the command among the server's programs.
+    Ok(fs::rename(
+        prefix.root.join("bin/pg_ha"),
+        prefix.program("pg_ha"),
+    )?)
 }
 
 /// The most recently written file whose name begins with `start` and ends with `end`.

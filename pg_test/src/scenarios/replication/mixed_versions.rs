@@ -9,15 +9,25 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::random_schema::{self, Numbers, SETS, Writer};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "mixed_versions",
-    "servers of two major versions replicate in both directions, with schema and rows copied from one to \
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "mixed_versions",
+        "servers of two major versions replicate in both directions, with schema and rows copied from one to \
      the other: something differs",
-    run,
-)
-.needs(&[Need::OtherVersion])
-.weight(2)
-.full_only()];
+        run,
+    )
+    .needs(&[Need::OtherVersion])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "mixed_processors",
+        "servers on arm64 and on x86-64 replicate in both directions while both write: something differs",
+        run,
+    )
+    .needs(&[Need::OtherProcessor])
+    .weight(2)
+    .full_only(),
+];
 
 /// Node 1 runs this run's version and is full, node 2 the other one and is empty; then both write.
 fn run(stage: &Stage) -> Result<()> {
@@ -30,7 +40,11 @@ fn run(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let database = cluster.database.as_str();
     let versions = (one.install.major, two.install.major);
-    ensure!(versions.0 != versions.1, "both nodes run {}", versions.0);
+    ensure!(
+        versions.0 != versions.1 || one.install.machine != two.install.machine,
+        "both nodes run {} on one processor",
+        versions.0
+    );
     random_schema::create(one, database, &tables)?;
     random_schema::add(one, database, &tables)?;
     let write = |node: &crate::harness::node::Node, alone| {
@@ -52,7 +66,7 @@ fn run(stage: &Stage) -> Result<()> {
             literal(&one.dsn())
         )
     };
-    if versions.0 < versions.1 {
+    if versions.0 <= versions.1 {
         two.exec(&create(true))?;
     } else {
         // pg_dump rejects servers newer than itself. The error says so, and the call leaves nothing behind.
