@@ -105,8 +105,9 @@ pub(crate) fn write(
         profile, revision, ..
     } = options;
     apt::install(TOOLS)?;
-    if profile == Profile::Release {
-        check_code_size(library, options)?;
+    // The limit is for this platform. Elsewhere another compiler's output must not fail a user's build.
+    if profile == Profile::Release && options.machine() == "x86_64" && server.is_packaged() {
+        check_code_size(library)?;
     }
     let step = Step::begin("packaging");
     let work = layout::target(Some("package"));
@@ -164,8 +165,8 @@ pub(crate) fn write(
 
 /// Every server process maps the library's machine code. Much growth usually means that a generic function calls the
 /// server: see `src/pg/mod.rs`.
-fn check_code_size(library: &Path, options: Options<'_>) -> Result<()> {
-    let sections = process::trimmed_output(options.tool("size").args(["-A", "-d"]).arg(library))?;
+fn check_code_size(library: &Path) -> Result<()> {
+    let sections = process::trimmed_output(Command::new("size").args(["-A", "-d"]).arg(library))?;
     let bytes =
         text_size(&sections).with_context(|| format!("{} has no section .text", library.display()))?;
     ensure!(
