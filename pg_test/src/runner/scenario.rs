@@ -152,7 +152,12 @@ impl Need {
             Need::Kubernetes => testkit::kubernetes::is_available(),
             Need::Citus => install.has_library("citus"),
         };
-        let reason = match self {
+        (!there).then_some(self.reason())
+    }
+
+    /// What a scenario that is skipped for this need says.
+    fn reason(self) -> &'static str {
+        match self {
             Need::Root => "needs root (network namespaces or mounts)",
             Need::Compiler => "needs cc to build a library",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
@@ -195,8 +200,7 @@ impl Need {
             Need::Image => "needs root, and an image archive in PG_HA_IMAGE (see cargo verify --containers)",
             Need::Kubernetes => "needs its programs in PG_HA_KUBERNETES (see cargo verify --containers)",
             Need::Citus => testkit::NEEDS_CITUS,
-        };
-        (!there).then_some(reason)
+        }
     }
 }
 
