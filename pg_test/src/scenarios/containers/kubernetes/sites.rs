@@ -61,6 +61,9 @@ pub(super) fn takeover(stage: &Stage) -> Result<()> {
 
         let lost = east.pod("db-0")?;
         cluster.partition(std::slice::from_ref(&lost.address))?;
+        // Autovacuum may commit now too, so a lost commit is made certain.
+        let in_east = |words: &[&str]| east.kubectl(&[&["exec", "db-0", "--"], words].concat());
+        in_east(&["psql", "-d", "app", "-c", "INSERT INTO orders VALUES (99)"])?;
         east.kubectl(&["scale", "statefulset", "db", "--replicas=0"])?;
         eventually("the first site is gone", || {
             Ok(Probe::when(east.pods()?.is_empty(), "it runs"))
@@ -77,6 +80,12 @@ pub(super) fn takeover(stage: &Stage) -> Result<()> {
         ensure_rows!(rows == "1 2 3", "after the takeover the rows are {rows}");
 
         east.kubectl(&["scale", "statefulset", "db", "--replicas=1"])?;
+        let is_kept =
+            "SELECT last_error LIKE '%until ha.rejoin() is called' FROM ha.status WHERE node_name = 'db-0'";
+        await_value(&remote, is_kept, "true")?;
+        eventually("the old primary rejoins", || {
+            in_east(&["pg_ha", "rejoin", "--yes"]).map(Probe::Ready)
+        })?;
         await_value(&remote, MEMBERS, "db-0:east west-0:west* west-1:west*")?;
         east.await_members(1)?;
         await_value(&east.server(&east.pod("db-0")?)?, ORDERS, "1 2 3")?;
