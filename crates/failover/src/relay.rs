@@ -21,6 +21,9 @@ use crate::view::MemberView;
 
 /// A neighbour that got no WAL from a working relay tries it again after this time.
 const RETRY_INTERVAL: Millis = Millis(60_000);
+/// How long a neighbour stays although it is starved. A walreceiver that started ahead of the relay looks again only after
+/// `wal_retrieve_retry_interval`, five seconds by default.
+const STARVED_TIMEOUT: Millis = Millis(5_000);
 /// Logical consumers go on without a region that has confirmed nothing for this long.
 const HOLDBACK_TIMEOUT: Millis = Millis(10_000);
 
@@ -58,7 +61,7 @@ impl MemberView {
             Some(primary)
         } else if self.delivers(relay) {
             Some(relay)
-        } else if self.has_lasted_a_lease(self.cascade.unserved_since) {
+        } else if self.has_waited_for_relay() {
             Some(primary)
         } else {
             current.filter(|node| [relay, primary].contains(node))
@@ -74,8 +77,8 @@ impl MemberView {
         (is_far && member.raft_role == RaftRole::Learner && relay != self.me).then_some(relay)
     }
 
-    fn has_lasted_a_lease(&self, since: Option<Millis>) -> bool {
-        let both = since.zip(self.state.as_ref());
+    fn has_waited_for_relay(&self) -> bool {
+        let both = self.cascade.unserved_since.zip(self.state.as_ref());
         both.is_some_and(|(since, state)| self.now.since(since) >= state.settings.lease_duration)
     }
 
@@ -142,7 +145,7 @@ impl MemberView {
         let unserved_since = since(self.cascade.unserved_since, !delivers);
         let starved_since = since(self.cascade.starved_since, is_starved);
         (self.cascade.unserved_since, self.cascade.starved_since) = (unserved_since, starved_since);
-        if self.has_lasted_a_lease(starved_since) {
+        if starved_since.is_some_and(|since| self.now.since(since) >= STARVED_TIMEOUT) {
             self.cascade.avoided = Some((relay, self.now));
         }
         let (now, has_caught_up) = (self.now, self.server.streams && !self.lags(self.me));

@@ -130,10 +130,10 @@ fn a_neighbour_does_not_attach_to_a_relay_that_is_beyond_the_fork() {
 fn a_neighbour_that_gets_nothing_avoids_the_relay_for_a_while() {
     let mut view = cascading(5);
     view.server.is_stuck = true;
-    run(&mut view, 2_500, ALL);
+    run(&mut view, 6_000, ALL);
     assert_eq!(upstream(&view), Some(4), "the relay has nothing that it lacks");
     write(&mut view, 1, &[1, 4]);
-    run(&mut view, 1_500, ALL);
+    run(&mut view, 4_500, ALL);
     assert_eq!(
         upstream(&view),
         Some(4),
