@@ -301,8 +301,10 @@ impl Controller {
         let from_primary = source.filter(is_confirmed).filter(is_reachable).is_some();
         let should = (from_primary || from_relay) && !self.observer.is_delaying();
         self.observer.is_stuck = false;
-        // A stream that the primary terminates at once keeps restarting, and does not count.
-        let streams = wal::receiver_streams() && {
+        // A stream that the primary terminates at once keeps restarting, and does not count. Over a distant link such an
+        // attempt takes long, so neither does one that asks for removed WAL.
+        let is_futile = source.is_some_and(|node| self.is_before_oldest_wal(node));
+        let streams = wal::receiver_streams() && !is_futile && {
             let since = *self.maintenance.streaming.get_or_insert_with(Instant::now);
             since.elapsed() >= STEADY
         };
@@ -356,12 +358,13 @@ impl Controller {
     /// Whether the primary has removed the WAL that this standby needs next.
     fn lacks_wal(&self, primary: NodeId, waited: Duration) -> bool {
         let archive = !config::configured_value(c"restore_command").is_empty();
-        (!archive || waited > ARCHIVE_TIMEOUT)
-            && self
-                .view
-                .peer_status
-                .get(&primary)
-                .is_some_and(|peer| peer.member_status.oldest_wal > self.view.status.end.lsn.0)
+        (!archive || waited > ARCHIVE_TIMEOUT) && self.is_before_oldest_wal(primary)
+    }
+
+    /// Whether this server's WAL ends before the oldest that a member still has.
+    fn is_before_oldest_wal(&self, node: NodeId) -> bool {
+        let peer = self.view.peer_status.get(&node);
+        peer.is_some_and(|peer| peer.member_status.oldest_wal > self.view.status.end.lsn.0)
     }
 
     /// Whether this server has the history file of a later timeline that is not in the primary's history. A restart
