@@ -1,12 +1,13 @@
 //! The command line. Each command accepts only the options that it uses.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
-
-use crate::extension::Profile;
-use crate::server::{self, Major, Server};
+use devkit::arguments::{BuildArguments, InstallArguments, ServerArguments, SystemBuildArguments};
+use devkit::extension::Profile;
+use devkit::server::Major;
 
 /// Builds, tests and demonstrates pg_ha. `cargo demo`, `cargo verify`, `cargo pure` and `cargo bench-peers` are
 /// aliases of the commands below.
@@ -20,7 +21,12 @@ pub(crate) enum Command {
     /// Run the tests of the crates that need no server
     Pure,
     /// Compare pg_ha with other replication and failover systems
-    BenchPeers(BenchArguments),
+    #[command(disable_help_flag = true)]
+    BenchPeers {
+        /// Passed on to the crate `benchmarks`
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
     /// Build, install into a private copy of the server, and print its prefix
     Stage(BuildArguments),
     /// Build the extension and its programs for one of the system's PostgreSQL installations
@@ -53,89 +59,6 @@ pub(crate) enum Command {
     },
     /// Remove the cache: fetched servers and tools, earlier releases, and the results of cargo verify
     Clean,
-}
-
-#[derive(Debug, Default, Clone, Args)]
-pub(crate) struct BuildArguments {
-    #[command(flatten)]
-    pub(crate) server: ServerArguments,
-    /// Build the extension fully optimised
-    #[arg(long)]
-    release: bool,
-}
-
-impl BuildArguments {
-    pub(crate) fn profile(&self) -> Profile {
-        if self.release {
-            Profile::Release
-        } else {
-            Profile::Test
-        }
-    }
-}
-
-/// Which PostgreSQL to use.
-#[derive(Debug, Default, Clone, Args)]
-pub(crate) struct ServerArguments {
-    /// PostgreSQL major version, 15 to 19 [default: the host's newest]
-    #[arg(long, value_name = "N")]
-    pub(crate) pg: Option<Major>,
-    /// The pg_config of an installation in any layout
-    #[arg(long, value_name = "PATH", conflicts_with = "pg")]
-    pub(crate) pg_config: Option<PathBuf>,
-}
-
-impl ServerArguments {
-    pub(crate) fn is_given(&self) -> bool {
-        self.pg.is_some() || self.pg_config.is_some()
-    }
-
-    /// The server to build for. With `--pg-config` nothing is installed, since `make` and package builds use it.
-    pub(crate) fn find(&self) -> anyhow::Result<Server> {
-        match &self.pg_config {
-            Some(pg_config) => server::of_pg_config(pg_config),
-            None => self.prepare(),
-        }
-    }
-
-    /// The server to build for and to run.
-    pub(crate) fn prepare(&self) -> anyhow::Result<Server> {
-        match &self.pg_config {
-            Some(pg_config) => server::prepare_given(pg_config),
-            None => server::prepare(server::chosen(self.pg)),
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct SystemBuildArguments {
-    #[command(flatten)]
-    pub(crate) server: ServerArguments,
-    /// Build fully optimised
-    #[arg(long)]
-    release: bool,
-}
-
-impl SystemBuildArguments {
-    pub(crate) fn profile(&self) -> Profile {
-        if self.release {
-            Profile::Release
-        } else {
-            Profile::Debug
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct InstallArguments {
-    #[command(flatten)]
-    pub(crate) build: SystemBuildArguments,
-    /// Install what `cargo xtask build` has built, for example as root
-    #[arg(long)]
-    pub(crate) no_build: bool,
-    /// Put this directory in front of every path
-    #[arg(long, value_name = "DIR")]
-    pub(crate) destdir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -356,49 +279,6 @@ impl DemoArguments {
             Profile::Release
         } else {
             Profile::Test
-        }
-    }
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct BenchArguments {
-    #[command(flatten)]
-    pub(crate) build: BuildArguments,
-    /// Use the unoptimised build, to test a benchmark itself
-    #[arg(long)]
-    debug: bool,
-    /// Measure what `cargo xtask build` has built
-    #[arg(long)]
-    pub(crate) no_build: bool,
-    /// Use a tenth of the data, to test a benchmark itself
-    #[arg(long)]
-    pub(crate) small: bool,
-    /// Rounds of each workload
-    #[arg(long, value_name = "N")]
-    pub(crate) rounds: Option<usize>,
-    /// Size of the TPC-B backlog
-    #[arg(long, value_name = "N")]
-    pub(crate) transactions: Option<usize>,
-    /// Only these parts; docs/benchmarks.md lists them, and says which run by default
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    pub(crate) parts: Option<Vec<String>>,
-    /// Only these systems, for example native,pg_ha
-    #[arg(long, value_name = "LIST")]
-    pub(crate) only: Option<String>,
-    /// Failover groups of the other systems at once
-    #[arg(long, value_name = "N")]
-    pub(crate) jobs: Option<usize>,
-    /// Write the tables into the manual
-    #[arg(long)]
-    pub(crate) write: bool,
-}
-
-impl BenchArguments {
-    pub(crate) fn profile(&self) -> Profile {
-        if self.debug {
-            Profile::Test
-        } else {
-            Profile::Release
         }
     }
 }

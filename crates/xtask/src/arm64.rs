@@ -9,12 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-
-use crate::extension::{self, Profile};
-use crate::other_release::{self, Selection};
-use crate::server::{self, Major, Server};
-use crate::toolchain::Toolchain;
-use crate::{apt, layout, prerequisites, programs};
+use devkit::extension::{self, Profile};
+use devkit::other_release::{self, Selection};
+use devkit::server::{self, Major, Server};
+use devkit::toolchain::Toolchain;
+use devkit::{apt, layout, prerequisites, programs};
 
 /// Debian's name of the architecture.
 pub(crate) const ARCHITECTURE: &str = "arm64";

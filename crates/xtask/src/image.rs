@@ -6,12 +6,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use devkit::console::Step;
+use devkit::extension::{self, Kind, Profile};
+use devkit::server::{self, Major};
+use devkit::{apt, layout, process};
 
 use crate::arguments::ImageArguments;
-use crate::console::Step;
-use crate::extension::{self, Kind, Profile};
-use crate::server::{self, Major};
-use crate::{apt, layout, process, verify};
+use crate::verify;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SOURCES: &str = "packaging/container";

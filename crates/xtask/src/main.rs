@@ -4,58 +4,29 @@
 // A command-line tool: its output is its purpose.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-/// Prints a line on standard output. Unlike `println!` it does not panic on a closed pipe.
-macro_rules! say {
-    ($($words:tt)*) => {{
-        use std::io::Write;
-        let _ = writeln!(std::io::stdout(), $($words)*);
-    }};
-}
+#[macro_use]
+extern crate devkit;
 
-mod apt;
 mod arguments;
 mod arm64;
-mod bench;
-mod console;
 mod demo;
 mod docs;
-mod extension;
 mod image;
-mod interrupt;
-mod layout;
-mod other_release;
 mod package;
-mod prerequisites;
-mod process;
-mod programs;
-mod reaper;
-mod server;
-mod toolchain;
 mod verify;
 
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use arguments::Command;
-use clap::Parser;
-use clap::error::ErrorKind;
+use devkit::{extension, layout, prerequisites, server};
 
 fn main() -> ExitCode {
-    let result = run();
-    interrupt::yield_to_handler();
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("{} {error}", console::red("error:"));
-            for cause in error.chain().skip(1) {
-                eprintln!("  because: {cause}");
-            }
-            ExitCode::FAILURE
-        }
-    }
+    devkit::tool::main(run)
 }
 
-fn run() -> Result<ExitCode> {
+fn run(command: Command) -> Result<ExitCode> {
     let status = |succeeded| {
         if succeeded {
             ExitCode::SUCCESS
@@ -63,21 +34,6 @@ fn run() -> Result<ExitCode> {
             ExitCode::FAILURE
         }
     };
-    let command = match Command::try_parse() {
-        Ok(command) => command,
-        Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            say!("{error}");
-            return Ok(ExitCode::SUCCESS);
-        }
-        Err(error) => {
-            error.print()?;
-            return Ok(status(!error.use_stderr()));
-        }
-    };
-    if let Some(code) = reaper::run_as_child()? {
-        return Ok(code);
-    }
-    interrupt::install_handler()?;
     match command {
         Command::Verify(arguments) => return verify::run(&arguments),
         Command::Pure => return verify::pure_alone(),
@@ -89,7 +45,10 @@ fn run() -> Result<ExitCode> {
             docs::site::build()?.display()
         ),
         Command::Demo(arguments) => demo::run(&arguments)?,
-        Command::BenchPeers(arguments) => bench::run(&arguments)?,
+        Command::BenchPeers { options } => {
+            let mut cargo = extension::plain_cargo(&["run", "--locked", "--package", "benchmarks", "--"]);
+            return Err(cargo.args(options).exec()).context("could not run cargo");
+        }
         Command::Stage(build) => {
             let prefix = extension::stage(&build.server.prepare()?, build.profile())?;
             say!("{}", prefix.root.display());

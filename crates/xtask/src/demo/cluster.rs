@@ -6,13 +6,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use devkit::console::Step;
+use devkit::process::{self, ServerUser};
+use devkit::server::Prefix;
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::instance::Instance;
 
 use super::operator::Operator;
-use crate::console::Step;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
 
 pub(super) const DATABASE: &str = "demo";
 const NODES: usize = 3;

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use devkit::console;
 use serde_json::Value;
 
 use super::cluster::{Cluster, DATABASE};
-use crate::console;
 
 /// One sample of a node's state. The filler of a history row identifies the node that wrote it.
 struct NodeSample {

@@ -11,14 +11,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Error, Result, bail};
+use devkit::console::{self, bold, dim, green};
+use devkit::extension;
+use devkit::layout::{self, RunDirectory};
+use devkit::process::ServerUser;
+use devkit::server::Prefix;
 use testkit::instance::Instance;
 
 use crate::arguments::{DemoAction, DemoArguments};
-use crate::console::{self, bold, dim, green};
-use crate::extension;
-use crate::layout::{self, RunDirectory};
-use crate::process::ServerUser;
-use crate::server::Prefix;
 use cluster::{Cluster, DATABASE};
 
 pub(crate) fn run(arguments: &DemoArguments) -> Result<()> {

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
+use devkit::console::Step;
+use devkit::process::{self, ServerUser};
+use devkit::server::Prefix;
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::instance::{Instance, free_port};
 
 use super::cluster::DATABASE;
-use crate::console::Step;
-use crate::process::{self, ServerUser};
-use crate::server::Prefix;
 
 /// The router's two ports and that of HTTP are the server's port plus these.
 pub(super) const ROUTER_OFFSET: u16 = 1000;

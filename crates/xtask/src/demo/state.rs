@@ -4,10 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use devkit::layout;
 use serde_json::{Value, json};
 use testkit::instance::Instance;
-
-use crate::layout;
 
 fn file() -> Result<PathBuf> {
     Ok(layout::cache()?.join("demo.json"))

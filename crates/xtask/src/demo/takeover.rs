@@ -6,6 +6,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use devkit::console::{self, Drawing, Step, bold, dim, green, yellow};
+use devkit::process::ServerUser;
+use devkit::server::Prefix;
 use testkit::instance::Instance;
 use testkit::instance::group::Group;
 use testkit::writer::{self, Writer};
@@ -13,9 +16,6 @@ use testkit::writer::{self, Writer};
 use super::cluster::DATABASE;
 use super::live;
 use super::operator::{self, Operator};
-use crate::console::{self, Drawing, Step, bold, dim, green, yellow};
-use crate::process::ServerUser;
-use crate::server::Prefix;
 
 const FIRST_PORT: u16 = 5601;
 /// How long a new state is displayed before the next phase begins.

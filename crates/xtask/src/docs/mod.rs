@@ -9,12 +9,12 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use devkit::arguments::BuildArguments;
+use devkit::extension;
+use devkit::layout::{self, RunDirectory};
+use devkit::process::ServerUser;
+use devkit::server::Prefix;
 use testkit::instance::Instance;
-
-use crate::layout::{self, RunDirectory};
-use crate::process::ServerUser;
-use crate::server::Prefix;
-use crate::{arguments::BuildArguments, extension};
 
 pub(crate) use markdown::check as check_pages;
 

@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::{apt, layout, process};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::{Value, json};
-
-use crate::{apt, layout, process};
 
 const CONTENTS: &str = "docs/index.md";
 

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use devkit::process::trimmed_output;
 
 use super::put;
-use crate::process::trimmed_output;
 
 const FILE: &str = "SHA256SUMS";
 

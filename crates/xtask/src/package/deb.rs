@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::extension::Profile;
+use devkit::process::trimmed_output;
+use devkit::server::Major;
 
 use super::{Tree, copy, normalize_modes, notices, put};
 use crate::arm64::{self, Arm64};
-use crate::extension::Profile;
-use crate::process::trimmed_output;
-use crate::server::Major;
 
 const COMMAND: &str = "pg_ha";
 
@@ -190,7 +190,7 @@ fn add_documentation(release: &Release<'_>, tree: &Tree, package: &Package) -> R
     copy(&tree.root.join(notices::FILE), &directory.join(notices::FILE))?;
     compress(&directory.join(notices::FILE))?;
     copy(
-        &crate::layout::repository().join("CHANGELOG.md"),
+        &devkit::layout::repository().join("CHANGELOG.md"),
         &directory.join("changelog"),
     )?;
     let mut date = Command::new("date");

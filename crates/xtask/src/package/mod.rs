@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use devkit::console::Step;
+use devkit::extension::{self, Kind, Profile};
+use devkit::server::{self, Server};
+use devkit::{apt, layout, process};
 
 use crate::arguments::PackageArguments;
 use crate::arm64::{self, Arm64};
-use crate::console::Step;
-use crate::extension::{self, Kind, Profile};
-use crate::server::{self, Server};
-use crate::{apt, layout, process};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 const MOST_CODE_BYTES: u64 = 16_000_000;

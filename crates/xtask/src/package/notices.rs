@@ -7,10 +7,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use devkit::extension::plain_cargo;
+use devkit::{layout, process, programs};
 use serde_json::Value;
-
-use crate::extension::plain_cargo;
-use crate::{layout, process, programs};
 
 /// The file's name in the archive and in the packages' documentation directories.
 pub(super) const FILE: &str = "THIRD-PARTY-NOTICES";

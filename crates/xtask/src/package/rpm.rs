@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::extension::Profile;
+use devkit::server::Major;
+use devkit::{apt, layout, process};
 
 use super::{Options, copy};
-use crate::extension::Profile;
-use crate::server::Major;
-use crate::{apt, layout, process};
 
 pub(crate) const SPEC: &str = "packaging/rpm/pg_ha.spec";
 

@@ -6,12 +6,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use devkit::console::Step;
+use devkit::server::{Major, Server};
+use devkit::{apt, extension, layout, process};
 
 use super::run::Run;
-use crate::console::Step;
+use crate::package;
 use crate::package::{Format, Options};
-use crate::server::{Major, Server};
-use crate::{apt, extension, layout, package, process};
 
 impl Run {
     /// A directory with `root`, the system; `packages`; and `newer`, the same packages with a higher revision.

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use devkit::extension::Profile;
+use devkit::server::Prefix;
+use devkit::{layout, other_release, process};
 
 use super::run::Run;
 use super::scenarios::{Selection, Testbed};
 use super::shipped;
 use crate::arm64::{self, Arm64};
-use crate::extension::Profile;
 use crate::package::{self, Format, Options};
-use crate::server::Prefix;
-use crate::{layout, other_release, process};
 
 impl Run {
     /// Tests the packages in `directory`, or else builds them.

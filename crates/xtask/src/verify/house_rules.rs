@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use devkit::server::Major;
 
 use super::imports;
 use super::source_text::{has_word, mask};
-use crate::server::Major;
 
 /// Names that would give a pure crate a socket, a clock, a thread, a file or randomness.
 const IMPURE: &[&str] = &[
@@ -132,8 +132,9 @@ fn is_pure(name: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next());
     folder.is_some_and(|folder| {
-        !["xtask", "testkit", "simulation", "tls"].contains(&folder)
-            && !crate::programs::is_program(&crate::layout::repository(), folder)
+        !["simulation", "tls"].contains(&folder)
+            && !devkit::programs::TOOLS.contains(&folder)
+            && !devkit::programs::is_program(&devkit::layout::repository(), folder)
     })
 }
 

@@ -30,9 +30,9 @@ use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use devkit::{extension, process};
 
 use crate::arguments::{RegressArguments, VerifyArguments};
-use crate::{extension, process};
 use plan::Tier;
 use progress::Progress;
 use run::{Run, whole};

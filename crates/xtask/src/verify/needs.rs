@@ -6,16 +6,17 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::console::Step;
+use devkit::extension::{Profile, plain_cargo};
+use devkit::server::{self, Major, Server};
+use devkit::{apt, prerequisites, process};
 use testkit::application;
 
 use super::plan::{Tier, VersionPlan};
 use super::release;
 use super::run::{NotBuilt, Run};
 use super::scenarios::Scenario;
-use crate::console::Step;
-use crate::extension::{Profile, plain_cargo};
-use crate::server::{self, Major, Server};
-use crate::{apt, docs, prerequisites, process};
+use crate::docs;
 
 /// The needs that have Debian packages, and the smallest tier that has each.
 const PACKAGES: &[(&str, Tier, &[&str])] = &[

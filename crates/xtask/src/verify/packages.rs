@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::process;
+use devkit::programs::{self, TOOLS};
 use serde_json::Value;
-
-use crate::{process, programs};
 
 /// The allowed dependencies of a pure crate: data structures, error enums, codecs. None of them does I/O.
 const PURE_MAY_USE: &[&str] = &[
@@ -31,9 +31,6 @@ const PURE_MAY_USE: &[&str] = &[
     "time",
     "zstd",
 ];
-
-/// The crates that run programs and servers. They know the extension only from outside.
-const TOOLS: &[&str] = &["xtask", "testkit"];
 
 struct Package {
     name: String,

@@ -2,14 +2,15 @@
 
 use std::process::Command;
 
+use devkit::extension::{self, plain_cargo};
+use devkit::server::Major;
+use devkit::{apt, layout, prerequisites};
 use testkit::results::Test;
 
 use super::counting::Counting;
 use super::run::{Run, whole};
 use super::{PartOutcome, Tally, house_rules, packages, program, regress, search_paths, upgrades};
-use crate::extension::{self, plain_cargo};
-use crate::server::Major;
-use crate::{apt, docs, layout, prerequisites};
+use crate::docs;
 
 impl Run {
     pub(super) fn format(&self) {

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use devkit::console::Step;
+use devkit::extension::{self, Profile};
+use devkit::server::{self, Prefix, Server};
+use devkit::{apt, layout, process};
 
 use super::run::{Run, whole};
 use super::scenarios::{Selection, Testbed};
 use super::{PartOutcome, debian, shipped};
-use crate::console::Step;
-use crate::extension::{self, Profile};
 use crate::package::{self, Format, Options, VERSION, rpm};
-use crate::server::{self, Prefix, Server};
-use crate::{apt, layout, process};
 
 pub(super) const PACKAGES: &[&str] = &["debootstrap", "rpm", "rpmlint"];
 

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, bail};
+use devkit::extension::plain_cargo;
+use devkit::server::{self, Major, Prefix, Server};
+use devkit::{layout, process};
 
 use super::counting::Counting;
 use super::run::{Run, whole};
 use super::scenarios::pg_ha_test;
 use super::{PartOutcome, program};
-use crate::extension::plain_cargo;
-use crate::server::{self, Major, Prefix, Server};
-use crate::{layout, process};
 
 /// The version of the `pgrx` dependency; cargo-pgrx refuses any other.
 const CARGO_PGRX: &str = "0.18.1";

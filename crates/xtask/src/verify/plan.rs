@@ -2,8 +2,8 @@
 
 use super::scenarios::Selection;
 use crate::arguments::VerifyArguments;
-use crate::extension::Profile;
-use crate::server::Major;
+use devkit::extension::Profile;
+use devkit::server::Major;
 
 /// How much a run checks. Each tier contains the tiers before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,11 +4,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
+use devkit::console::{self, Step};
+use devkit::{extension, process};
 
 use super::counting::{self, Counting};
 use super::{PartOutcome, Tally};
-use crate::console::{self, Step};
-use crate::{extension, process};
 
 /// Longer than any part takes, even beside all scenarios; a part that hangs must not hang the run.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(6 * 3600);

@@ -8,10 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use devkit::{layout, process};
 use testkit::results::{self, Attempt, Entry, ResultsFile, Test, Verdict};
 
 use crate::arguments::VerifyArguments;
-use crate::{layout, process};
 
 /// Every run but `--long` makes the same random choices, so that a failure is not news about other code.
 const FIXED_SEED: u64 = 1;

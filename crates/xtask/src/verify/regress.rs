@@ -11,14 +11,14 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use devkit::console::Step;
+use devkit::layout;
+use devkit::process::ServerUser;
+use devkit::server::Prefix;
 use testkit::cleanup::{self, Resource};
 use testkit::instance::Instance;
 
 use super::{PartOutcome, Tally};
-use crate::console::Step;
-use crate::layout;
-use crate::process::ServerUser;
-use crate::server::Prefix;
 
 /// No regression file has reason to take longer.
 const LIMIT: Duration = Duration::from_secs(120);

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use devkit::server::Server;
+use devkit::{extension, layout, process, programs};
 
 use super::counting::Counting;
 use super::{PartOutcome, program};
-use crate::server::Server;
-use crate::{extension, layout, process, programs};
 
 /// Each release's version and commit.
 pub(super) const RELEASES: [(&str, &str); 4] = [

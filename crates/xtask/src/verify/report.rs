@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::process::ExitCode;
 
+use devkit::console;
 use testkit::results::{Attempt, Test, Verdict};
-
-use crate::console;
 
 /// The exit status of a run in which nothing has failed, but tests are left.
 const UNFINISHED: u8 = 2;

@@ -8,6 +8,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
+use devkit::extension::{self, Profile};
+use devkit::layout::RunDirectory;
+use devkit::process::{self, ServerUser};
+use devkit::server::{self, Major, Prefix, Server};
+use devkit::{apt, console};
 use testkit::cleanup;
 use testkit::results::{Attempt, Outcome, Test, Verdict};
 
@@ -15,11 +20,6 @@ use super::progress::Progress;
 use super::report::{self, Counts, Line, Part};
 use super::{PartOutcome, Tally, plan};
 use crate::arguments::VerifyArguments;
-use crate::extension::{self, Profile};
-use crate::layout::RunDirectory;
-use crate::process::{self, ServerUser};
-use crate::server::{self, Major, Prefix, Server};
-use crate::{apt, console};
 
 /// Lines of a part's failure that the final report repeats.
 const NOTE_LINES: usize = 8;
@@ -254,7 +254,7 @@ impl Run {
     pub(super) fn finish(mut self) -> Result<ExitCode> {
         // Before the table: what cannot be removed should be seen above it.
         self.directory = Mutex::default();
-        crate::interrupt::yield_to_handler();
+        devkit::interrupt::yield_to_handler();
         let lines = self.lines();
         anyhow::ensure!(
             !lines.is_empty(),

@@ -8,15 +8,15 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
+use devkit::console::{self, Step};
+use devkit::server::{Major, Prefix, Server};
+use devkit::{extension, layout, process};
 use serde::Deserialize;
 use testkit::cleanup;
 use testkit::results::{Test, Verdict};
 
 use super::run::{Run, whole};
 use super::{PartOutcome, needs, program};
-use crate::console::{self, Step};
-use crate::server::{Major, Prefix, Server};
-use crate::{extension, layout, process};
 
 /// Which scenarios to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

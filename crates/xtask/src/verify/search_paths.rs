@@ -13,7 +13,9 @@ use super::source_text::mask;
 const NAME: &str = "search_path";
 
 /// Tests and tools, which run no code of a user's.
-const EXEMPT: [&str; 4] = [
+const EXEMPT: [&str; 6] = [
+    "crates/benchmarks/",
+    "crates/devkit/",
     "crates/xtask/",
     "crates/testkit/",
     "crates/simulation/",

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use devkit::extension::{self, Profile};
+use devkit::server::{self, Prefix, Server};
+use devkit::{layout, process};
 
 use super::run::Run;
 use super::scenarios::{Selection, Testbed};
-use crate::extension::{self, Profile};
 use crate::package::{self, Format, Options, VERSION};
-use crate::server::{self, Prefix, Server};
-use crate::{layout, process};
 
 impl Run {
     /// Tests the packages in `directory`, or else builds them.

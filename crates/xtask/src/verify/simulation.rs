@@ -1,13 +1,13 @@
 //! The simulation part: seeded histories of tables and of groups. It needs no server.
 
 use anyhow::Result;
+use devkit::extension::plain_cargo;
 use testkit::results::{Test, Verdict};
 
 use super::counting::Counting;
 use super::plan::Tier;
 use super::run::{Run, whole};
 use super::{PartOutcome, Tally, program};
-use crate::extension::plain_cargo;
 
 /// A few seconds' worth.
 const HISTORIES: u64 = 10_000;

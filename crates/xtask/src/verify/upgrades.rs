@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-
-use crate::process;
+use devkit::process;
 
 /// `sha256sum` of every released file. A release adds its upgrade script here.
 const RELEASED: &str = include_str!("released.sha256");

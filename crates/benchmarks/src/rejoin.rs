@@ -1,0 +1,162 @@
+//! The rejoin benchmark (`--parts rejoin`): a busy primary crashes under pg_ha and under Patroni, at two sizes. It measures
+//! the write gap, and the time until the group is whole again.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use devkit::apt;
+use devkit::console::Step;
+use testkit::command::trimmed_output;
+use testkit::server;
+use testkit::service::Service;
+use testkit::writer::{self, Writer};
+
+use super::failover::PATRONI_PACKAGES;
+use super::figures::{Row, section};
+use super::managed::{Cluster, Manager, PASSWORD, dsn};
+use super::report::{Page, Section};
+use super::sharding::await_writes;
+use super::{DATABASE, LIMIT, Site};
+
+/// pgbench's scales. `--small` runs a tenth of the first.
+const SCALES: [usize; 2] = [10, 100];
+/// For each unit of the scale: `shared_buffers` in MB, mostly idle connections, and the transactions between the last
+/// checkpoint and the crash.
+const BUFFERS: usize = 30;
+const CONNECTIONS: usize = 3;
+const TRANSACTIONS: usize = 400;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+fn wait_for(cluster: &Cluster<'_>, port: u16, condition: &str) -> Result<()> {
+    let holds = || cluster.query(port, condition).is_ok_and(|answer| answer == "t");
+    let is_met = testkit::poll(LIMIT, POLL_INTERVAL, || {
+        holds() || testkit::cleanup::interrupted()
+    });
+    ensure!(is_met, "not true under {:?}: {condition}", cluster.manager);
+    Ok(())
+}
+
+/// Waits until both standbys stream, and have replayed what the primary has now.
+fn await_replay(cluster: &Cluster<'_>, primary: u16) -> Result<()> {
+    let end = cluster.query(primary, "SELECT pg_current_wal_flush_lsn()")?;
+    let replayed = format!(
+        "SELECT count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn >= '{end}'"
+    );
+    wait_for(cluster, primary, &replayed)
+}
+
+/// Four busy writers, which end with their server.
+fn start_load(cluster: &Cluster<'_>, port: u16) -> Result<Service> {
+    let mut pgbench = cluster.program("pgbench");
+    // A session may be slow to start on a server that has just been promoted.
+    let patient = format!("{} connect_timeout=60", dsn(port));
+    pgbench.args(["-n", "-Mprepared", "-c4", "-T3600", &patient]);
+    Service::spawn(
+        &mut pgbench,
+        &cluster.directory.join(format!("pgbench{port}.log")),
+    )
+}
+
+/// Connections that each run a query every ten seconds, and end with their server.
+fn connect_others(cluster: &Cluster<'_>, port: u16, count: usize) -> Result<Service> {
+    let script = cluster.directory.join("idle.sql");
+    std::fs::write(&script, "SELECT 1;\n\\sleep 10 s\n")?;
+    let mut pgbench = cluster.program("pgbench");
+    let source = format!("{} connect_timeout=60 application_name=idle", dsn(port));
+    pgbench.args(["-n", "-T3600", "-c", &count.to_string(), "-f"]);
+    let log = cluster.directory.join(format!("idle{port}.log"));
+    let service = Service::spawn(pgbench.arg(script).arg(source), &log)?;
+    let connected =
+        format!("SELECT count(*) = {count} FROM pg_stat_activity WHERE application_name = 'idle'");
+    wait_for(cluster, port, &connected)?;
+    Ok(service)
+}
+
+/// The write gap, and the seconds from the old primary's start until it has caught up.
+fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
+    let mut cluster = Cluster::start(site, manager, &[])?;
+    cluster.settings = vec![
+        ("shared_buffers", format!("{}MB", BUFFERS * scale)),
+        ("max_connections", (100 + CONNECTIONS * scale).to_string()),
+    ];
+    cluster.add_group(3)?;
+    let ports: Vec<u16> = cluster.groups[0].iter().map(|member| member.port).collect();
+    let old = ports[0];
+    trimmed_output(
+        cluster
+            .program("pgbench")
+            .args(["-iq", "-s", &scale.to_string(), &dsn(old)]),
+    )?;
+    cluster.sql(writer::TABLE)?;
+    for port in &ports {
+        cluster.query(*port, "CHECKPOINT")?;
+        await_replay(&cluster, old)?;
+    }
+
+    let hosts: Vec<(String, u16)> = ports.iter().map(|port| ("127.0.0.1".to_owned(), *port)).collect();
+    let (user, psql) = (site.user.clone(), site.prefix.bin.join("psql"));
+    let writer = Writer::start(
+        move || server::program(&user, &psql, &[], &[]),
+        format!("{} password={PASSWORD}", writer::conninfo(&hosts, DATABASE)),
+        1,
+    );
+    let _first_others = connect_others(&cluster, old, CONNECTIONS * scale)?;
+    let _first_load = start_load(&cluster, old)?;
+    wait_for(
+        &cluster,
+        old,
+        &format!("SELECT count(*) >= {} FROM pgbench_history", TRANSACTIONS * scale),
+    )?;
+    ensure!(await_writes(&writer), "the client cannot write");
+    writer.take_longest_gap();
+    cluster.kill(0, 0)?;
+    ensure!(await_writes(&writer), "writes do not resume under {manager:?}");
+    let gap = writer.take_longest_gap();
+
+    let new = ports[cluster.primary(0)?];
+    let _second_others = connect_others(&cluster, new, CONNECTIONS * scale)?;
+    let _second_load = start_load(&cluster, new)?;
+    // The old primary may stream for a moment before it is rewound. It gets this table only afterwards.
+    cluster.query(new, "CREATE TABLE after_failover ()")?;
+    let started = Instant::now();
+    cluster.start_member(0, 0)?;
+    wait_for(&cluster, old, "SELECT to_regclass('after_failover') IS NOT NULL")?;
+    await_replay(&cluster, new)?;
+    let whole = started.elapsed();
+
+    let acknowledged = writer.stop();
+    let stored: usize = cluster.query(new, &writer::count(&acknowledged))?.parse()?;
+    ensure!(
+        stored == acknowledged.len(),
+        "{manager:?} has lost acknowledged rows"
+    );
+    Ok([gap, whole].map(|time| time.as_secs_f64()))
+}
+
+pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    apt::install(&PATRONI_PACKAGES)?;
+    let mut rows = Vec::new();
+    for scale in SCALES.into_iter().take(if site.small { 1 } else { SCALES.len() }) {
+        let scale = site.size(scale);
+        let [gap, whole] = site.alternate(
+            [Manager::UnshardedPatroni, Manager::Unsharded],
+            |manager, round| {
+                let step = Step::begin(&format!("a crash at scale {scale}, {manager:?}, round {round}"));
+                crash(site, manager, scale).inspect(|_| step.done(""))
+            },
+        )?;
+        rows.push(Row::new(format!("Write gap, scale {scale}"), "s", "Patroni", gap));
+        rows.push(Row::new(
+            format!("Whole group, scale {scale}"),
+            "s",
+            "Patroni",
+            whole,
+        ));
+    }
+    let method = "a primary with two standbys, four busy TPC-B writers and the client of the failover benchmark. For each \
+                  unit of pgbench's scale, a server has 30 MB of `shared_buffers` and 3 mostly idle connections, and 400 transactions follow the last \
+                  checkpoint. Then all processes of the primary are killed. It is started again once the clients are back, \
+                  and the group is whole when it has been rewound and has caught up with the load. Patroni runs in its \
+                  synchronous mode, and both replicate over TLS. Medians of alternating rounds.";
+    Ok(section(Page::Scale, "rejoin", "A crash at size", method, &rows))
+}
