@@ -57,3 +57,8 @@ pub fn poll(timeout: Duration, interval: Duration, mut done: impl FnMut() -> boo
     }
     true
 }
+
+/// The directory `src/test` of a built source tree of PostgreSQL, if `PG_HA_SUITES` names one.
+pub fn given_suites() -> Option<std::path::PathBuf> {
+    std::path::absolute(std::env::var_os("PG_HA_SUITES")?).ok()
+}

@@ -61,6 +61,8 @@ pub(crate) enum Need {
     Release(&'static str),
     /// Debian's way of starting its servers.
     Debian,
+    /// The source of PostgreSQL's test suites: given, or Debian's for the host's server.
+    Suites,
     /// pgBackRest and Barman. Those of the host know only the host's versions of PostgreSQL.
     BackupTools,
     /// SeaweedFS, see [`weed`].
@@ -142,6 +144,7 @@ impl Need {
             Need::Release(_) if install.major >= 19 => return Some(testkit::OTHER_VERSIONS_ONLY),
             Need::Release(version) => private_copy::release_files(version).is_ok(),
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
+            Need::Suites => install.is_packaged() || testkit::given_suites().is_some(),
             Need::BackupTools => {
                 install.is_packaged() && answers("pgbackrest", "version") && answers("barman", "--version")
             }
@@ -193,6 +196,7 @@ impl Need {
             Need::Etcd => "needs etcd (Debian package: etcd-server)",
             Need::Release(_) => "needs an earlier release in PG_HA_RELEASES (see cargo xtask old-release)",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
+            Need::Suites => "needs Debian's PostgreSQL of this version, or its test suites in PG_HA_SUITES",
             Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
             Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",

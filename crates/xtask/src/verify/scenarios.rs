@@ -296,6 +296,7 @@ fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool)
     let applies = |need: &String| match need.as_str() {
         "InjectionPoints" => has_injection_points,
         "OtherProcessor" => selection == Selection::Emulated,
+        "Suites" => server.is_packaged() || testkit::given_suites().is_some(),
         "From15To18" => server.major.number() == 15,
         need => server.is_packaged() || !needs::is_of_host_packages(need),
     };

@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "PostgreSQL's regression suite fails after a default pg_ha init",
         |stage| check(stage, &REGRESSION),
     )
-    .needs(&[Need::Debian, Need::Compiler])
+    .needs(&[Need::Suites, Need::Compiler])
     .weight(2)
     .full_only(),
     Scenario::new(
@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "PostgreSQL's isolation suite fails after a default pg_ha init",
         |stage| check(stage, &ISOLATION),
     )
-    .needs(&[Need::Debian, Need::Compiler])
+    .needs(&[Need::Suites, Need::Compiler])
     .weight(2)
     .full_only(),
 ];
@@ -82,10 +82,8 @@ pub(super) fn run(
     }
     let output = user.home.join(format!("{server}.output"));
     stage.install.private_directory(&output)?;
-    let mut command = user.program(&format!(
-        "/usr/lib/postgresql/{major}/lib/pgxs/src/test/{}/{}",
-        suite.directory, suite.driver
-    ));
+    let driver = source::driver(major, &format!("{}/{}", suite.directory, suite.driver));
+    let mut command = user.program(&driver);
     command.args(["--use-existing", "--max-connections=2", "--dbname", database]);
     command.args(["--port", &user.port(server)?.to_string()]);
     for (option, path) in [

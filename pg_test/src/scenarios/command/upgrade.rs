@@ -47,7 +47,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the regression suite's database needs --force, or differs from what pg_upgrade makes of it",
         oracle::regression,
     )
-    .needs(&[Need::From15To18, Need::Debian, Need::Compiler]).weight(2)
+    .needs(&[Need::From15To18, Need::Suites, Need::Compiler]).weight(2)
     .full_only(),
     Scenario::new(
         "command_upgrade_wagtail",

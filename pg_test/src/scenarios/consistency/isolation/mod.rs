@@ -35,7 +35,7 @@ const fn part(name: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     let failure =
         "a spec of PostgreSQL's isolation suite gives a result on two groups that one server forbids";
     Scenario::new(name, failure, run)
-        .needs(&[Need::Debian, Need::Compiler])
+        .needs(&[Need::Suites, Need::Compiler])
         .full_only()
 }
 

@@ -81,10 +81,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
 pub(super) fn fill(node: &Node, suite: &Path, scratch: &Path) -> Result<()> {
     node.on("postgres")
         .exec(&format!("CREATE DATABASE {DATABASE} TEMPLATE template0"))?;
-    let major = node.install.major;
-    let mut command = node.client(&format!(
-        "/usr/lib/postgresql/{major}/lib/pgxs/src/test/regress/pg_regress"
-    ));
+    let mut command = node.client(&source::driver(node.install.major, "regress/pg_regress"));
     command.args(["--use-existing", "--max-connections=2", "--dbname", DATABASE]);
     let paths = [
         ("--bindir", node.install.bin.as_path()),

@@ -33,7 +33,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a statement of PostgreSQL's regression suite stops a stream, leaves the nodes different or has another result",
     suite,
 )
-.needs(&[Need::Debian, Need::Compiler])
+.needs(&[Need::Suites, Need::Compiler])
 .weight(2)
 .full_only(),
 Scenario::new(
@@ -41,7 +41,7 @@ Scenario::new(
     "a node that joins the database of PostgreSQL's regression suite differs from a restored dump",
     join::join,
 )
-.needs(&[Need::Debian, Need::Compiler])
+.needs(&[Need::Suites, Need::Compiler])
 .weight(2)
 .full_only(),
 Scenario::new(
@@ -49,7 +49,7 @@ Scenario::new(
     "the database of PostgreSQL's regression suite has another dump after waking and dissolving",
     waking::wake_and_dissolve,
 )
-.needs(&[Need::Debian, Need::Compiler])
+.needs(&[Need::Suites, Need::Compiler])
 .weight(2)
 .full_only()];
 

@@ -1,4 +1,5 @@
-//! The source of PostgreSQL's regression and isolation suites: fetched from Debian's source package into the cache, and built there.
+//! The source of PostgreSQL's regression and isolation suites: that of `PG_HA_SUITES`, or else Debian's source package,
+//! which is fetched into the cache and built there.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,8 +8,18 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use testkit::command::{run, succeeds, trimmed_output};
 
+/// The suites' driver at this path below `src/test`, such as `regress/pg_regress`.
+pub(crate) fn driver(major: u32, path: &str) -> String {
+    let installed = || format!("/usr/lib/postgresql/{major}/lib/pgxs/src/test").into();
+    let directory = testkit::given_suites().unwrap_or_else(installed);
+    directory.join(path).display().to_string()
+}
+
 /// The directory `src/test/regress`, with the libraries that the suite loads. `isolation` is beside it.
 pub(crate) fn directory(major: u32) -> Result<PathBuf> {
+    if let Some(given) = testkit::given_suites() {
+        return Ok(given.join("regress"));
+    }
     let pg_config = |option: &str| {
         trimmed_output(Command::new(format!("/usr/lib/postgresql/{major}/bin/pg_config")).arg(option))
     };
