@@ -61,15 +61,20 @@ pub fn cargo(server: &Server, words: &[&str]) -> Command {
     if server.includes_xlocale {
         command.env("CPATH", layout::repository().join("crates/devkit/include"));
     }
-    // Naming the default feature would make a different build than plain `cargo build`, and each would undo the other.
-    if server.major != Major::OLDEST {
-        command.args([
-            "--no-default-features",
-            "--features",
-            &format!("pg_ha/pg{}", server.major),
-        ]);
-    }
+    command.args(features(server.major));
     command
+}
+
+/// Cargo's options that select the extension for a version of the server.
+pub fn features(major: Major) -> Vec<String> {
+    // Naming the default feature would make a different build than plain `cargo build`, and each would undo the other.
+    if major == Major::OLDEST {
+        return Vec::new();
+    }
+    vec![
+        "--no-default-features".to_owned(),
+        format!("--features=pg_ha/pg{major}"),
+    ]
 }
 
 /// The options that enable the injection points of the extension and of its programs.

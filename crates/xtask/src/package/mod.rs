@@ -240,7 +240,10 @@ impl Tree {
             &self.root.join("LICENSE"),
             &fs::read_to_string(repository.join("LICENSE"))?,
         )?;
-        put(&self.root.join(notices::FILE), &notices::text(options.machine())?)?;
+        put(
+            &self.root.join(notices::FILE),
+            &notices::text(major, options.machine())?,
+        )?;
         put(&self.root.join("PG_MAJOR"), &format!("{major}\n"))
     }
 

@@ -7,7 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use devkit::extension::plain_cargo;
+use devkit::extension::{features, plain_cargo};
+use devkit::server::Major;
 use devkit::{layout, process, programs};
 use serde_json::Value;
 
@@ -24,12 +25,12 @@ struct LinkedCrate {
     texts: Vec<String>,
 }
 
-/// For the build for a processor, such as `x86_64`.
-pub(super) fn text(machine: &str) -> Result<String> {
-    render(&linked_crates(machine)?)
+/// For the build for a version of the server and a processor, such as `x86_64`.
+pub(super) fn text(major: Major, machine: &str) -> Result<String> {
+    render(&linked_crates(major, machine)?)
 }
 
-fn linked_crates(machine: &str) -> Result<Vec<LinkedCrate>> {
+fn linked_crates(major: Major, machine: &str) -> Result<Vec<LinkedCrate>> {
     let target = format!("{machine}-unknown-linux-gnu");
     let mut tree = plain_cargo(&[
         "tree",
@@ -37,7 +38,8 @@ fn linked_crates(machine: &str) -> Result<Vec<LinkedCrate>> {
         "--edges=normal,no-proc-macro",
         "--prefix=none",
     ]);
-    tree.args(["--target", &target, "--package", "pg_ha"]);
+    tree.args(["--target", &target, "--package", "pg_ha"])
+        .args(features(major));
     for program in programs::list(&layout::repository())? {
         tree.args(["--package", &program.package]);
     }
@@ -56,6 +58,7 @@ fn linked_crates(machine: &str) -> Result<Vec<LinkedCrate>> {
         "--filter-platform",
         &target,
     ]);
+    metadata.args(features(major));
     let metadata: Value = serde_json::from_str(&process::trimmed_output(&mut metadata)?)?;
     let packages = metadata["packages"]
         .as_array()
@@ -118,10 +121,16 @@ mod tests {
 
     #[test]
     fn notices_cover_what_is_linked_and_not_the_tools() {
-        let text = text(std::env::consts::ARCH).unwrap();
+        let text = text(Major::OLDEST, std::env::consts::ARCH).unwrap();
         let lists = |name: &str| text.lines().any(|line| line.starts_with(&format!("{name} ")));
         assert!(lists("pgrx") && lists("mio") && lists("clap"));
         assert!(!lists("proptest") && !lists("bindgen") && !lists("pg_ha_model"));
         assert!(text.contains("Permission is hereby granted, free of charge"));
+    }
+
+    #[test]
+    fn notices_name_the_pgrx_of_the_server_version() {
+        let text = text(Major::CANDIDATE, std::env::consts::ARCH).unwrap();
+        assert!(text.contains("\npgrx 0.19.") && !text.contains("\npgrx 0.18."));
     }
 }
