@@ -14,7 +14,7 @@ use self::page::{Action, Step};
 use self::shell::Shell;
 use crate::harness::node::free_port;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -33,6 +33,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         failover,
     )
     .weight(2),
+    Scenario::new(
+        "tutorials_sharding",
+        "a step of the sharding tutorial fails, or its result is not the one on the page",
+        sharding,
+    )
+    .needs(&[Need::Citus])
+    .weight(2)
+    .full_only(),
 ];
 
 /// Where the pages expect PostgreSQL's programs.
@@ -51,6 +59,18 @@ fn failover(stage: &Stage) -> Result<()> {
 fn restore(stage: &Stage) -> Result<()> {
     let text = include_str!("../../../../../docs/tutorials/restore.md");
     follow(stage, text, &[("n1", 5541), ("restored", 5544)])
+}
+
+fn sharding(stage: &Stage) -> Result<()> {
+    let text = include_str!("../../../../../docs/tutorials/sharding.md");
+    let servers = [
+        ("c1", 5521),
+        ("a1", 5524),
+        ("a2", 5527),
+        ("a3", 5530),
+        ("b1", 5533),
+    ];
+    follow(stage, text, &servers)
 }
 
 /// Runs a page whose `servers` have these names and ports.
