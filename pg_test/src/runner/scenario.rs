@@ -51,8 +51,8 @@ pub(crate) enum Need {
     OtherProcessor,
     /// PostgreSQL 15, and 18 as the second server.
     From15To18,
-    /// PostgreSQL 19 or later.
-    Postgres19,
+    /// This version of PostgreSQL, or a later one.
+    Postgres(u32),
     /// A PostgreSQL that is too old for pg_ha, see [`old_server`].
     OldServer,
     /// The server of etcd, for Patroni.
@@ -138,7 +138,7 @@ impl Need {
             Need::From15To18 => {
                 install.major == 15 && install.other.as_ref().is_some_and(|other| other.major == 18)
             }
-            Need::Postgres19 => install.major >= 19,
+            Need::Postgres(major) => install.major >= major,
             Need::OldServer => old_server().is_some(),
             Need::Etcd => answers("etcd", "--version"),
             Need::Release(_) if install.major >= 19 => return Some(testkit::OTHER_VERSIONS_ONLY),
@@ -189,7 +189,7 @@ impl Need {
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::OtherProcessor => "needs a server for another processor (see cargo verify --arm64)",
             Need::From15To18 => "needs PostgreSQL 15, and 18 in PG_HA_INSTALL_OTHER",
-            Need::Postgres19 => testkit::OTHER_VERSIONS_ONLY,
+            Need::Postgres(_) => testkit::OTHER_VERSIONS_ONLY,
             Need::OldServer => {
                 "needs the programs of PostgreSQL 13 in PG_HA_OLD_SERVER (conda-forge package: postgresql)"
             }

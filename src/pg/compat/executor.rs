@@ -69,3 +69,48 @@ pub(crate) const CHECKS_KEYS_DIRECTLY: bool = cfg!(not(any(
     feature = "pg17",
     feature = "pg18"
 )));
+
+/// Replaces the virtual generated columns in an expression by their own expressions, as the executor requires.
+///
+/// # Safety
+/// The relation is open, and is the first entry of the expression's range table.
+pub(crate) unsafe fn expand_virtual_columns(
+    expression: *mut pg_sys::Node,
+    relation: pg_sys::Relation,
+) -> *mut pg_sys::Node {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    {
+        let _ = relation;
+        expression
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    // SAFETY: the caller's promise.
+    unsafe {
+        pg_sys::expand_generated_columns_in_expr(expression, relation, 1)
+    }
+}
+
+/// The strategy number of equality in a column of an index, if rows can be found by it. That holds for B-trees, and from
+/// 18 on for the GiST index of a key `WITHOUT OVERLAPS`.
+///
+/// # Safety
+/// The index is open, and has a key column at this position.
+pub(crate) unsafe fn equality_strategy(index: pg_sys::Relation, position: usize) -> Option<u16> {
+    // SAFETY: the index is open.
+    let method = unsafe { (*(*index).rd_rel).relam };
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    let _ = position;
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    // SAFETY: the index has an operator family for each key column.
+    unsafe {
+        if method == pg_sys::GIST_AM_OID && (*(*index).rd_index).indisunique {
+            let (equal, family) = (
+                pg_sys::CompareType::COMPARE_EQ,
+                *(*index).rd_opfamily.add(position),
+            );
+            return Some(pg_sys::IndexAmTranslateCompareType(equal, method, family, true))
+                .filter(|found| *found != 0);
+        }
+    }
+    (method == pg_sys::BTREE_AM_OID).then_some(pg_sys::BTEqualStrategyNumber as u16)
+}

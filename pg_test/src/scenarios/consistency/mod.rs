@@ -9,6 +9,7 @@ mod handover;
 pub(super) mod history;
 mod isolation;
 mod membership;
+mod postgres_18;
 mod postgres_19;
 mod serializable;
 mod silence;
@@ -36,5 +37,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     commits::SCENARIOS,
     serializable::SCENARIOS,
     strict::SCENARIOS,
+    postgres_18::SCENARIOS,
     postgres_19::SCENARIOS,
 ];

@@ -13,19 +13,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a new statement, option or type is refused without cause, or leaves the groups different",
         statements,
     )
-    .needs(&[Need::Postgres19]),
+    .needs(&[Need::Postgres(19)]),
     Scenario::new(
         "postgres_19_repack",
         "REPACK loses the versions of rows, so that an earlier change wins",
         repack,
     )
-    .needs(&[Need::Postgres19]),
+    .needs(&[Need::Postgres(19)]),
     Scenario::new(
         "postgres_19_strict",
         "ON CONFLICT DO SELECT or the check of a foreign key locks a row of a strict table without its token",
         strict_tables,
     )
-    .needs(&[Need::Postgres19]),
+    .needs(&[Need::Postgres(19)]),
 ];
 
 const SCHEMA: &str = "

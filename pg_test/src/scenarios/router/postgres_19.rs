@@ -13,7 +13,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "WAIT, REPACK or ON CONFLICT DO SELECT fails through the router, or a new setting breaks the group",
     scenario,
 )
-.needs(&[Need::Postgres19])];
+.needs(&[Need::Postgres(19)])];
 
 fn scenario(stage: &Stage) -> Result<()> {
     let cluster = trio(stage, |plan| plan.with("wal_sender_shutdown_timeout", "0"))?;

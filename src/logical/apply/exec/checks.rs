@@ -32,6 +32,7 @@ pub(super) fn select(relation: &PgRelation) -> Vec<bool> {
         let expressions: Vec<Option<*mut pg_sys::Node>> = constraints(relation).iter().map(parse).collect();
         let merged = merge_columns::of(relation.as_ptr());
         let is_kept = |expression| {
+            let expression = compat::executor::expand_virtual_columns(expression, relation.as_ptr());
             let mut used = core::ptr::null_mut();
             pg_sys::pull_varattnos(expression, 1, &mut used);
             let is_used = |number: i16| {
@@ -74,6 +75,8 @@ pub(super) unsafe fn restrict(
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         for (index, expression) in expressions.into_iter().enumerate() {
             if let Some(expression) = expression {
+                let expression =
+                    compat::executor::expand_virtual_columns(expression.cast(), relation.as_ptr());
                 *compiled.add(index) = pg_sys::ExecPrepareExpr(expression.cast(), estate);
             }
         }

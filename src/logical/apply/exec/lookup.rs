@@ -61,6 +61,36 @@ impl OpenIndex {
         }
     }
 
+    /// Stores the next row that has the keys. A GiST index can return other rows too, and says when it may have.
+    ///
+    /// # Safety
+    /// `scan` searches this index for its keys, and `row` is a slot of the table.
+    unsafe fn next(&self, scan: pg_sys::IndexScanDesc, row: *mut pg_sys::TupleTableSlot) -> bool {
+        // SAFETY: each key has the equality function and a value of its column's type; key columns are plain ones.
+        unsafe {
+            let has_key = |(position, attribute): (usize, &i16)| {
+                let (key, mut null) = (&mut *self.keys.add(position), false);
+                let value = pg_sys::slot_getattr(row, i32::from(*attribute), &mut null);
+                !null
+                    && pg_sys::FunctionCall2Coll(
+                        &raw mut key.sk_func,
+                        key.sk_collation,
+                        value,
+                        key.sk_argument,
+                    )
+                    .value() as u8
+                        != 0
+            };
+            let attributes = (*(*self.index).rd_index).indkey.values.as_slice(self.count);
+            while pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
+                if !(*scan).xs_recheck || attributes.iter().enumerate().all(has_key) {
+                    return true;
+                }
+            }
+            false
+        }
+    }
+
     /// The buffer in which the last row was found; 0 in a table that is no heap.
     pub(crate) fn buffer(&self) -> pg_sys::Buffer {
         // SAFETY: the scan is open, and has the state of its table's access method.
@@ -108,7 +138,7 @@ pub(super) unsafe fn by_index(
             pgrx::check_for_interrupts!();
             let count = index.count as i32;
             pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
-            if !pg_sys::index_getnext_slot(index.scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
+            if !index.next(index.scan, row) {
                 if exists_by_index(relation, index, row) {
                     continue;
                 }
@@ -309,7 +339,7 @@ unsafe fn scan_key(
             pgrx::check_for_interrupts!();
             let count = index.count as i32;
             pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
-            if !pg_sys::index_getnext_slot(index.scan, pg_sys::ScanDirection::ForwardScanDirection, row) {
+            if !index.next(index.scan, row) {
                 break;
             }
             let (writer, dirty) = (StoredRow::new(row).writer(), &*index.dirty);
@@ -342,18 +372,17 @@ unsafe fn scan_key(
 pub(super) unsafe fn equality_keys(index: pg_sys::Relation, keys: &mut [pg_sys::ScanKeyData]) -> bool {
     // SAFETY: index metadata is read while the index is open; operators come from its own operator families.
     unsafe {
-        // Of another access method's strategies it is not known which one is equality.
-        if (*(*index).rd_rel).relam != pg_sys::BTREE_AM_OID {
-            return false;
-        }
         let count = (*(*index).rd_index).indnkeyatts as usize;
         for (position, key) in keys.iter_mut().take(count).enumerate() {
+            let Some(strategy) = compat::executor::equality_strategy(index, position) else {
+                return false;
+            };
             let input_type = *(*index).rd_opcintype.add(position);
             let operator = pg_sys::get_opfamily_member(
                 *(*index).rd_opfamily.add(position),
                 input_type,
                 input_type,
-                pg_sys::BTEqualStrategyNumber as i16,
+                strategy.cast_signed(),
             );
             if operator == pg_sys::InvalidOid {
                 return false;
@@ -362,7 +391,7 @@ pub(super) unsafe fn equality_keys(index: pg_sys::Relation, keys: &mut [pg_sys::
                 key,
                 0,
                 position as i16 + 1,
-                pg_sys::BTEqualStrategyNumber as u16,
+                strategy,
                 pg_sys::InvalidOid,
                 *(*index).rd_indcollation.add(position),
                 pg_sys::get_opcode(operator),
@@ -388,7 +417,7 @@ unsafe fn exists_by_index(
         let count = index.count as i32;
         let scan = compat::index_beginscan(relation, index.index, snapshot, count);
         pg_sys::index_rescan(scan, index.keys, count, core::ptr::null_mut(), 0);
-        let found = pg_sys::index_getnext_slot(scan, pg_sys::ScanDirection::ForwardScanDirection, row);
+        let found = index.next(scan, row);
         pg_sys::ExecClearTuple(row);
         pg_sys::index_endscan(scan);
         pg_sys::UnregisterSnapshot(snapshot);

@@ -234,11 +234,12 @@ impl Applying<'_> {
             for position in 0..usize::try_from((*result).ri_NumIndices).unwrap_or(0) {
                 let index = *(*result).ri_IndexRelationDescs.add(position);
                 let info = *(*result).ri_IndexRelationInfo.add(position);
-                if index.is_null() || (*index).rd_id == key_index {
+                if index.is_null() {
                     continue;
                 }
                 let form = &*(*index).rd_index;
-                if !(form.indisunique || form.indisexclusion)
+                // Under a key WITHOUT OVERLAPS, rows with different keys conflict too.
+                if !(form.indisunique && (*index).rd_id != key_index || form.indisexclusion)
                     || !form.indisready
                     || super::dropped_indexes::is_left_out(index)
                 {
