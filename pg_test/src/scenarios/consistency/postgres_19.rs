@@ -36,7 +36,7 @@ const SCHEMA: &str = "
 const USERS: &str = "SELECT string_agg(id || ' ' || name, ', ' ORDER BY id) FROM users";
 
 /// Statements for the first group, each with a query and its answer on both.
-const STATEMENTS: [(&str, &str, &str); 11] = [
+const STATEMENTS: [(&str, &str, &str); 12] = [
     (
         "INSERT INTO users VALUES (1, 'other'), (2, 'second') ON CONFLICT (id) DO SELECT FOR UPDATE RETURNING id",
         USERS,
@@ -52,6 +52,11 @@ const STATEMENTS: [(&str, &str, &str); 11] = [
          INSERT INTO typed VALUES ('18446744073709551615', 'own', '{own}')",
         "SELECT id::text, one::text, many::text FROM typed",
         "18446744073709551615 | own | {own}",
+    ),
+    (
+        "ALTER TABLE typed ADD here regdatabase DEFAULT current_database()::text::regdatabase",
+        "SELECT here::text = current_database() FROM typed",
+        "t",
     ),
     (
         "ALTER TABLE users ADD CONSTRAINT small CHECK (id < 100) NOT ENFORCED;

@@ -232,3 +232,13 @@ CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN INSER
 CREATE EVENT TRIGGER audit ON ddl_command_end WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION audit(); ALTER TABLE t ADD w int
 -- n1 refuses within the DDL that alters it
 ALTER TABLE audit ADD at timestamptz DEFAULT now()
+
+-- n1
+CREATE ROLE keeper;
+CREATE DOMAIN someone AS regrole;
+CREATE TABLE kept (id int PRIMARY KEY);
+INSERT INTO kept VALUES (1);
+ALTER TABLE kept ADD plain regrole NOT NULL DEFAULT 'keeper'::text::regrole, ADD wrapped someone DEFAULT 'keeper'::text::regrole;
+
+-- all show keeper | keeper
+SELECT plain::text, wrapped::text FROM kept

@@ -201,7 +201,10 @@ impl Parsed {
                 for default in constraints.filter(|it| it.contype == ConstrType::CONSTR_DEFAULT) {
                     let mut set = pgrx::PgBox::<pg_sys::AlterTableCmd>::alloc_node(NodeTag::T_AlterTableCmd);
                     (set.subtype, set.name) = (Command::AT_ColumnDefault, column.colname);
-                    set.def = std::mem::replace(&mut default.raw_expr, constant(value.as_deref()));
+                    set.def = std::mem::replace(
+                        &mut default.raw_expr,
+                        stored_constant(value.as_deref(), column.typeName),
+                    );
                     commands = pg_sys::lappend(commands, set.into_pg().cast());
                 }
             }
@@ -440,6 +443,28 @@ fn constant(value: Option<&str>) -> *mut pg_sys::Node {
             constant.val.sval = *pg_sys::makeString(copy(value));
         }
         constant.into_pg().cast()
+    }
+}
+
+/// Like [`constant`], for a default. The server stores no constant of type `regrole` or `regdatabase`, so the value of
+/// an OID alias type is cast from text.
+///
+/// # Safety
+/// `type_name` is the column's, and stays valid as long as the result.
+unsafe fn stored_constant(value: Option<&str>, type_name: *mut pg_sys::TypeName) -> *mut pg_sys::Node {
+    // SAFETY: zeroed nodes with their tags, filled as the grammar fills them.
+    unsafe {
+        let cast = |operand, to| {
+            let mut cast = pgrx::PgBox::<pg_sys::TypeCast>::alloc_node(NodeTag::T_TypeCast);
+            (cast.arg, cast.typeName, cast.location) = (operand, to, -1);
+            cast.into_pg().cast()
+        };
+        let found = pg_sys::LookupTypeNameOid(null_mut(), type_name, true);
+        if found == pg_sys::InvalidOid || !datum::is_oid_alias(pg_sys::getBaseType(found)) {
+            return constant(value);
+        }
+        let text = pg_sys::makeTypeNameFromOid(pg_sys::TEXTOID, -1);
+        cast(cast(constant(value), text), type_name)
     }
 }
 
