@@ -48,6 +48,7 @@ extern "C-unwind" fn _PG_init() {
                 .and_then(|()| settings::clean_auto_conf())
                 .and_then(|()| rejoin::adopt_new_copy())
                 .and_then(|()| rejoin::remove_unused_timelines())
+                .and_then(|()| rejoin::remove_reserved_slot())
                 .and_then(|()| rejoin::override_recovery_targets()),
         );
         settings::register();

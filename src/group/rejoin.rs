@@ -37,6 +37,7 @@ use super::{membership, restart, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
+use crate::pg::compat::slot;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 use crate::pg::wal::{self, files};
@@ -417,6 +418,26 @@ pub(crate) fn remove_unused_timelines() -> SqlResult<()> {
         "remove timeline history files from",
         &server::data_directory().join("pg_wal"),
     ))
+}
+
+/// Removes the slot that a former primary has kept for subscriptions with `retain_dead_tuples`. Nothing advances it on a
+/// standby, whose feedback would keep the new primary from removing any row. A running server refuses to drop it.
+pub(crate) fn remove_reserved_slot() -> SqlResult<()> {
+    let data = server::data_directory();
+    let (slots, name) = (data.join("pg_replslot"), slot::RESERVED);
+    if !slot::is_reserved(name.as_bytes())
+        || !slots.join(name).exists()
+        || !data.join("standby.signal").exists()
+        || !matches!(membership::load(), Ok(Some(member)) if member.several)
+    {
+        return Ok(());
+    }
+    // The server's own first step in dropping a slot. It deletes such a directory as it starts.
+    let dropped = slots.join(format!("{name}.tmp"));
+    pgdata::remove(&dropped)
+        .and_then(|()| fs::rename(slots.join(name), &dropped))
+        .and_then(|()| pgdata::sync(&slots))
+        .map_err(io_error("remove a replication slot from", &slots))
 }
 
 /// Completes the rejoin once the data are on the source's history.

@@ -123,12 +123,15 @@ pub(crate) fn capacity() -> i32 {
     }
 }
 
-/// Whether this is the physical slot that the server itself keeps for subscriptions with `retain_dead_tuples`.
-pub(crate) fn is_reserved(name: &core::ffi::CStr) -> bool {
+/// The physical slot that the server itself keeps for subscriptions with `retain_dead_tuples`, from 19 on.
+pub(crate) const RESERVED: &str = "pg_conflict_detection";
+
+/// Whether this is the slot [`RESERVED`].
+pub(crate) fn is_reserved(name: &[u8]) -> bool {
     cfg!(not(any(
         feature = "pg15",
         feature = "pg16",
         feature = "pg17",
         feature = "pg18"
-    ))) && name == c"pg_conflict_detection"
+    ))) && name == RESERVED.as_bytes()
 }

@@ -20,7 +20,7 @@ pub(crate) fn physical_slots() -> Vec<PhysicalSlot> {
         let in_use = unsafe { pg_sys::ReplicationSlotName(index, &mut name) };
         // SAFETY: the name is zero-terminated.
         let name = unsafe { CStr::from_ptr(name.data.as_ptr()) };
-        (in_use && !slot::is_reserved(name))
+        (in_use && !slot::is_reserved(name.to_bytes()))
             .then(|| read(name))?
             .map(|(slot, _)| slot)
     };

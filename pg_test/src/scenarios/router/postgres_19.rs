@@ -65,7 +65,15 @@ fn scenario(stage: &Stage) -> Result<()> {
         "SELECT current_setting('primary_conninfo') ~ 'wal_sender_shutdown_timeout=-1'",
         "t",
     )?;
+    // The server keeps a slot for such a subscription, which would hold back vacuum from a standby.
+    let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'pg_conflict_detection'";
+    primary.exec(
+        "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false, retain_dead_tuples)",
+    )?;
+    primary.eventually(slots, "1")?;
     group::switch_over(primary, second)?;
     connect(&cluster, second)?.check("INSERT INTO t VALUES (3) RETURNING id", "3")?;
-    primary.eventually("SELECT count(*) FROM t", "3")
+    primary.eventually("SELECT count(*) FROM t", "3")?;
+    primary.expect(slots, "0")?;
+    second.eventually(slots, "1")
 }
