@@ -15,7 +15,8 @@ use crate::shmem::streams;
 const OPTION: &std::ffi::CStr = c"pg_ha.run_id";
 
 /// The most that [`add_to`] adds to a connection string.
-pub(super) const MAX_ADDED_BYTES: usize = " options='-c pg_ha.run_id=2147483647'".len();
+pub(super) const MAX_ADDED_BYTES: usize =
+    " options='-c pg_ha.run_id=2147483647'".len() + SEND_ALL_AT_SHUTDOWN.len();
 
 /// Set in the postmaster and inherited by its children.
 static RUN_ID: OnceLock<u32> = OnceLock::new();

@@ -273,7 +273,7 @@ fn dsn_length(stage: &Stage) -> Result<()> {
     // A single server has no standby.
     one.exec(&set(1000))?;
     too_long(&create(100), "n1")?;
-    one.exec(&set(800))?;
+    one.exec(&set(760))?;
     group::join(&cluster, two)?;
     group::wait_complete(&cluster)?;
     too_long(&set(1000), "n1")?;
