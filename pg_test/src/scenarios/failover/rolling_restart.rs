@@ -103,11 +103,11 @@ fn mixed(stage: &Stage) -> Result<()> {
 
         cluster.on_all(install_again)?;
         set(one, "max_connections", "40")?;
-        set(one, "max_locks_per_transaction", "70")?;
+        set(one, "max_locks_per_transaction", "140")?;
         run_plan(one, "ha.restart()", "n2 done, n3 done, n1 done, n2 done, n3 done")?;
         let limits =
             "SELECT current_setting('max_connections') || current_setting('max_locks_per_transaction')";
-        everywhere(cluster, limits, "4070")?;
+        everywhere(cluster, limits, "40140")?;
         everywhere(cluster, PENDING, "0")?;
         cluster.on_all(|node| {
             ensure!(replaced_files(node)?.is_empty(), "{} runs old files", node.name);

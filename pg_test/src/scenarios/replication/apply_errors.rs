@@ -162,7 +162,12 @@ fn lock(stage: &Stage) -> Result<()> {
 }
 
 fn deadlock(stage: &Stage) -> Result<()> {
-    let cluster = prepare(stage, Plan::nodes(2).with("deadlock_timeout", "2s"))?;
+    let cluster = prepare(
+        stage,
+        Plan::nodes(2)
+            .with("deadlock_timeout", "2s")
+            .with("log_lock_waits", "off"),
+    )?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.exec("INSERT INTO t SELECT g, 0 FROM generate_series(1, 2) AS g")?;
     cluster.sync(1, 2)?;

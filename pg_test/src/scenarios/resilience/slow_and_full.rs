@@ -121,6 +121,8 @@ fn disk_full(stage: &Stage) -> Result<()> {
     cluster.wait_replicating()?;
     one.exec("INSERT INTO t VALUES (0, 'fits')")?;
     cluster.sync(1, 2)?;
+    // From PostgreSQL 19 on a query writes the visibility map, which needs space unless it exists.
+    two.exec("VACUUM t")?;
 
     let ballast = Ballast::fill(&small)?;
     let since = two.log_position();
