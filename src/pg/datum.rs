@@ -236,7 +236,7 @@ pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
     // SAFETY: a catalog look-up, released again.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(
-            pg_sys::SysCacheIdentifier::TYPEOID as i32,
+            pg_sys::SysCacheIdentifier::TYPEOID as _,
             pg_sys::Datum::from(type_oid),
         );
         if tuple.is_null() {

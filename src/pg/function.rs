@@ -44,7 +44,7 @@ impl Function {
     pub(crate) fn find(oid: Oid) -> Option<Function> {
         // SAFETY: a catalog lookup; the row is read before it is released.
         unsafe {
-            let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::PROCOID as i32, oid.into());
+            let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::PROCOID as _, oid.into());
             if tuple.is_null() {
                 return None;
             }

@@ -48,15 +48,11 @@ pub(crate) fn register() {
                 pg_sys::SysCacheIdentifier::AUTHOID,
                 pg_sys::SysCacheIdentifier::AUTHMEMROLEMEM,
             ] {
-                pg_sys::CacheRegisterSyscacheCallback(
-                    cache as i32,
-                    Some(all_changed),
-                    pg_sys::Datum::from(0),
-                );
+                pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(all_changed), pg_sys::Datum::from(0));
             }
             // A table is not invalidated when an object changes that its columns, indexes or constraints use.
             for cache in [TYPEOID, PROCOID, OPEROID, COLLOID] {
-                pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(other_changed), 0.into());
+                pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(other_changed), 0.into());
             }
         }
     }

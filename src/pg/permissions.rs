@@ -92,7 +92,7 @@ impl Access {
 fn owner_of(relation: Oid) -> Option<Oid> {
     // SAFETY: a catalog look-up, whose row is read before it is released.
     unsafe {
-        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, relation.into());
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as _, relation.into());
         if tuple.is_null() {
             return None;
         }

@@ -52,7 +52,7 @@ pub(crate) fn extension_function(name: &CStr, types: &[Oid]) -> Option<Oid> {
     // SAFETY: the cache's keys are a name, an oidvector and an oid.
     unsafe {
         let function = pg_sys::GetSysCacheOid(
-            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
+            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as _,
             pg_sys::Anum_pg_proc_oid as i16,
             name.as_ptr().into(),
             pg_sys::buildoidvector(types.as_ptr(), types.len() as i32).into(),
@@ -106,7 +106,7 @@ pub(crate) fn may_call(function: Oid, words: &[&str], is_wanted: fn(Oid) -> bool
 
 /// A column of `pg_proc` that is stored as text. Empty for a null.
 fn text_of(function: Oid, column: u32) -> String {
-    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::PROCOID as i32, false);
+    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::PROCOID as _, false);
     // SAFETY: the function exists. The text is copied before the release.
     unsafe {
         let row = pg_sys::SearchSysCache1(cache, function.into());

@@ -230,7 +230,7 @@ pub(crate) fn is_temporary(relation: Oid) -> bool {
 pub(crate) fn owner(relation: Oid) -> Option<Oid> {
     // SAFETY: a catalog look-up, released again.
     unsafe {
-        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, relation.into());
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as _, relation.into());
         if tuple.is_null() {
             return None;
         }

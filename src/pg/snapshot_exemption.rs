@@ -48,7 +48,7 @@ impl Drop for Exemption {
 
 /// Whether the client's own statement is running, as a query that calls no user's function, and no cursor is open.
 fn plans_nothing_further() -> bool {
-    let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
+    let cache: i32 = pg_sys::SysCacheIdentifier::PROCOID as _;
     let none = pg_sys::Datum::null();
     // SAFETY: the active portal has a text and a list of plans, each with a list of the functions that it calls. The key
     // of the cache is an oid.

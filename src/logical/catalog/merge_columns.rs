@@ -267,7 +267,7 @@ fn resolver_function(schema: &str, name: &str) -> pg_sys::Oid {
     // SAFETY: catalog look-ups, which check no privileges; the keys are those of this cache, whose rows begin with the OID.
     unsafe {
         pg_sys::GetSysCacheOid(
-            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
+            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as _,
             pg_sys::Anum_pg_proc_oid as i16,
             name.as_ptr().into(),
             pg_sys::buildoidvector(arguments.as_ptr(), arguments.len() as i32).into(),

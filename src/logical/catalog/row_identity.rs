@@ -191,7 +191,7 @@ fn with_index<R>(
     }
     // SAFETY: the cache entry is a row of pg_index, pinned until it is released.
     unsafe {
-        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::INDEXRELID as i32, index.into());
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::INDEXRELID as _, index.into());
         if tuple.is_null() {
             return None;
         }

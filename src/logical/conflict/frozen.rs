@@ -95,7 +95,7 @@ fn class_row(table: pg_sys::Oid, xid: pg_sys::TransactionId) -> ClassRow {
     xact::require();
     // SAFETY: a syscache lookup, released again.
     unsafe {
-        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, table.into());
+        let tuple = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as _, table.into());
         if tuple.is_null() {
             return ClassRow::default();
         }

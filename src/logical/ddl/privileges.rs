@@ -12,9 +12,9 @@ pub(super) fn acts_as(role: Oid) -> bool {
 fn owner(cache: pg_sys::SysCacheIdentifier::Type, object: Oid, column: u32) -> Option<Oid> {
     // SAFETY: a catalog lookup, released again; the owner is a column of type oid that is never null.
     unsafe {
-        let tuple = pg_sys::SearchSysCache1(cache as i32, object.into());
+        let tuple = pg_sys::SearchSysCache1(cache as _, object.into());
         (!tuple.is_null()).then(|| {
-            let owner = pg_sys::SysCacheGetAttr(cache as i32, tuple, column as i16, &mut false);
+            let owner = pg_sys::SysCacheGetAttr(cache as _, tuple, column as i16, &mut false);
             pg_sys::ReleaseSysCache(tuple);
             Oid::from(owner.value() as u32)
         })

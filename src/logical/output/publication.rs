@@ -344,7 +344,7 @@ unsafe fn type_name(type_oid: pg_sys::Oid) -> (String, String) {
     // SAFETY: a syscache look-up, released again; names are nul-terminated.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(
-            pg_sys::SysCacheIdentifier::TYPEOID as i32,
+            pg_sys::SysCacheIdentifier::TYPEOID as _,
             pg_sys::Datum::from(type_oid),
         );
         if tuple.is_null() {

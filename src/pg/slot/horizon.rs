@@ -11,7 +11,7 @@ const CARRIER: pg_sys::SysCacheIdentifier::Type = pg_sys::SysCacheIdentifier::RE
 /// Called once, when the library is preloaded.
 pub(crate) fn register() {
     // SAFETY: adds to a static array that all processes inherit. The callback needs no argument.
-    unsafe { pg_sys::CacheRegisterSyscacheCallback(CARRIER as i32, Some(recompute), pg_sys::Datum::from(0)) };
+    unsafe { pg_sys::CacheRegisterSyscacheCallback(CARRIER as _, Some(recompute), pg_sys::Datum::from(0)) };
 }
 
 /// Puts the slots' lowered catalog xmin into effect.

@@ -108,7 +108,7 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
 /// # Safety
 /// In a transaction; the role's row has no TOAST values.
 unsafe fn valid_until(role: &CStr) -> Option<i64> {
-    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::AUTHNAME as i32, true);
+    let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::AUTHNAME as _, true);
     // SAFETY: the caller's promise; the value is passed by value, so it outlives the row.
     unsafe {
         let row = pg_sys::SearchSysCache1(cache, role.as_ptr().into());

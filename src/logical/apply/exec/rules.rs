@@ -139,7 +139,7 @@ impl Applying<'_> {
             let scan = pg_sys::table_beginscan_tid(self.relation, own_changes);
             pg_sys::table_tuple_get_latest_tid(scan, &mut tid);
             pg_sys::table_endscan(scan);
-            if pg_sys::ItemPointerEquals(&mut tid, &raw mut (*self.local_row).tts_tid) {
+            if pg_sys::ItemPointerEquals(&raw mut tid, &raw mut (*self.local_row).tts_tid) {
                 return;
             }
             if operation == Operation::Update {
@@ -169,7 +169,7 @@ impl Applying<'_> {
             ) {
                 let mut next = (*(*(*version.cast::<pg_sys::HeapTupleTableSlot>()).tuple).t_data).t_ctid;
                 moved = u32::from(next.ip_posid) == pg_sys::MovedPartitionsOffsetNumber;
-                if moved || pg_sys::ItemPointerEquals(&mut next, &mut tid) {
+                if moved || pg_sys::ItemPointerEquals(&raw mut next, &raw mut tid) {
                     break;
                 }
                 tid = next;

@@ -21,7 +21,7 @@ pub(crate) fn function() -> Option<Oid> {
     // SAFETY: catalog lookups by a name, a vector of argument types and a schema, which need no privilege.
     let oid = unsafe {
         pg_sys::GetSysCacheOid(
-            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as i32,
+            pg_sys::SysCacheIdentifier::PROCNAMEARGSNSP as _,
             pg_sys::Anum_pg_proc_oid as i16,
             c"filter_accepts".as_ptr().into(),
             pg_sys::buildoidvector(types.as_ptr(), types.len() as i32).into(),
