@@ -70,6 +70,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "session_preload_libraries",
         "a wrong value locks every session out",
     ),
+    ("timing_clock_source", "its values depend on the processor"),
     ("transaction_deferrable", "holds for one transaction"),
     ("transaction_isolation", "holds for one transaction"),
     ("transaction_read_only", "holds for one transaction"),
@@ -99,6 +100,7 @@ pub(super) fn set_all(node: &Node, target: &str) -> Result<()> {
         let value = match (CHOSEN.iter().find(|(known, _)| *known == name), &row[1]) {
             // From 18 on, the server looks for every library along this path, even that of PL/pgSQL.
             _ if name == "dynamic_library_path" && node.install.major >= 18 => literal("/nowhere:$libdir"),
+            _ if name == "standard_conforming_strings" && node.install.major >= 19 => continue,
             (Some((_, value)), _) => (*value).to_owned(),
             (None, Some(derived)) => literal(derived),
             (None, None) => bail!("setting {name} has neither an awkward value nor an exemption"),
