@@ -179,9 +179,27 @@ pub(crate) unsafe fn insert_rewritten(
                     ExecComputeStoredGenerated(result, estate, row, pg_sys::CmdType::CMD_INSERT)
                 });
             }
-            pg_sys::ExecConstraints(result, row, estate);
+            // The server cannot leave out one NOT NULL constraint, and the origin has checked the others.
+            if !has_excused_null((*(*result).ri_RelationDesc).rd_att, row) {
+                pg_sys::ExecConstraints(result, row, estate);
+            }
         }
         insert_row(result, row, estate, pg_sys::TABLE_INSERT_NO_LOGICAL);
+    }
+}
+
+/// Whether the row is null in a column whose NOT NULL constraint is NOT VALID, as an old row may be.
+///
+/// # Safety
+/// The descriptor is that of an open relation, and `row` holds a row of it.
+unsafe fn has_excused_null(desc: pg_sys::TupleDesc, row: *mut TupleTableSlot) -> bool {
+    // SAFETY: the descriptor and the row have these columns.
+    unsafe {
+        (0..(*desc).natts).any(|index| {
+            compat::attribute(desc, index as usize).attnotnull
+                && !compat::column::has_no_nulls(desc, index as usize)
+                && pg_sys::slot_attisnull(row, index + 1)
+        })
     }
 }
 

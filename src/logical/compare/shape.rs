@@ -110,7 +110,9 @@ impl Shape {
             true => format!(
                 "NOT c.relispartition AND x.indisunique AND NOT x.indisexclusion AND x.indimmediate AND x.indisvalid \
                  AND x.indpred IS NULL AND x.indexprs IS NULL \
-                 AND (SELECT bool_and(a.attnotnull AND a.attgenerated = '') {KEY_COLUMNS})"
+                 AND (SELECT bool_and(a.attnotnull AND a.attgenerated = '' AND NOT EXISTS ( \
+                          SELECT FROM pg_constraint \
+                           WHERE conrelid = c.oid AND contype = 'n' AND NOT convalidated AND conkey[1] = a.attnum)) {KEY_COLUMNS})"
             ),
             false => "false".to_owned(),
         };

@@ -1,4 +1,4 @@
-//! Suspended checks: a copy loads the provider's rows past the check constraints that old rows may violate.
+//! Suspended checks: a copy loads the provider's rows past the CHECK and NOT NULL constraints that old rows may violate.
 //!
 //! Those are the `NOT VALID` constraints of the tables and of the domains in their columns, which pg_dump creates after
 //! the rows. COPY has no option for that, and dropping a constraint would lock readers out. The copy's transaction
@@ -17,6 +17,8 @@ use crate::pg::spi::{Error, write};
 #[must_use]
 pub(super) struct SuspendedChecks {
     constraints: Vec<Oid>,
+    /// From PostgreSQL 18 on, these can be `NOT VALID` too.
+    not_null: Vec<Oid>,
     triggers: Vec<Oid>,
 }
 
@@ -48,6 +50,12 @@ impl SuspendedChecks {
             row.get(1)
         })?;
         let query = format!(
+            "SELECT k.oid FROM pg_catalog.unnest($1) name, pg_catalog.to_regclass(name) root, pg_catalog.pg_constraint k \
+              WHERE k.conrelid = ANY ({}) AND k.contype = 'n' AND NOT k.convalidated ORDER BY k.oid FOR UPDATE OF k",
+            with_partitions("root")
+        );
+        let not_null = write(&query, &[tables.clone().into()], |row| row.get(1))?;
+        let query = format!(
             "SELECT g.oid FROM pg_catalog.unnest($1) name, pg_catalog.to_regclass(name) root, pg_catalog.pg_trigger g \
               WHERE g.tgrelid = ANY ({}) AND g.tgenabled IN ('A', 'R') AND NOT g.tgisinternal \
                 AND name <> 'ha.large_object_chunks'",
@@ -59,6 +67,7 @@ impl SuspendedChecks {
         };
         let checks = SuspendedChecks {
             constraints,
+            not_null,
             triggers,
         };
         checks.switch(false)?;
@@ -70,7 +79,7 @@ impl SuspendedChecks {
     }
 
     fn switch(&self, on: bool) -> Result<(), Error> {
-        if self.constraints.is_empty() && self.triggers.is_empty() {
+        if self.constraints.is_empty() && self.not_null.is_empty() && self.triggers.is_empty() {
             return Ok(());
         }
         // The server counts a table's checks in pg_class.
@@ -80,6 +89,14 @@ impl SuspendedChecks {
              UPDATE pg_catalog.pg_class SET relchecks = relchecks + CASE WHEN $2 THEN count ELSE -count END \
                FROM (SELECT conrelid, pg_catalog.count(*) FROM changed GROUP BY 1) counted WHERE oid = conrelid",
             &[self.constraints.clone().into(), on.into()],
+            |_| Ok(()),
+        )?;
+        // The executor goes by the column's flag.
+        write(
+            "WITH changed AS (UPDATE pg_catalog.pg_constraint SET contype = CASE WHEN $2 THEN 'n' ELSE 't' END::\"char\" \
+                               WHERE oid = ANY ($1) RETURNING conrelid, conkey) \
+             UPDATE pg_catalog.pg_attribute SET attnotnull = $2 FROM changed WHERE attrelid = conrelid AND attnum = conkey[1]",
+            &[self.not_null.clone().into(), on.into()],
             |_| Ok(()),
         )?;
         // On a replica, "always" without the replica is "origin", and "replica" without it is "disabled".

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::support::{TROUBLE, groups};
+use super::support::{TROUBLE, fails, groups};
 use crate::harness::cluster::Plan;
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
@@ -18,6 +18,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "postgres_18_virtual_check",
         "a CHECK constraint on a virtual generated column makes the applier fail",
         virtual_check,
+    )
+    .needs(&[Need::Postgres(18)]),
+    Scenario::new(
+        "postgres_18_not_null",
+        "a null below a NOT NULL constraint that is NOT VALID stops a copy or a rewrite",
+        not_null,
     )
     .needs(&[Need::Postgres(18)]),
 ];
@@ -77,5 +83,24 @@ fn virtual_check(stage: &Stage) -> Result<()> {
         .exec("INSERT INTO t VALUES (1); UPDATE t SET id = 2")?;
     cluster.sync_all()?;
     cluster.expect_all("SELECT twice FROM t", "4")?;
+    cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+fn not_null(stage: &Stage) -> Result<()> {
+    let schema = "
+        CREATE TABLE t (id int PRIMARY KEY, a int); INSERT INTO t VALUES (1, NULL), (2, 2);
+        ALTER TABLE t ADD CONSTRAINT filled NOT NULL a NOT VALID";
+    let cluster = groups(stage, Plan::nodes(2), schema)?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    first.exec("ALTER TABLE t ADD drawn float8 DEFAULT random()")?;
+    cluster.sync_all()?;
+    let rows = "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t";
+    let wanted = first.text(rows)?;
+    second.expect(rows, &wanted)?;
+
+    second.exec("SELECT ha.sub_resync_table('sub_n2_n1', 't')")?;
+    second.expect("SELECT ha.sub_wait_for_sync('sub_n2_n1', '60 s')", "t")?;
+    second.expect(rows, &wanted)?;
+    fails(&mut second.session()?, "INSERT INTO t VALUES (3, NULL)", "23502")?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
 }
