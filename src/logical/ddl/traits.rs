@@ -11,7 +11,9 @@ pub(super) fn own() -> SqlResult<Option<Traits>> {
     if !ddl_jobs::are_supported() {
         return Ok(None);
     }
-    let sql = "SELECT EXISTS (SELECT FROM ha.local_ddl) OR EXISTS (SELECT FROM pg_catalog.pg_publication)";
+    // From PostgreSQL 19 on, a native subscription can depend on a foreign server.
+    let sql = "SELECT EXISTS (SELECT FROM ha.local_ddl) OR EXISTS (SELECT FROM pg_catalog.pg_publication) \
+                   OR EXISTS (SELECT FROM pg_catalog.pg_depend WHERE classid = 'pg_catalog.pg_subscription'::pg_catalog.regclass)";
     Ok(spi::read_one(sql, &[], |row| {
         Ok(Traits {
             has_own_objects: row.get(1)?,

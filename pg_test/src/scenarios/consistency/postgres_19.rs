@@ -121,6 +121,15 @@ fn statements(stage: &Stage) -> Result<()> {
         &first.text("SELECT day::text FROM derived")?,
     )?;
 
+    // The subscription is the second group's own, so only a trial there finds that the server cannot be dropped.
+    first.exec(
+        "CREATE EXTENSION postgres_fdw; CREATE SERVER source FOREIGN DATA WRAPPER postgres_fdw;
+         CREATE USER MAPPING FOR PUBLIC SERVER source",
+    )?;
+    cluster.sync_all()?;
+    second.exec("CREATE SUBSCRIPTION native SERVER source PUBLICATION p WITH (connect = false)")?;
+    first.rejects("DROP SERVER source CASCADE", &["2BP01"], &[])?;
+
     let history = "SELECT count(*) FROM ha.ddl_history";
     let before = first.text(history)?;
     let mut session = first.session()?;
