@@ -241,7 +241,11 @@ impl Run {
         if !listing.is_empty() {
             fs::write(self.logs.join(format!("{name}.refused")), listing)?;
         }
-        let normal = [expected, found].map(|side| transcript::normalize(&side, &text, &refused));
+        let mut normal = [expected, found].map(|side| transcript::normalize(&side, &text, &refused));
+        if CATALOG_FILES.contains(&name) {
+            // Their queries expect no rows, and so have no ORDER BY.
+            normal = normal.map(|side| sorted_lines(&side));
+        }
         if normal[0] == normal[1] {
             paths.iter().try_for_each(fs::remove_file)?;
         } else {
@@ -313,6 +317,12 @@ impl Run {
         })?;
         Ok(String::from_utf8_lossy(&fs::read(transcript)?).into_owned())
     }
+}
+
+fn sorted_lines(text: &str) -> String {
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.sort_unstable();
+    lines.join("\n")
 }
 
 /// The start of the difference between two files.
