@@ -15,7 +15,7 @@ use pgrx::{pg_guard, pg_sys};
 use super::{entries, membership, restart, run_id};
 use crate::guc;
 use crate::pg::error::Report;
-use crate::pg::{config, server, wal};
+use crate::pg::{compat, config, server, wal};
 
 const NAMES: [&str; 5] = [
     "max_connections",
@@ -64,7 +64,6 @@ pub(crate) fn is_restart_pending() -> bool {
 
 /// The values that this server runs with, and those that its configuration gives it at the next start.
 pub(crate) fn limits() -> ([i32; 5], [i32; 5]) {
-    const DEFAULTS: [i32; 5] = [100, 8, 10, 0, 64];
     let running = NAMES.map(|name| {
         server::setting(name)
             .and_then(|text| text.parse().ok())
@@ -72,12 +71,13 @@ pub(crate) fn limits() -> ([i32; 5], [i32; 5]) {
     });
     let files = config::read_files();
     let mut next = running;
-    for ((name, default), next) in NAMES.into_iter().zip(DEFAULTS).zip(&mut next) {
-        if !CString::new(name).is_ok_and(|name| config::comes_from_command_line(&name)) {
-            *next = files
-                .values
-                .get(name)
-                .map_or(default, |text| text.parse().unwrap_or(*next));
+    for (name, next) in NAMES.into_iter().zip(&mut next) {
+        let c_name = CString::new(name).unwrap_or_default();
+        if !config::comes_from_command_line(&c_name) {
+            let configured = files.values.get(name).map(|text| text.parse().ok());
+            *next = configured
+                .unwrap_or_else(|| compat::guc::integer_default(&c_name))
+                .unwrap_or(*next);
         }
     }
     (running, next)

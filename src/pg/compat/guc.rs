@@ -80,6 +80,21 @@ pub(crate) unsafe fn string_fields(record: *mut pg_sys::config_generic) -> *mut 
     }
 }
 
+/// The built-in default of an integer setting.
+pub(crate) fn integer_default(name: &CStr) -> Option<i32> {
+    let record = find(name);
+    // SAFETY: the record is null or the server's own, and its kind says which fields it has.
+    unsafe {
+        if record.as_ref()?.vartype != pg_sys::config_type::PGC_INT {
+            return None;
+        }
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return Some((*record.cast::<pg_sys::config_int>()).boot_val);
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+        return Some((*record).__bindgen_anon_1._int.boot_val);
+    }
+}
+
 /// The value of `standard_conforming_strings`, which cannot be turned off from 19 on.
 pub(crate) fn has_conforming_strings() -> bool {
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
