@@ -127,6 +127,11 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 lines.next_if(|next| line.contains("NOTICE") && next.starts_with("DETAIL"));
                 continue;
             }
+            // DDL says so when the other node is some seconds behind, as on a busy machine.
+            _ if line.ends_with("NOTICE:  the statement is still waiting") => {
+                lines.next_if(|next| next.starts_with("DETAIL"));
+                continue;
+            }
             _ if ROWS_ON_OWN_OBJECTS.iter().any(|start| line.starts_with(start)) => continue,
             _ if line.ends_with("Lock") && OWN_CATALOGS.iter().any(|name| line.starts_with(name)) => continue,
             // The file `rules` shows an OID and a transaction id of the table that it could not turn into a view.
