@@ -46,7 +46,12 @@ fn refusals(user: &Operator<'_>) -> Result<()> {
         .map(drop)
     };
     rejects("ssl", "'off'", "require TLS")?;
-    rejects("ssl_ecdh_curve", "'secp224r1'", "must include one of")?;
+    // PostgreSQL 18 has renamed it.
+    let curves = user.sql(
+        &one,
+        "SELECT name FROM pg_settings WHERE name IN ('ssl_ecdh_curve', 'ssl_groups')",
+    )?;
+    rejects(&curves, "'secp224r1'", "must include one of")?;
     rejects("superuser_reserved_connections", "'97'", "unreserved")?;
     rejects("pre_auth_delay", "'30'", "must stay")?;
     rejects("wal_sender_timeout", "'2ms'", "at least 1s")?;
