@@ -187,13 +187,13 @@ pub(crate) fn wake_recovery() {
 /// Whether the walreceiver has a connection to its upstream. It counts as streaming even while it is still connecting.
 pub(crate) fn receiver_is_connected() -> bool {
     // SAFETY: shared memory that is there from the server's start; one byte, read without its lock. Each walreceiver sets it
-    // when it has connected, and clears it when it exits.
+    // when it has connected, or from 19 on before, and clears it when it exits.
     let is_connected = unsafe {
         pg_sys::WalRcv
             .as_ref()
             .is_some_and(|receiver| std::ptr::read_volatile(&raw const receiver.ready_to_display))
     };
-    is_connected && receiver_streams()
+    is_connected && receiver_streams() && !compat::wal::receiver_connects()
 }
 
 /// Whether the walreceiver is connected, and this server has heard from a primary since it started.

@@ -14,6 +14,15 @@ pub(crate) const SEND_ALL_AT_SHUTDOWN: &str = "";
 #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
 pub(crate) const SEND_ALL_AT_SHUTDOWN: &str = " -c wal_sender_shutdown_timeout=-1";
 
+/// Whether the walreceiver is in the state "connecting" of PostgreSQL 19, in which it is ready to display already.
+pub(crate) fn receiver_connects() -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    return false;
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    // SAFETY: shared memory that is there from the server's start; the function takes its spinlock.
+    return unsafe { pg_sys::WalRcvGetState() } == pg_sys::WalRcvState::WALRCV_CONNECTING;
+}
+
 /// Tells the sessions of all databases that their snapshots conflict with recovery. An idle backend ignores it.
 pub(crate) fn signal_snapshot_conflict() {
     // SAFETY: it signals them under a lock that no process holds for long.

@@ -146,7 +146,7 @@ fn try_local(server: &Server, other: &Connection) -> Option<Connection> {
 
 /// Whether the standby's walreceiver has logged in. A running one may only be trying to. True if that cannot be seen.
 fn is_connected(server: &Server, other: &Connection) -> bool {
-    let sql = "SELECT FROM pg_stat_wal_receiver";
+    let sql = "SELECT FROM pg_stat_wal_receiver WHERE status IS DISTINCT FROM 'connecting'";
     try_local(server, other).is_none_or(|own| own.exists(sql, &[]).unwrap_or(false))
 }
 

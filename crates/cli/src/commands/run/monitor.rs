@@ -29,7 +29,7 @@ const ELIGIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSITION_TIME: Duration = Duration::from_secs(10);
 const STATUS: &str = "SELECT s.role, s.state, e.eligible OR e.priority = 0 AS eligible, \
                              current_setting('ha.router') <> 'off' AS has_router, \
-                             EXISTS (SELECT FROM pg_stat_wal_receiver) AS is_connected \
+                             EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status IS DISTINCT FROM 'connecting') AS is_connected \
                         FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) WHERE s.is_local";
 
 /// Connects to the member's own server, in its first replicated database.
