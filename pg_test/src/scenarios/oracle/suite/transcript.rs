@@ -132,6 +132,12 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
                 lines.next_if(|next| next.starts_with("DETAIL"));
                 continue;
             }
+            // CLUSTER and REPACK mark their index with this statement, which is the first to reject an unsuitable one.
+            _ if line.starts_with("CONTEXT:  SQL statement \"ALTER TABLE ")
+                && line.contains(" CLUSTER ON ") =>
+            {
+                continue;
+            }
             _ if ROWS_ON_OWN_OBJECTS.iter().any(|start| line.starts_with(start)) => continue,
             _ if line.ends_with("Lock") && OWN_CATALOGS.iter().any(|name| line.starts_with(name)) => continue,
             // The file `rules` shows an OID and a transaction id of the table that it could not turn into a view.
