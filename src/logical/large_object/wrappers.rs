@@ -12,9 +12,10 @@ use pgrx::{PgSqlErrorCode as Code, pg_guard};
 
 use super::{capture, chunks};
 use crate::pg::builtin::{self, Function};
+use crate::pg::compat::session::READ_ONLY_COVERS_LARGE_OBJECTS;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
-use crate::pg::{large_object as native, server};
+use crate::pg::{large_object as native, server, session};
 
 // The OIDs of built-in functions never change.
 const CREAT: u32 = 957;
@@ -107,6 +108,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     None
 }
 
+/// Whether the server's own function will raise its error for a read-only transaction.
+fn will_be_refused() -> bool {
+    READ_ONLY_COVERS_LARGE_OBJECTS && session::is_read_only()
+}
+
 fn too_late() -> Report {
     Report::new(
         Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
@@ -197,7 +203,7 @@ unsafe extern "C-unwind" fn change<const FUNCTION: u32>(call: FunctionCallInfo) 
 
 #[pg_guard]
 extern "C-unwind" fn before_change(target: Datum, is_descriptor: bool) {
-    if !capture::is_active() {
+    if !capture::is_active() || will_be_refused() {
         return;
     }
     let object = if is_descriptor {
@@ -233,7 +239,7 @@ unsafe extern "C-unwind" fn create<const FUNCTION: u32>(call: FunctionCallInfo) 
 /// The OID to use instead of the server's choice; invalid if the call stays as it is.
 #[pg_guard]
 extern "C-unwind" fn before_create(asked: Oid) -> Oid {
-    if asked != Oid::INVALID || !capture::is_active() {
+    if asked != Oid::INVALID || !capture::is_active() || will_be_refused() {
         return Oid::INVALID;
     }
     or_raise(capture::choose_oid()).unwrap_or(Oid::INVALID)

@@ -128,3 +128,6 @@ pub(crate) fn start_statement_timeout(milliseconds: c_int) {
 pub(crate) fn stop_statement_timeout() {
     disable_timeout(STATEMENT_TIMEOUT, false);
 }
+
+/// Whether the functions that change large objects refuse to do so in a read-only transaction.
+pub(crate) const READ_ONLY_COVERS_LARGE_OBJECTS: bool = cfg!(not(feature = "pg15"));
