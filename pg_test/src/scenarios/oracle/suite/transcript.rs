@@ -25,6 +25,7 @@ const ROWS_ON_OWN_OBJECTS: &[&str] = &["trg_clone", "trgfire"];
 /// The file `alter_table` lists the locks of its transactions. These are the beginnings of our catalogs' names there.
 const OWN_CATALOGS: &[&str] = &[
     "column_merge_rules",
+    "ddl_job_catalog",
     "ddl_log",
     "local_ddl",
     "node_catalog",
