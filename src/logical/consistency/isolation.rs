@@ -12,6 +12,7 @@ use pg_ha_model::Millis;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::stale_reads;
 use crate::logical::catalog::applied_tables::{self, Classes};
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::pg::error::{Report, SqlResult};
@@ -47,10 +48,12 @@ fn with_reads<R>(work: impl FnOnce(&mut Vec<Read>) -> R) -> R {
 
 /// Notes that the transaction reads these tables. `unleased_from`: the horizon of a query that needs a lease, and may lack it.
 pub(super) fn note_reads(tables: &[Oid], unleased_from: Option<u32>) {
-    for (set, table) in tables
-        .iter()
-        .filter_map(|table| Some((write_sets::of(*table)?, *table)))
-    {
+    // A serializable transaction also conflicts with the refresh of a materialized view that it reads.
+    let set_of = match snapshot::is_serializable() {
+        true => stale_reads::lease_for,
+        false => write_sets::of,
+    };
+    for (set, table) in tables.iter().filter_map(|table| Some((set_of(*table)?, *table))) {
         let has_lease = || {
             set.lock().is_shared_here()
                 || tokens::slot(set.slot)

@@ -67,7 +67,7 @@ fn of_database() -> Option<Rc<WriteSet>> {
 }
 
 /// The write set whose lease a read needs. A materialized view is refreshed by DDL.
-fn lease_for(table: Oid) -> Option<Rc<WriteSet>> {
+pub(super) fn lease_for(table: Oid) -> Option<Rc<WriteSet>> {
     write_sets::of(table).or_else(|| (relation::kind(table) == 'm').then(of_database).flatten())
 }
 
