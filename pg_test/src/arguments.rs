@@ -15,6 +15,7 @@ Environment:
   PG_HA_INSTALL_OTHER  the same for a second major version, for scenarios that mix versions
   PG_HA_CHROOT         directory to chroot into for the server's programs; PG_HA_INSTALL is a path inside it
   PG_HA_PARALLEL_APPLY if set, four writers apply whatever they can, even without a backlog
+  PG_HA_SLOWDOWN       whole factor for the time that servers get to respond, as under an emulator
   PG_HA_SUITES         the directory src/test of a built source tree of the server; default: Debian's source package
   PG_HA_IMAGE          archive of the container image, for --containers
   PG_HA_KUBERNETES     directories with Kubernetes, etcd, Helm, containerd, runc and the CNI plugins, as in PATH

@@ -25,6 +25,7 @@ pub mod wide_link;
 pub mod writer;
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Why the scenarios with Citus are skipped. No run can install it, so this skip alone fails none.
@@ -44,6 +45,18 @@ pub fn cache_directory() -> PathBuf {
     } else {
         std::env::temp_dir().join("pg_ha-cache")
     }
+}
+
+/// The variable that says how many times slower than usual the servers are, as under an emulator.
+pub const SLOWDOWN: &str = "PG_HA_SLOWDOWN";
+
+/// A time limit, or a pause between two requests to a server, multiplied by [`SLOWDOWN`].
+pub fn slowed(time: Duration) -> Duration {
+    static FACTOR: LazyLock<u32> = LazyLock::new(|| {
+        let factor = std::env::var(SLOWDOWN).ok().and_then(|text| text.parse().ok());
+        factor.unwrap_or(1).max(1)
+    });
+    time.saturating_mul(*FACTOR)
 }
 
 /// Polls until `done` is true. Returns false if `timeout` passes first.

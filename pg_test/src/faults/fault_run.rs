@@ -107,7 +107,7 @@ impl<'a> FaultRun<'a> {
             LONGEST_GAP
         };
         ensure!(
-            gap < limit,
+            gap < testkit::slowed(limit),
             "after {what} the write gap was {:.1} s",
             gap.as_secs_f64()
         );

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use nix::sys::signal::Signal;
@@ -22,6 +23,8 @@ use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 
 pub(crate) const DATABASE: &str = "demo";
+/// The default of `ha.connect_timeout`.
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The options that a scenario can set before a node is created.
 #[derive(Debug, Clone, Default)]
@@ -215,6 +218,10 @@ impl Node {
             settings.push(("ha.retry_max", "1s".to_owned()));
             // Scenarios decide when quarantined transactions are retried.
             settings.push(("ha.exception_auto_retry", "off".to_owned()));
+            if std::env::var_os(testkit::SLOWDOWN).is_some() {
+                let limit = testkit::slowed(DEFAULT_CONNECT_TIMEOUT);
+                settings.push(("ha.connect_timeout", format!("{}s", limit.as_secs())));
+            }
             if std::env::var_os("PG_HA_PARALLEL_APPLY").is_some() {
                 settings.push(("ha.apply_workers", "4".to_owned()));
                 settings.push(("ha.debug_parallel_apply", "on".to_owned()));

@@ -43,7 +43,7 @@ impl Session {
             .user("postgres")
             .dbname(database)
             .application_name("pg_ha_test")
-            .connect_timeout(Duration::from_secs(10))
+            .connect_timeout(testkit::slowed(Duration::from_secs(10)))
             // No statement of a scenario is meant to run longer; a hang becomes an error that names it.
             .options(&format!(
                 "-c statement_timeout=120s -c client_min_messages=warning {options}"

@@ -59,7 +59,7 @@ pub(crate) fn poll<T>(
     interval: Duration,
     mut probe: impl FnMut() -> Result<Probe<T>>,
 ) -> Result<T> {
-    let started = Instant::now();
+    let (started, limit) = (Instant::now(), testkit::slowed(limit));
     let _session_cache = SessionCacheGuard::new();
     loop {
         let mut pausing = interval;
@@ -83,7 +83,7 @@ pub(crate) fn poll<T>(
                 limit.as_secs_f64()
             );
         }
-        pause(pausing);
+        pause(testkit::slowed(pausing));
     }
 }
 

@@ -70,7 +70,7 @@ impl History {
     pub(crate) fn time_limit(&self, scenario: &Scenario, long: bool) -> Duration {
         match self.past(scenario).time {
             Some(time) => (time * SLOWDOWN).clamp(SHORTEST_LIMIT, LONGEST_LIMIT),
-            None if scenario.tier <= Tier::Default && !long => SHORTEST_LIMIT,
+            None if scenario.tier <= Tier::Default && !long => testkit::slowed(SHORTEST_LIMIT),
             None => LONGEST_LIMIT,
         }
     }

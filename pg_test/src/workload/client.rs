@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use postgres::{Config, NoTls};
 pub(crate) use testkit::group::ACKNOWLEDGED_TABLE as TABLE;
+use testkit::slowed;
 
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
@@ -302,9 +303,9 @@ fn run(shared: &Arc<Shared>, client: &Client) {
             // The server rejected the write or is gone. The waiting thread sees the progress signals end.
             let _ended = write_through(&writer, &of, &connection_string, &alive);
         });
-        let connected = signs.recv_timeout(CLIENT_TIMEOUT).is_ok();
-        while connected && signs.recv_timeout(CLIENT_TIMEOUT).is_ok() {}
-        wait::pause(if connected {
+        let connected = signs.recv_timeout(slowed(CLIENT_TIMEOUT)).is_ok();
+        while connected && signs.recv_timeout(slowed(CLIENT_TIMEOUT)).is_ok() {}
+        wait::pause(slowed(if connected {
             last_session = Instant::now();
             client.pause
         } else if client.knows_all {
@@ -312,7 +313,7 @@ fn run(shared: &Arc<Shared>, client: &Client) {
             RECONNECT_PAUSE.max(last_session.elapsed() / 10)
         } else {
             SINGLE_HOST_PAUSE
-        });
+        }));
     }
 }
 
@@ -332,7 +333,7 @@ fn write_through(
             // than the statement.
             Err(error) if !client.knows_all && is_read_only(&error) => {
                 alive.send(())?;
-                wait::pause(client.pause);
+                wait::pause(slowed(client.pause));
                 continue;
             }
             written => written?,
@@ -350,7 +351,7 @@ fn write_through(
             seen.acknowledged.push(acknowledgement);
         }
         alive.send(())?;
-        wait::pause(client.pause);
+        wait::pause(slowed(client.pause));
     }
     Ok(())
 }

@@ -16,6 +16,10 @@ use super::shipped;
 use crate::arm64::{self, Arm64};
 use crate::package::{self, Format, Options};
 
+/// The emulator translates the code of each new session anew, which takes seconds. A client that gave up as early as
+/// usual would open sessions faster than the server can start them.
+const SLOWDOWN: &str = "6";
+
 impl Run {
     /// Tests the packages in `directory`, or else builds them.
     pub(super) fn emulated(&self, directory: Option<&Path>, selection: Selection<'_>) {
@@ -44,7 +48,8 @@ impl Run {
             let mut wrapper = Command::new("bash");
             wrapper
                 .args(["-ec", include_str!("emulated.sh"), "-"])
-                .arg(&cross.emulator);
+                .arg(&cross.emulator)
+                .env(testkit::SLOWDOWN, SLOWDOWN);
             Ok(Testbed {
                 bin: prefix.bin,
                 wrapper: Some(wrapper),
