@@ -62,7 +62,7 @@ impl Selection<'_> {
                 Selection::Containers => tier == "containers",
                 Selection::Emulated => {
                     tier == "smoke"
-                        || scenario.name == "group_failover_processes"
+                        || scenario.name == "group_failover_once"
                         || scenario.needs.iter().any(|need| need == "OtherProcessor")
                 }
                 Selection::Named(name) if is_exact => scenario.name == name,

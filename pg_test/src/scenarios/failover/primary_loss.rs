@@ -24,6 +24,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         processes,
     ),
     Scenario::new(
+        "group_failover_once",
+        "the primary is killed once, and acknowledged rows are lost or it does not rejoin; short enough for \
+         an emulator",
+        once,
+    )
+    .full_only(),
+    Scenario::new(
         "group_failover_network",
         "the primary is cut off from its standbys but not from its clients, and goes on acknowledging \
          for itself",
@@ -71,6 +78,12 @@ fn processes(stage: &Stage) -> Result<()> {
         fault_run.end()?;
     }
     Ok(())
+}
+
+fn once(stage: &Stage) -> Result<()> {
+    let fault_run = FaultRun::start(stage, group::plan(3))?;
+    fault_run.takeover("kill -9 of everything", Node::kill_server, Node::start)?;
+    fault_run.end()
 }
 
 /// After another has taken over.
