@@ -238,6 +238,9 @@ impl Leader {
                     },
                 );
             }
+        } else {
+            // The primary may not even have heard of the switchover, and its commits may be waiting for this leader.
+            self.transfer_if_partitioned(view, state, primary, outbox);
         }
     }
 
@@ -442,6 +445,18 @@ pub(crate) mod tests {
 
     #[test]
     fn a_leader_that_cannot_see_the_primary_transfers_leadership() {
+        transfers_leadership(None);
+    }
+
+    #[test]
+    fn leadership_is_also_transferred_during_a_switchover() {
+        transfers_leadership(Some(Switchover {
+            target: Some(node(2)),
+            fenced: None,
+        }));
+    }
+
+    fn transfers_leadership(switchover: Option<Switchover>) {
         let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
         let primary_state = PrimaryState::Confirmed {
             node: node(1),
@@ -449,7 +464,10 @@ pub(crate) mod tests {
         };
         with_view(&group, primary_state, &[], |view| {
             let mut leader = MemberView::new(node(2), Millis(0));
-            leader.state = Some(view.state.clone());
+            leader.state = Some(GroupState {
+                switchover,
+                ..view.state.clone()
+            });
             leader.peers = view.peers.clone();
             let mut task = Leader::default();
             let mut actions = |sees: PrimaryHealth, now: u64| {
