@@ -188,11 +188,11 @@ impl FailoverView<'_> {
         if !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
             return Ok(());
         }
-        // Each voter stopped granting before it reported, and any majority that granted includes one of them.
+        // Any majority that granted includes one of these voters.
         let mut voters: Vec<Millis> = self
             .state
             .voters()
-            .filter(|member| self.report(member.id.node).is_some())
+            .filter(|member| self.has_stopped_granting(member.id.node))
             .filter_map(|member| self.peers.get(&member.id.node))
             .map(|peer| peer.at.saturating_add(with_margin(peer.status.lease_left)))
             .collect();
@@ -209,6 +209,14 @@ impl FailoverView<'_> {
             return Err(Obstacle::Lease { until });
         }
         Ok(())
+    }
+
+    /// Whether a member grants the old primary no more leases. That holds once it knows the new epoch. Its report is
+    /// awaited nevertheless, since it may have the most WAL, unless it is out of order and may never detach.
+    fn has_stopped_granting(&self, node: NodeId) -> bool {
+        let knows_epoch = |peer: &PeerStatus| peer.status.epoch == self.state.epoch;
+        self.report(node).is_some()
+            || self.is_out_of_order(node) && self.peers.get(&node).is_some_and(knows_epoch)
     }
 
     /// The furthest position of the primary that any member knows.

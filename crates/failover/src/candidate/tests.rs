@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::health::PrimaryHealth;
+use crate::impairment::Impairment;
 use pg_ha_model::group::{GroupSettings, HistoryRow, MemberId, RaftRole, SyncPolicy};
 use pg_ha_model::{Epoch, PgTimestamp};
 
@@ -71,6 +72,40 @@ fn wal_on_a_later_timeline_counts_as_lag_in_full() {
     };
     assert!(allowed(1000));
     assert!(!allowed(2 << 20));
+}
+
+#[test]
+fn under_async_a_standby_that_cannot_detach_counts_once_it_knows_the_epoch() {
+    let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+    let obstacle = |stalled: bool, epoch: u64| {
+        with_view(&group, VACANT, &[], |view| {
+            let (mut state, mut peers) = (view.state.clone(), view.peers.clone());
+            state.coverage = vec![SyncRule::of(SyncPolicy::Async, node(1), &[], 0)];
+            let status = &mut peers.get_mut(&node(3)).unwrap().status;
+            (status.report, status.epoch.number) = (None, epoch);
+            let impairment = Impairment {
+                reason: "its walreceiver is stopped".to_owned(),
+                cannot_vote: false,
+                cannot_serve: false,
+                stalled,
+            };
+            let view = FailoverView {
+                state: &state,
+                peers: &peers,
+                now: Millis(6000),
+                impairments: &[(node(3), impairment)].into(),
+                ..*view
+            };
+            view.choose().err()
+        })
+    };
+    assert_eq!(obstacle(true, 2), None);
+    assert_eq!(
+        obstacle(true, 1),
+        Some(Obstacle::NoMajority),
+        "it may still grant"
+    );
+    assert_eq!(obstacle(false, 2), Some(Obstacle::NoMajority), "it will report");
 }
 
 /// Runs `test` on the view of a group whose first member is or was primary.
