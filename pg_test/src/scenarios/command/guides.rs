@@ -130,7 +130,12 @@ fn install(stage: &Stage) -> Result<()> {
         1,
         &holds("SELECT count(*) = 1 FROM orders WHERE item = 'from eu'"),
     )?;
-    hosts.until(4, "pg_ha status | grep 'No findings'")?;
+    // The clean system may have a minor release of PostgreSQL for which that one warning is right.
+    hosts.until(
+        4,
+        "pg_ha status | tee status; grep -q replicating status
+         ! grep '^!!' status | grep -v 'output_plugin_libraries after a minor upgrade'",
+    )?;
 
     let files = "find /var/lib/postgresql /etc/postgresql -type f | sort | xargs md5sum";
     let before = hosts.run(4, "root", &format!("pg_ctlcluster 15 main stop; {files}"))?;
