@@ -44,6 +44,8 @@ const LEFT_OUT: &[&str] = &[
     "insert-conflict-specconflict",
     // It loads a million rows.
     "multiple-row-versions",
+    // It creates a tablespace, which exists only in the group that creates it.
+    "tablespace-dependency-locking",
     // It terminates its own session.
     "temp-schema-cleanup",
 ];
