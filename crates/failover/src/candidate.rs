@@ -211,8 +211,8 @@ impl FailoverView<'_> {
         Ok(())
     }
 
-    /// Whether a member grants the old primary no more leases. That holds once it knows the new epoch. Its report is
-    /// awaited nevertheless, since it may have the most WAL, unless it is out of order and may never detach.
+    /// Whether a member has stopped granting leases to the old primary, which it does when it learns of the new epoch. A
+    /// healthy member counts only with its report, because it may have the most WAL. A stalled one may never report.
     fn has_stopped_granting(&self, node: NodeId) -> bool {
         let knows_epoch = |peer: &PeerStatus| peer.status.epoch == self.state.epoch;
         self.report(node).is_some()

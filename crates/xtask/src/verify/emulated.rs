@@ -16,8 +16,8 @@ use super::shipped;
 use crate::arm64::{self, Arm64};
 use crate::package::{self, Format, Options};
 
-/// The emulator translates the code of each new session anew, which takes seconds. A client that gave up as early as
-/// usual would open sessions faster than the server can start them.
+/// The factor for time limits. Starting a session under the emulator needs seconds. With its usual timeout, a client
+/// would reconnect faster than the server can start sessions.
 const SLOWDOWN: &str = "6";
 
 impl Run {
