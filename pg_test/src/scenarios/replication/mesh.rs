@@ -86,11 +86,12 @@ pub(crate) fn first_primary(cluster: &Cluster) -> Result<&Node> {
     })
 }
 
-/// One line per table: name, rows and checksum.
+/// One line per table: name, rows and checksum. Unlogged tables are left out, because each group has its own rows.
 fn contents(node: &Node) -> Result<String> {
     let query = "SELECT relation::text, xpath('//s/text()', query_to_xml(format(
                      'SELECT count(*) || '' '' || coalesce(sum(hashtext(t::text)), 0) AS s FROM %s t', relation),
-                     false, false, '')) FROM ha.tables ORDER BY 1";
+                     false, false, ''))
+                   FROM ha.tables JOIN pg_class c ON c.oid = relation WHERE c.relpersistence = 'p' ORDER BY 1";
     Ok(sql::show(&node.rows(query)?))
 }
 
