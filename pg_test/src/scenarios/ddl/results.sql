@@ -242,3 +242,9 @@ ALTER TABLE kept ADD plain regrole NOT NULL DEFAULT 'keeper'::text::regrole, ADD
 
 -- all show keeper | keeper
 SELECT plain::text, wrapped::text FROM kept
+
+-- n1
+ALTER TABLE kept ADD no_table regclass DEFAULT CASE WHEN now() IS NOT NULL THEN '-'::regclass END;
+
+-- all show -
+SELECT no_table::text FROM kept

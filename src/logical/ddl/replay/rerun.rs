@@ -447,7 +447,7 @@ fn constant(value: Option<&str>) -> *mut pg_sys::Node {
 }
 
 /// Like [`constant`], for a default. The server stores no constant of type `regrole` or `regdatabase`, so the value of
-/// an OID alias type is cast from text.
+/// an OID alias type is cast from text. `regclass` is the exception: its cast from text takes neither `-` nor a number.
 ///
 /// # Safety
 /// `type_name` is the column's, and stays valid as long as the result.
@@ -460,7 +460,8 @@ unsafe fn stored_constant(value: Option<&str>, type_name: *mut pg_sys::TypeName)
             cast.into_pg().cast()
         };
         let found = pg_sys::LookupTypeNameOid(null_mut(), type_name, true);
-        if found == pg_sys::InvalidOid || !datum::is_oid_alias(pg_sys::getBaseType(found)) {
+        let needs_cast = |base| base != pg_sys::REGCLASSOID && datum::is_oid_alias(base);
+        if found == pg_sys::InvalidOid || !needs_cast(pg_sys::getBaseType(found)) {
             return constant(value);
         }
         let text = pg_sys::makeTypeNameFromOid(pg_sys::TEXTOID, -1);
