@@ -248,3 +248,13 @@ ALTER TABLE kept ADD no_table regclass DEFAULT CASE WHEN now() IS NOT NULL THEN 
 
 -- all show -
 SELECT no_table::text FROM kept
+
+-- n1
+CREATE TABLE placed (
+    id int PRIMARY KEY CHECK (tableoid <> 0),
+    is_here bool GENERATED ALWAYS AS (tableoid = 'placed'::regclass) STORED
+);
+INSERT INTO placed VALUES (1);
+
+-- all show t
+SELECT is_here FROM placed

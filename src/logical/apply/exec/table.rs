@@ -197,6 +197,8 @@ impl OpenTable {
             let virtual_row =
                 || pg_sys::ExecInitExtraTupleSlot(estate, desc, &raw const pg_sys::TTSOpsVirtual);
             let new_row = virtual_row();
+            // Generated columns and checks may read `tableoid` before the row is stored.
+            (*new_row).tts_tableOid = target.oid;
             let search_row = if matches!(target.key, LookupKey::Full) {
                 virtual_row()
             } else {
