@@ -60,9 +60,14 @@ const SETTINGS: &[(&str, &str)] = &[("max_prepared_transactions", "10"), ("ha.se
 /// oracle is a server on which the extension is created, but which is no node.
 const CATALOG_FILES: &[&str] = &["type_sanity", "opr_sanity"];
 
-/// This file counts logins with an event trigger, which also fires for those of pg_ha and of the checks. It then drops the
-/// trigger's table, after which nobody can log in.
-const LEFT_OUT: &str = "event_trigger_login";
+const LEFT_OUT: &[&str] = &[
+    // Counts logins with an event trigger, which also fires for those of pg_ha and of the checks. It then drops the
+    // trigger's table, after which nobody can log in.
+    "event_trigger_login",
+    // These store composite values that the server itself cannot read, so no output plugin can decode their rows.
+    "attribute_version",
+    "rowtypes_alter",
+];
 
 /// The report and the transcripts, below the working directory.
 const LOGS: &str = "target/logs/postgresql_suite";
@@ -144,7 +149,7 @@ fn suite(stage: &Stage) -> Result<()> {
 fn select<'a>(schedule: &'a str, wanted: &'a str) -> Result<Vec<&'a str>> {
     let groups = schedule.lines().filter_map(|line| line.strip_prefix("test:"));
     let mut files: Vec<&str> = groups.flat_map(str::split_whitespace).collect();
-    files.retain(|file| *file != LEFT_OUT);
+    files.retain(|file| !LEFT_OUT.contains(file));
     let words = |text: &'a str| text.split([' ', ',']).filter(|word| !word.is_empty());
     let mut needed: BTreeSet<&str> = words(wanted).collect();
     if needed.is_empty() {
