@@ -53,8 +53,9 @@ const ISOLATION: Suite = Suite {
 
 /// These files list the objects of any extension that has event triggers, types or functions.
 const LISTS_OUR_OBJECTS: [&str; 3] = ["event_trigger", "opr_sanity", "type_sanity"];
-/// This one lists the locks of its session, among them those that our event triggers take on our tables.
-const LISTS_OUR_LOCKS: &str = "alter_table";
+/// These list the locks of their session, among them those on our tables. Our event triggers read those tables, and so
+/// does any statement after another session's DDL has invalidated our caches.
+const LISTS_OUR_LOCKS: [&str; 2] = ["alter_table", "tidscan"];
 
 /// What pg_regress sets in a database that it creates itself.
 const SETTINGS: [(&str, &str); 6] = [
@@ -146,7 +147,7 @@ fn result(directory: &Path, file: &str) -> Result<Vec<String>> {
     };
     Ok(String::from_utf8_lossy(&text)
         .lines()
-        .filter(|line| file != LISTS_OUR_LOCKS || !lists_locks(line))
+        .filter(|line| !LISTS_OUR_LOCKS.contains(&file) || !lists_locks(line))
         .map(str::to_owned)
         .collect())
 }
