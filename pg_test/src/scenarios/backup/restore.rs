@@ -71,6 +71,9 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     test.exec("ALTER TABLE t ADD PRIMARY KEY (id)")?;
     test.exec("SELECT ha.set_schema_mode('automatic')")?;
     let too_early = test.text("SELECT now()")?;
+    // The archive must grow only when this test switches the WAL, or it could reach a target that lay past its end.
+    test.exec("SELECT ha.parameter_set('archive_timeout', '1h')")?;
+    test.expect("SHOW archive_timeout", "1h")?;
     test.configure("NULL")?;
     test.backup()?;
     test.write(1)?;
@@ -107,7 +110,7 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     let is_current = "SELECT recoverable_to > (SELECT max(pg_xact_commit_timestamp(xmin)) - interval '1 ms' FROM t), \
                              recoverable_from = (SELECT min(finished_at) FROM ha.backups) FROM ha.status_archive";
     test.expect(is_current, "t | t")?;
-    // That is the sixth row's, unless archive_timeout has since archived a commit of a background worker.
+    // That is the sixth row's, unless a background worker has committed between it and the switch.
     let end = test.text("SELECT recoverable_to FROM ha.status_archive")?;
     let before_end = format!("SELECT count(*) FROM t WHERE pg_xact_commit_timestamp(xmin) <= '{end}'");
     test.expect_rows(&["--target-time", &end], test.text(&before_end)?.parse()?)?;
