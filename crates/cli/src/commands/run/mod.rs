@@ -49,7 +49,7 @@ use self::peers::SharedState;
 use self::volume::Volume;
 use crate::cluster::citus;
 use crate::host::{container, directory, machine};
-use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::interrupt;
 
 /// Runs the member until it is stopped. Returns false if `--check` finds it not ready.
@@ -200,8 +200,8 @@ fn supervise(
                     "the node was removed from its group, whose password has changed since; restarting the server",
                 );
                 postmaster.shut_down();
-                let file = volume.state.join(monitor::MEMBERSHIP_FILE);
-                std::fs::remove_file(&file).context(|| format!("could not remove \"{}\"", file.display()))?;
+                // The server may have heard of its removal meanwhile, and removed the file itself.
+                volume::remove_file(&volume.state.join(monitor::MEMBERSHIP_FILE))?;
                 postmaster = start_server(member, volume)?;
             }
             Err(_) => {}

@@ -287,13 +287,7 @@ impl Volume {
     }
 
     pub(super) fn end_set_up(&self) -> Result<()> {
-        let path = self.run_directory.join(UNFINISHED);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed
-                .and_then(|()| File::open(&self.run_directory)?.sync_all())
-                .context(|| format!("could not remove \"{}\"", path.display())),
-        }
+        remove_file(&self.run_directory.join(UNFINISHED))
     }
 }
 
@@ -313,9 +307,18 @@ fn finish_changes(member: &Member, data: &Path, run_directory: &Path) -> Result<
     }
 }
 
+/// Removes a file durably, if it exists.
+pub(super) fn remove_file(path: &Path) -> Result<()> {
+    finish_removal(path, fs::remove_file(path))
+}
+
 /// Removes a directory durably, if it exists.
 pub(super) fn remove_tree(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
+    finish_removal(path, fs::remove_dir_all(path))
+}
+
+fn finish_removal(path: &Path, outcome: std::io::Result<()>) -> Result<()> {
+    match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed
             .and_then(|()| File::open(path.parent().unwrap_or(path))?.sync_all())
@@ -391,4 +394,22 @@ fn make_private(path: &Path, depth: u32) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_gone_counts_as_removed_and_other_errors_do_not() {
+        let directory = std::env::temp_dir().join(format!("pg_ha_volume_{}", std::process::id()));
+        let file = directory.join("member");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(&file, "").unwrap();
+        remove_file(&file).unwrap();
+        assert!(!file.exists());
+        remove_file(&file).unwrap();
+        assert!(remove_file(&directory).is_err());
+        remove_tree(&directory).unwrap();
+    }
 }
