@@ -77,6 +77,12 @@ fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
 
     user.crash("n3")?;
     await_verdict(&user, &["switchover", "n3"], 1, "is \"unreachable\"")?;
+    // A primary of 0.4.0 that has not noticed the crash would stop, and n2 would take over.
+    user.wait_for_value(
+        &admin,
+        "SELECT state FROM ha.status WHERE node_name = 'n3'",
+        "unreachable",
+    )?;
     refused(&mut user.on("n1", &["switchover", "n3"])?, 1, "\"n3\"")?;
     user.crash("n1")?;
     await_verdict(&user, &["promote"], 1, "No primary works")?;
