@@ -77,9 +77,11 @@ fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
 
     user.crash("n3")?;
     await_verdict(&user, &["switchover", "n3"], 1, "is \"unreachable\"")?;
-    // Release 0.4.0 trusts a member's last report for one lease. It would stop the primary, and n2 would take over.
-    let is_expired = "SELECT last_seen < now() - interval '3 s' FROM ha.status WHERE node_name = 'n3'";
-    user.wait_for_value(&admin, is_expired, "t")?;
+    if release.is_some() {
+        // Release 0.4.0 trusts a member's last report for one lease. It would stop the primary, and n2 would take over.
+        let is_expired = "SELECT last_seen < now() - interval '3 s' FROM ha.status WHERE node_name = 'n3'";
+        user.wait_for_value(&admin, is_expired, "t")?;
+    }
     refused(&mut user.on("n1", &["switchover", "n3"])?, 1, "\"n3\"")?;
     user.crash("n1")?;
     await_verdict(&user, &["promote"], 1, "No primary works")?;
