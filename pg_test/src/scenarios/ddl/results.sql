@@ -250,11 +250,11 @@ ALTER TABLE kept ADD no_table regclass DEFAULT CASE WHEN now() IS NOT NULL THEN 
 SELECT no_table::text FROM kept
 
 -- n1
-CREATE TABLE placed (
+CREATE TABLE own_oid (
     id int PRIMARY KEY CHECK (tableoid <> 0),
-    is_here bool GENERATED ALWAYS AS (tableoid = 'placed'::regclass) STORED
+    is_here bool GENERATED ALWAYS AS (tableoid = 'own_oid'::regclass) STORED
 );
-INSERT INTO placed VALUES (1);
+INSERT INTO own_oid VALUES (1);
 
 -- all show t
-SELECT is_here FROM placed
+SELECT is_here FROM own_oid
