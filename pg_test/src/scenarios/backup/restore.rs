@@ -66,14 +66,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
-    let test = Backed::start(stage, driver, plan(2))?;
+    // The archive must grow only when this test switches the WAL, or it could reach a target that lay past its end.
+    // Autovacuum alone fills a segment of this size.
+    let plan = plan(2).with("archive_timeout", "1h").with("autovacuum", "off");
+    let test = Backed::start(stage, driver, plan)?;
     // Neither the verification nor the restored server may try to replicate DDL.
     test.exec("ALTER TABLE t ADD PRIMARY KEY (id)")?;
     test.exec("SELECT ha.set_schema_mode('automatic')")?;
     let too_early = test.text("SELECT now()")?;
-    // The archive must grow only when this test switches the WAL, or it could reach a target that lay past its end.
-    test.exec("SELECT ha.parameter_set('archive_timeout', '1h')")?;
-    test.expect("SHOW archive_timeout", "1h")?;
     test.configure("NULL")?;
     test.backup()?;
     test.write(1)?;
