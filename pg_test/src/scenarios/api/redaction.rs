@@ -143,7 +143,7 @@ fn workers(stage: &Stage) -> Result<()> {
     // An error without data stays whole.
     two.kill_server()?;
     one.eventually(
-        "SELECT last_error ~ 'could not connect' FROM ha.status_subscriptions",
+        "SELECT last_error ~ 'Connection refused' FROM ha.status_subscriptions",
         "t",
     )?;
     watcher_learns(
