@@ -104,6 +104,8 @@ impl<'c> Pair<'c> {
 
 fn plan() -> Plan {
     Plan::nodes(2)
+        // Only the applier looks ahead. On a loaded machine it would pass a backlog to writers.
+        .with("ha.apply_workers", "1")
         .with("log_min_messages", "debug1")
         .with("autovacuum", "off")
         .with("fsync", "off")
