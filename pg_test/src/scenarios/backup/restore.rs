@@ -67,7 +67,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     // The archive must grow only when this test switches the WAL, or it could reach a target that lay past its end.
-    // Autovacuum alone fills a segment of this size.
+    // The tests' WAL segments are small enough for autovacuum to fill one.
     let plan = plan(2).with("archive_timeout", "1h").with("autovacuum", "off");
     let test = Backed::start(stage, driver, plan)?;
     // Neither the verification nor the restored server may try to replicate DDL.

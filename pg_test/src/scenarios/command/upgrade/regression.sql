@@ -16,7 +16,7 @@ DROP TABLE gtest_normal_child, gtest_normal_child2;
 ALTER TABLE gtestxx_4 NO INHERIT gtest1;
 -- Only pg_upgrade needs this, since it keeps the stored form.
 ALTER TABLE tab_core_types DROP aclitem;
--- Its rows test a fix of SP-GiST that the new server's minor release may lack.
+-- Filling this index needs a fix of SP-GiST that the new server's minor release may lack.
 DROP INDEX IF EXISTS spgist_quad_fp_idx;
 -- A join refreshes these, and pg_upgrade does not.
 DO $$
