@@ -103,7 +103,7 @@ pub(super) fn strings<'a>(cells: impl IntoIterator<Item = &'a str>) -> Vec<Strin
 }
 
 pub(super) struct Report {
-    /// The date and the machine.
+    /// The date, the version of pg_ha and the machine.
     footer: String,
     writes: bool,
 }
@@ -111,7 +111,8 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn new(version: &str, writes: bool) -> Result<Self> {
         let date = process::trimmed_output(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
-        let footer = format!("{date}: {}", machine(version)?);
+        let release = env!("CARGO_PKG_VERSION");
+        let footer = format!("{date}, pg_ha {release}: {}", machine(version)?);
         say!("{footer}");
         Ok(Self { footer, writes })
     }
