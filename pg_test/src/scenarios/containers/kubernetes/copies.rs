@@ -86,7 +86,7 @@ pub(super) fn in_another_namespace(stage: &Stage) -> Result<()> {
         ensure!(copy.service("rw")?.connect().is_err(), "the copy takes clients");
         copy.only_helm("upgrade", &[CHART, "--reuse-values", "--set", "detach=true"])?;
         // Kubernetes has begun to back off from them.
-        copy.kubectl(&["delete", "pods", "--selector=app.kubernetes.io/component=data"])?;
+        copy.delete_pods(&copy.pods()?)?;
         copy.await_members(3)?;
 
         let service = copy.service("rw")?;

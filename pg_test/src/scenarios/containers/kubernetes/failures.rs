@@ -18,7 +18,7 @@ pub(super) fn lost_pods(stage: &Stage) -> Result<()> {
         release.await_members(3)?;
         let load = Load::start(stage, &release)?;
 
-        cluster.kubectl(&["delete", "pod", &release.primary()?.name])?;
+        release.delete_pods(&[release.primary()?])?;
         load.check("the primary's pod is deleted", Event::Planned, 3)?;
 
         release.kill(&release.primary()?)?;
@@ -32,7 +32,7 @@ pub(super) fn lost_pods(stage: &Stage) -> Result<()> {
         lose_volume_in_partition(&release, &load)?;
         let before = load.check("pod 0 loses its volume and reaches no peer", Event::Unplanned, 3)?;
 
-        cluster.kubectl(&["delete", "pods", "--all"])?;
+        release.delete_pods(&before)?;
         let after = load.check("all pods are deleted", Event::Unplanned, 3)?;
         let is_new = |pod: &Pod| before.iter().all(|old| old.address != pod.address);
         ensure!(after.iter().all(is_new), "an address was used again: {after:?}");

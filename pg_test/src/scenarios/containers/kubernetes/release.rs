@@ -254,14 +254,34 @@ impl<'a> Release<'a> {
     pub(super) fn break_member(&self, pod: &str) -> Result<()> {
         let script = "echo 'work_mem = much' >>\"$PGDATA/postgresql.conf\"";
         self.kubectl(&["exec", pod, "--", "bash", "-c", script])?;
-        self.kubectl(&["delete", "pod", pod])?;
+        self.delete_pods(&[self.pod(pod)?])?;
         self.await_log(pod, "the configuration is invalid")
+    }
+
+    /// Deletes pods, and waits until they are gone. kubectl's own wait can miss that a pod was replaced by one of the
+    /// same name, and then never ends.
+    pub(super) fn delete_pods(&self, pods: &[Pod]) -> Result<()> {
+        let mut words = vec!["delete", "pods", "--wait=false"];
+        words.extend(pods.iter().map(|pod| pod.name.as_str()));
+        self.kubectl(&words)?;
+        eventually("the deleted pods are gone", || {
+            let mut left = self.pods()?;
+            left.retain(|pod| pods.iter().any(|deleted| deleted.uid == pod.uid));
+            Ok(Probe::when(left.is_empty(), format!("{left:?}")))
+        })
     }
 
     /// Kills the pod's processes, and deletes it without grace.
     pub(super) fn kill(&self, pod: &Pod) -> Result<()> {
         self.cluster.kill_container(&pod.container)?;
-        self.kubectl(&["delete", "pod", &pod.name, "--grace-period=0", "--force"])
-            .map(drop)
+        self.kubectl(&[
+            "delete",
+            "pod",
+            &pod.name,
+            "--grace-period=0",
+            "--force",
+            "--wait=false",
+        ])
+        .map(drop)
     }
 }

@@ -69,7 +69,7 @@ pub(super) fn with_a_member_down(stage: &Stage) -> Result<()> {
         load.await_progress()?;
 
         upgrade("settings.work_mem=8MB,updateStrategy=OnDelete")?;
-        release.kubectl(&["delete", "pod", "db-0"])?;
+        release.delete_pods(&[release.pod("db-0")?])?;
         let after = load.check("an upgrade repairs db-0", Event::Planned, 3)?;
         ensure!(
             after[1..] == before[1..],
