@@ -11,6 +11,7 @@ mod arguments;
 mod backup;
 mod cluster;
 mod compare;
+mod conflicts;
 mod consistency;
 mod copy;
 mod cpu;
@@ -29,6 +30,7 @@ mod large;
 mod latency;
 mod managed;
 mod memory;
+mod merge;
 mod mesh;
 mod multi_master;
 mod overhead;
@@ -49,6 +51,7 @@ mod size;
 mod soak;
 mod traffic;
 mod usage;
+mod wal;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -76,7 +79,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 27] = [
+const STANDALONE: [(&str, Part); 29] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -91,6 +94,8 @@ const STANDALONE: [(&str, Part); 27] = [
     ("idle", |site, _| {
         idle::run(site.prefix, site.user, site.directory)
     }),
+    ("conflicts", |site, _| conflicts::run(site)),
+    ("merge", |site, _| merge::run(site)),
     ("parallel", |site, _| parallel::run(site)),
     ("router", |site, _| router::run(site)),
     ("logins", |site, _| router::logins::run(site)),

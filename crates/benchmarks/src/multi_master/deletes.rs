@@ -1,18 +1,11 @@
 //! The cost of single-row deletes outside the session: WAL on the writing node, and CPU of the workers that apply them.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use testkit::instance::Instance;
 
 use super::{COLUMNS, Row, insert, one_by_one};
 use crate::kind::Kind;
 use crate::mesh::Mesh;
-use crate::{DATABASE, Site, usage};
-
-/// Background work on the deletes has ended when a pause this long adds less WAL than a page.
-const QUIET_TIME: Duration = Duration::from_millis(300);
-const PAGE: f64 = 8192.0;
+use crate::{DATABASE, Site, usage, wal};
 
 pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
     let rows = site.size(30_000);
@@ -54,12 +47,12 @@ pub(super) fn after_checkpoint(site: &Site<'_>) -> Result<Vec<Row>> {
             writer.sql(DATABASE, &insert("t", first, DELETES))?;
             mesh.settle()?;
             writer.sql(DATABASE, "CHECKPOINT")?;
-            let before = wal_position(writer)?;
+            let before = wal::position(writer)?;
             writer.sql(
                 DATABASE,
                 &one_by_one("DELETE FROM t WHERE id = i", first, DELETES),
             )?;
-            Ok([(wal_position(writer)? - before) / DELETES as f64])
+            Ok([(wal::position(writer)? - before) / DELETES as f64])
         })?;
         let work =
             format!("WAL of {DELETES} single-row deletes after a checkpoint, beside {words} tombstones");
@@ -76,7 +69,7 @@ fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
         node.sql(DATABASE, "VACUUM ANALYZE t")?;
     }
     mesh.enable(1, false)?;
-    let before = wal_position(writer)?;
+    let before = wal::position(writer)?;
     writer.sql(DATABASE, &one_by_one("DELETE FROM t WHERE id = i", first, rows))?;
     (2..mesh.nodes.len()).try_for_each(|node| mesh.catch_up(node))?;
     let mut seconds = 0.0;
@@ -84,31 +77,13 @@ fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
         mesh.enable(1, true)?;
         mesh.catch_up(1)?;
         seconds = mesh.stream_age(1)?;
-        quiet_wal_position(&mesh.nodes[1]).map(drop)
+        wal::quiet_position(&mesh.nodes[1]).map(drop)
     })?;
-    let wal = quiet_wal_position(writer)? - before;
+    let wal = wal::quiet_position(writer)? - before;
     mesh.check_all("SELECT count(*) FROM t")?;
     Ok([
         wal / rows as f64,
         used.seconds * 1e6 / rows as f64,
         rows as f64 / seconds,
     ])
-}
-
-fn wal_position(server: &Instance) -> Result<f64> {
-    Ok(server
-        .sql(DATABASE, "SELECT pg_current_wal_insert_lsn() - '0/0'")?
-        .parse()?)
-}
-
-fn quiet_wal_position(server: &Instance) -> Result<f64> {
-    let mut position = wal_position(server)?;
-    for _ in 0..100 {
-        std::thread::sleep(QUIET_TIME);
-        let earlier = std::mem::replace(&mut position, wal_position(server)?);
-        if position - earlier < PAGE {
-            return Ok(position);
-        }
-    }
-    anyhow::bail!("{} does not stop writing WAL", server.name)
 }

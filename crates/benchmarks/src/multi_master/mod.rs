@@ -34,7 +34,7 @@ pub(super) const COPY_MANY: &str = "copy_many";
 const GROWTH: &str = "growth";
 
 /// The columns of the tables in all measurements.
-const COLUMNS: &str = "(id bigint PRIMARY KEY, part integer NOT NULL, filler text)";
+pub(super) const COLUMNS: &str = "(id bigint PRIMARY KEY, part integer NOT NULL, filler text)";
 
 const PREFACE: &str = "`cargo bench-peers --parts multi_master`: medians of rounds in which pg_ha and its peer alternate, with \
     `fsync` on.";
@@ -109,13 +109,13 @@ fn isolated<T>(
 }
 
 /// Inserts the keys from `first` on in one statement.
-fn insert(table: &str, first: usize, rows: usize) -> String {
+pub(super) fn insert(table: &str, first: usize, rows: usize) -> String {
     let last = first + rows - 1;
     format!("INSERT INTO {table} SELECT i, 0, repeat('x', 40) FROM generate_series({first}, {last}) i")
 }
 
 /// Runs `statement` for each `i` from `first` on, in a transaction of its own. The WAL is that of synchronous commits.
-fn one_by_one(statement: &str, first: usize, rows: usize) -> String {
+pub(super) fn one_by_one(statement: &str, first: usize, rows: usize) -> String {
     format!(
         "DO $$ BEGIN PERFORM set_config('synchronous_commit', 'off', false); \
          FOR i IN {first}..{} LOOP {statement}; COMMIT; END LOOP; END $$",
