@@ -24,3 +24,8 @@ pgrx::extension_sql_file!(
     name = "v0_5_0",
     requires = ["v0_4_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.5.0--0.6.0.sql",
+    name = "v0_6_0",
+    requires = ["v0_5_0"]
+);
