@@ -1,6 +1,6 @@
 //! Injection points: named places at which a scenario pauses a process or makes it fail, to force a race.
 //!
-//! Only a build with the feature `injection_points` has them. docs/internals/injection-points.md describes their files.
+//! Only a build with the feature `injection_points` has them. docs/internals/testing.md describes their files.
 
 /// Marks an injection point. Without the feature it leaves nothing, not even its name.
 macro_rules! point {

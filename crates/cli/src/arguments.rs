@@ -385,11 +385,7 @@ mod tests {
 
     #[test]
     fn the_reference_page_has_every_subcommand_and_option() {
-        let page = concat!(
-            include_str!("../../../docs/reference/command.md"),
-            include_str!("../../../docs/reference/command-automation.md"),
-            include_str!("../../../docs/reference/command-sharding.md")
-        );
+        let page = include_str!("../../../docs/reference/command.md");
         for command in Arguments::command()
             .get_subcommands()
             .filter(|command| !command.is_hide_set())

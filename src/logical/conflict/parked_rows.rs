@@ -1,7 +1,7 @@
 //! Parked rows: storage in `ha.waiting_row_entries`, accessed without the executor, like tombstones.
 //!
 //! A row is parked while a newer row holds one of its values in a secondary unique or exclusion constraint (see
-//! docs/internals/parked-rows.md). Its values are stored as text with their column names, so that the table can be
+//! docs/internals/conflicts.md). Its values are stored as text with their column names, so that the table can be
 //! altered meanwhile.
 //!
 //! A row is in its table, parked, or absent. A transaction that parks or unparks a row holds [`lock`] exclusively until

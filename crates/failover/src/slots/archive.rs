@@ -3,7 +3,7 @@
 //!
 //! PostgreSQL marks every file that a standby receives as archived. So the primary reports how far the archive really is
 //! (the [`Watermark`]), standbys retain WAL from there, and a promoted standby queues these *inherited* files for its own
-//! archiver. [`Tracker::step`] is that policy; `docs/internals/archive.md` explains it.
+//! archiver. [`Tracker::step`] is that policy; `docs/internals/backups.md` explains it.
 
 pub mod command;
 mod file;

@@ -1,4 +1,5 @@
-//! Checks of all Markdown files: relative links, their anchors, and page sizes. External links are not followed.
+//! Checks of all Markdown files: relative links, their anchors, the source files that they name, and page sizes.
+//! External links are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,8 +8,21 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, Result};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
-const README_LIMIT: usize = 6 * 1024;
-const PAGE_LIMIT: usize = 12 * 1024;
+const README_LIMIT: usize = 7_000;
+const PAGE_LIMIT: usize = 28_000;
+
+/// Inline code that begins with one of these is a path in the repository.
+const SOURCE_DIRECTORIES: &[&str] = &[
+    ".github/",
+    "build/",
+    "crates/",
+    "docs/",
+    "monitoring/",
+    "packaging/",
+    "pg_test/",
+    "sql/",
+    "src/",
+];
 
 #[derive(Debug, Default)]
 struct Page {
@@ -16,30 +30,39 @@ struct Page {
     anchors: BTreeSet<String>,
     /// Line number and destination.
     links: Vec<(usize, String)>,
+    /// Line number and text of each piece of inline code.
+    code: Vec<(usize, String)>,
 }
 
 /// Returns one line per problem, as `path:line: message`.
 pub(crate) fn check(repository: &Path) -> Result<Vec<String>> {
+    let mut paths = BTreeSet::new();
+    list(repository, Path::new(""), &mut paths)?;
     let mut pages = BTreeMap::new();
-    read_pages(repository, Path::new(""), &mut pages)?;
-    Ok(problems(&pages, &|path| repository.join(path).exists()))
+    for path in &paths {
+        if path.extension().is_some_and(|extension| extension == "md") {
+            let text = fs::read_to_string(repository.join(path))
+                .with_context(|| format!("could not read {}", path.display()))?;
+            pages.insert(path.clone(), parse(&text));
+        }
+    }
+    Ok(problems(&pages, &paths))
 }
 
-fn read_pages(repository: &Path, directory: &Path, pages: &mut BTreeMap<PathBuf, Page>) -> Result<()> {
+/// Collects the files and directories below `directory`, without build products.
+fn list(repository: &Path, directory: &Path, paths: &mut BTreeSet<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(repository.join(directory))? {
         let entry = entry?;
         let name = entry.file_name();
         let path = directory.join(&name);
-        if entry.file_type()?.is_dir() {
-            // Cargo marks a target directory of any name with CACHEDIR.TAG.
-            if name != ".git" && name != "target" && !entry.path().join("CACHEDIR.TAG").exists() {
-                read_pages(repository, &path, pages)?;
-            }
-        } else if path.extension().is_some_and(|extension| extension == "md") {
-            let text = fs::read_to_string(entry.path())
-                .with_context(|| format!("could not read {}", path.display()))?;
-            pages.insert(path, parse(&text));
+        // Cargo marks a target directory of any name with CACHEDIR.TAG.
+        if name == ".git" || name == "target" || entry.path().join("CACHEDIR.TAG").exists() {
+            continue;
         }
+        if entry.file_type()?.is_dir() {
+            list(repository, &path, paths)?;
+        }
+        paths.insert(path);
     }
     Ok(())
 }
@@ -50,10 +73,15 @@ fn parse(text: &str) -> Page {
         ..Page::default()
     };
     let mut heading = String::new();
+    let line_of = |offset: usize| text[..offset].matches('\n').count() + 1;
     for (event, range) in Parser::new_ext(text, Options::ENABLE_TABLES).into_offset_iter() {
         match event {
             Event::Start(Tag::Heading { .. }) => heading.clear(),
-            Event::Text(words) | Event::Code(words) => heading.push_str(&words),
+            Event::Text(words) => heading.push_str(&words),
+            Event::Code(words) => {
+                heading.push_str(&words);
+                page.code.push((line_of(range.start), words.into_string()));
+            }
             Event::End(TagEnd::Heading(_)) => {
                 // GitHub numbers the anchors of repeated headings.
                 let base = slug(&heading);
@@ -72,8 +100,7 @@ fn parse(text: &str) -> Page {
                     dest_url, link_type, ..
                 },
             ) if link_type != pulldown_cmark::LinkType::Email => {
-                let line = text[..range.start].matches('\n').count() + 1;
-                page.links.push((line, dest_url.into_string()));
+                page.links.push((line_of(range.start), dest_url.into_string()));
             }
             _ => {}
         }
@@ -92,12 +119,12 @@ fn slug(heading: &str) -> String {
         .collect()
 }
 
-fn problems(pages: &BTreeMap<PathBuf, Page>, exists: &dyn Fn(&Path) -> bool) -> Vec<String> {
+fn problems(pages: &BTreeMap<PathBuf, Page>, paths: &BTreeSet<PathBuf>) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, page) in pages {
-        if let Some(limit) = size_limit(path).filter(|limit| page.size > *limit) {
+        if let Some(limit) = size_limit(path).filter(|limit| page.size >= *limit) {
             problems.push(format!(
-                "{}:1: has {} bytes, more than the limit of {limit}; split it by topic",
+                "{}:1: has {} bytes, and must have fewer than {limit}; shorten it, or split it by task",
                 path.display(),
                 page.size
             ));
@@ -107,7 +134,7 @@ fn problems(pages: &BTreeMap<PathBuf, Page>, exists: &dyn Fn(&Path) -> bool) -> 
             if file.contains(':') {
                 continue;
             }
-            let problem = match resolve(path, file).filter(|target| exists(target)) {
+            let problem = match resolve(path, file).filter(|target| paths.contains(target)) {
                 None => "a file that does not exist",
                 Some(target) => match pages.get(&target) {
                     Some(linked) if !anchor.is_empty() && !linked.anchors.contains(anchor) => {
@@ -121,8 +148,32 @@ fn problems(pages: &BTreeMap<PathBuf, Page>, exists: &dyn Fn(&Path) -> bool) -> 
                 path.display()
             ));
         }
+        for (line, code) in page
+            .code
+            .iter()
+            .filter(|(_, code)| names_missing_source(code, paths))
+        {
+            problems.push(format!(
+                "{}:{line}: \"{code}\" names a file that does not exist",
+                path.display()
+            ));
+        }
     }
     problems
+}
+
+/// A path from the repository's root must exist. Any other name of a Rust file must be the end of some file's path.
+fn names_missing_source(code: &str, paths: &BTreeSet<PathBuf>) -> bool {
+    let is_command_or_pattern = code.contains([' ', '<', '*']);
+    let path = Path::new(code);
+    if is_command_or_pattern {
+        false
+    } else if SOURCE_DIRECTORIES.iter().any(|start| code.starts_with(start)) {
+        !paths.contains(path)
+    } else {
+        path.extension().is_some_and(|extension| extension == "rs")
+            && !paths.iter().any(|known| known.ends_with(path))
+    }
 }
 
 fn size_limit(path: &Path) -> Option<usize> {
@@ -130,7 +181,7 @@ fn size_limit(path: &Path) -> Option<usize> {
         Some(README_LIMIT)
     } else {
         // These are searched rather than read from top to bottom.
-        let is_exempt = path.starts_with("docs/reference") || path == Path::new("CHANGELOG.md");
+        let is_exempt = path.starts_with("docs/reference/sql") || path == Path::new("CHANGELOG.md");
         (!is_exempt).then_some(PAGE_LIMIT)
     }
 }
@@ -161,7 +212,7 @@ mod tests {
             .iter()
             .map(|(path, text)| (PathBuf::from(path), parse(text)))
             .collect();
-        problems(&pages, &|path| pages.contains_key(path))
+        problems(&pages, &pages.keys().cloned().collect())
     }
 
     #[test]
@@ -185,13 +236,28 @@ mod tests {
     }
 
     #[test]
-    fn only_reference_pages_may_be_long() {
+    fn source_files_that_are_gone_are_reported() {
+        let page = "`src/ddl/replay.rs` `ddl/replay.rs` `replay.rs` `src/<subject>/` `pg_wal/status`\n\
+                    `src/replay.rs`\n`play.rs`\n`crates/gone/`\n```\nsrc/example.rs\n```";
+        assert_eq!(
+            checked(&[("a.md", page), ("src/ddl/replay.rs", "")]),
+            [
+                "a.md:2: \"src/replay.rs\" names a file that does not exist",
+                "a.md:3: \"play.rs\" names a file that does not exist",
+                "a.md:4: \"crates/gone/\" names a file that does not exist"
+            ]
+        );
+    }
+
+    #[test]
+    fn only_the_sql_reference_and_the_changelog_may_be_long() {
         let problems = |path, size| checked(&[(path, &"x".repeat(size))]).len();
-        assert_eq!(problems("README.md", README_LIMIT), 0);
-        assert_eq!(problems("README.md", README_LIMIT + 1), 1);
-        assert_eq!(problems("docs/a.md", PAGE_LIMIT), 0);
-        assert_eq!(problems("docs/a.md", PAGE_LIMIT + 1), 1);
-        assert_eq!(problems("docs/reference/a.md", PAGE_LIMIT + 1), 0);
-        assert_eq!(problems("CHANGELOG.md", PAGE_LIMIT + 1), 0);
+        assert_eq!(problems("README.md", README_LIMIT - 1), 0);
+        assert_eq!(problems("README.md", README_LIMIT), 1);
+        assert_eq!(problems("docs/a.md", PAGE_LIMIT - 1), 0);
+        assert_eq!(problems("docs/a.md", PAGE_LIMIT), 1);
+        assert_eq!(problems("docs/reference/a.md", PAGE_LIMIT), 1);
+        assert_eq!(problems("docs/reference/sql/a.md", PAGE_LIMIT), 0);
+        assert_eq!(problems("CHANGELOG.md", PAGE_LIMIT), 0);
     }
 }

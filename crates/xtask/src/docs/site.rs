@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use devkit::{apt, layout, process};
-use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+use pulldown_cmark::{Event, HeadingLevel, Parser, Tag, TagEnd};
 use serde_json::{Value, json};
 
 const CONTENTS: &str = "docs/index.md";
@@ -22,17 +22,23 @@ const OTHER_FILES: &[&str] = &[
     "monitoring",
 ];
 
-/// A subject, with the title and the path of each of its pages.
-type Section = (String, Vec<(String, String)>);
+/// A page in the table of contents.
+#[derive(Debug)]
+struct Entry {
+    part: String,
+    /// Empty if the page stands directly under its part.
+    subject: String,
+    title: String,
+    path: String,
+}
 
 pub(crate) const PACKAGES: &[&str] = &["mkdocs", "mkdocs-material"];
 
 /// The pages that the table of contents lacks, each as a sentence.
 pub(crate) fn unlisted_pages(repository: &Path) -> Result<Vec<String>> {
-    let sections = sections(&fs::read_to_string(repository.join(CONTENTS))?);
+    let entries = entries(&fs::read_to_string(repository.join(CONTENTS))?);
     let is_listed = |page: &str| {
-        let mut listed = sections.iter().flat_map(|(_, pages)| pages);
-        page == "README.md" || page == CONTENTS || listed.any(|(_, path)| path == page)
+        page == "README.md" || page == CONTENTS || entries.iter().any(|entry| entry.path == page)
     };
     let mut files = files(repository)?;
     files.retain(|file| file.ends_with(".md") && !is_listed(file));
@@ -66,11 +72,11 @@ pub(crate) fn build() -> Result<PathBuf> {
         fs::create_dir_all(to.parent().context("a file needs a directory")?)?;
         fs::copy(repository.join(&file), to).with_context(|| format!("could not copy {file}"))?;
     }
-    let sections = sections(&fs::read_to_string(repository.join(CONTENTS))?);
+    let entries = entries(&fs::read_to_string(repository.join(CONTENTS))?);
     let site = layout::target(Some("site"));
     // JSON is YAML too.
     let configuration = work.join("mkdocs.yml");
-    fs::write(&configuration, settings(&sections, &site).to_string())?;
+    fs::write(&configuration, settings(&entries, &site).to_string())?;
     // Debian's program, which finds Debian's theme whatever other Python is on the path.
     let mut mkdocs = Command::new("/usr/bin/mkdocs");
     process::trimmed_output(
@@ -81,11 +87,7 @@ pub(crate) fn build() -> Result<PathBuf> {
     Ok(site.join("index.html"))
 }
 
-fn settings(sections: &[Section], site: &Path) -> Value {
-    let section = |(subject, pages): &Section| {
-        let pages: Vec<Value> = pages.iter().map(|(title, path)| json!({ title: path })).collect();
-        json!({ subject: pages })
-    };
+fn settings(entries: &[Entry], site: &Path) -> Value {
     let first = [
         json!({ "Overview": "README.md" }),
         json!({ "Contents": CONTENTS }),
@@ -96,46 +98,64 @@ fn settings(sections: &[Section], site: &Path) -> Value {
         "site_dir": site,
         // Links must also work without a web server.
         "use_directory_urls": false,
-        "nav": first.into_iter().chain(sections.iter().map(section)).collect::<Vec<_>>(),
+        "nav": first.into_iter().chain(navigation(entries)).collect::<Vec<_>>(),
         // Without `font`, the pages load nothing from other hosts.
         "theme": { "name": "material", "font": false, "features": ["search.highlight"] },
         "markdown_extensions": ["tables", "pymdownx.superfences", "pymdownx.highlight", { "toc": { "permalink": true } }],
     })
 }
 
-/// Reads the links in the tables of the contents. A row's subject is its first cell, or the heading above if that cell is
-/// a link itself.
-fn sections(contents: &str) -> Vec<Section> {
-    let mut sections: Vec<Section> = Vec::new();
-    let (mut text, mut heading, mut target) = (String::new(), String::new(), String::new());
-    // None outside a row; empty in its first cell.
-    let mut subject: Option<String> = None;
-    for event in Parser::new_ext(contents, Options::ENABLE_TABLES) {
+/// The parts, each with its own pages and its subjects.
+fn navigation(entries: &[Entry]) -> Vec<Value> {
+    let page = |entry: &Entry| json!({ &entry.title: entry.path });
+    let subject = |pages: &[Entry]| -> Vec<Value> {
+        let links: Vec<Value> = pages.iter().map(page).collect();
+        match pages.first() {
+            Some(first) if !first.subject.is_empty() => vec![json!({ &first.subject: links })],
+            _ => links,
+        }
+    };
+    let part = |pages: &[Entry]| {
+        let subjects = pages.chunk_by(|one, next| one.subject == next.subject);
+        Some(json!({ &pages.first()?.part: subjects.flat_map(subject).collect::<Vec<_>>() }))
+    };
+    entries
+        .chunk_by(|one, next| one.part == next.part)
+        .filter_map(part)
+        .collect()
+}
+
+/// Reads the first link of each list item. Headings of the second level name parts, and those of the third subjects.
+fn entries(contents: &str) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    let [mut text, mut part, mut subject, mut target] = [const { String::new() }; 4];
+    let mut item_needs_link = false;
+    for event in Parser::new(contents) {
         match event {
-            Event::Start(Tag::TableRow) => subject = Some(String::new()),
-            Event::End(TagEnd::TableRow) => subject = None,
-            Event::Start(Tag::Heading { .. } | Tag::TableCell) => text.clear(),
+            Event::Start(Tag::Item) => item_needs_link = true,
+            Event::End(TagEnd::Item) => item_needs_link = false,
+            Event::Start(Tag::Heading { .. }) => text.clear(),
             Event::Start(Tag::Link { dest_url, .. }) => {
                 (text, target) = (String::new(), dest_url.into_string())
             }
             Event::Text(words) | Event::Code(words) => text.push_str(&words),
-            Event::End(TagEnd::Heading(_)) => heading.clone_from(&text),
-            Event::End(TagEnd::TableCell) if subject.as_deref() == Some("") => subject = Some(text.clone()),
-            Event::End(TagEnd::Link) => {
-                let Some(subject) = &subject else { continue };
-                let subject = if subject.is_empty() { &heading } else { subject };
-                let path = target
-                    .strip_prefix("../")
-                    .map_or_else(|| format!("docs/{target}"), str::to_owned);
-                match sections.last_mut().filter(|(last, _)| last == subject) {
-                    Some((_, pages)) => pages.push((text.clone(), path)),
-                    None => sections.push((subject.clone(), vec![(text.clone(), path)])),
-                }
+            Event::End(TagEnd::Heading(HeadingLevel::H2)) => (part, subject) = (text.clone(), String::new()),
+            Event::End(TagEnd::Heading(HeadingLevel::H3)) => subject.clone_from(&text),
+            Event::End(TagEnd::Link) if item_needs_link => {
+                item_needs_link = false;
+                entries.push(Entry {
+                    part: part.clone(),
+                    subject: subject.clone(),
+                    title: text.clone(),
+                    path: target
+                        .strip_prefix("../")
+                        .map_or_else(|| format!("docs/{target}"), str::to_owned),
+                });
             }
             _ => {}
         }
     }
-    sections
+    entries
 }
 
 #[cfg(test)]
@@ -143,21 +163,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_and_headings_become_sections() {
-        let contents = "# Contents\n\n| subject | pages |\n|---|---|\n| Start | [The `a` page](a.md), [B](../B.md) |\n\n\
-                        ## Internals\n\n[Not a page](x.md)\n\n| page | subject |\n|---|---|\n| [C](i/c.md) | c |\n| [D](i/d.md) | d |\n";
-        let page = |title: &str, path: &str| (title.to_owned(), path.to_owned());
+    fn headings_and_list_items_become_the_navigation() {
+        let contents = "# Contents\n\n[Not a page](x.md)\n\n## One\n\n### Start\n\n\
+                        1. [The `a` page](a.md): see [another](x.md).\n2. [B](../B.md)\n\n\
+                        ## Two\n\n- [C](i/c.md)\n\n### Start\n\n- [D](i/d.md)\n";
         assert_eq!(
-            sections(contents),
+            navigation(&entries(contents)),
             [
-                (
-                    "Start".to_owned(),
-                    vec![page("The a page", "docs/a.md"), page("B", "B.md")]
-                ),
-                (
-                    "Internals".to_owned(),
-                    vec![page("C", "docs/i/c.md"), page("D", "docs/i/d.md")]
-                ),
+                json!({ "One": [{ "Start": [{ "The a page": "docs/a.md" }, { "B": "B.md" }] }] }),
+                json!({ "Two": [{ "C": "docs/i/c.md" }, { "Start": [{ "D": "docs/i/d.md" }] }] }),
             ]
         );
     }

@@ -91,6 +91,7 @@ fn install(stage: &Stage) -> Result<()> {
         "the three commands took {:.1} s",
         started.elapsed().as_secs_f64()
     ));
+    page.finish()?;
     hosts.run(
         3,
         "postgres",
@@ -118,6 +119,7 @@ fn install(stage: &Stage) -> Result<()> {
         &format!("pg_ha start -D {DATA}; pg_ha doctor; pg_ha status | grep 'n1.*streaming'"),
     )?;
 
+    let mut page = Page::parse(include_str!("../../../../docs/guides/join-and-part.md"))?;
     page.section(&hosts, "Add a writable region")?;
     page.finish()?;
     let region = application(&hosts, "db4.example.com")?;

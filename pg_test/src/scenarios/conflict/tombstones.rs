@@ -315,7 +315,7 @@ fn absent_node(stage: &Stage) -> Result<()> {
     )
 }
 
-/// Follows "A node is lost permanently" in docs/guides/recovery.md.
+/// Follows "A node that is gone for good" in docs/guides/join-and-part.md.
 fn lost_node(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 3)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);

@@ -38,7 +38,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-const MANUAL: &str = include_str!("../../../../docs/guides/extensions.md");
+const MANUAL: &str = include_str!("../../../../docs/guides/other-tools.md");
 
 /// The use of one extension. contrib.txt describes the format.
 struct Case {

@@ -224,7 +224,7 @@ fn dumps(stage: &Stage) -> Result<()> {
         .exec("CREATE TABLE omitted (); SELECT ha.table_set_residency('omitted', 'local')")?;
     let old = Archive::of(&cluster, "old", &["--exclude-table=omitted"])?;
     eu.exec(DROP_ALL)?;
-    let manual = include_str!("../../../../docs/guides/residency-dumps.md");
+    let manual = include_str!("../../../../docs/guides/residency.md");
     for options in manual.lines().filter_map(|line| {
         line.strip_prefix("pg_restore -d shop ")?
             .strip_suffix(" old.dump")

@@ -1,4 +1,4 @@
-//! Failure story: a node joins two others as docs/guides/table-sync.md describes, and one of the three lags. The
+//! Failure story: a node joins two others as docs/guides/subscriptions.md describes, and one of the three lags. The
 //! changes in between arrive neither with the copy nor by a stream; or the two nodes assume that all nodes have a
 //! delete, while the third keeps counting in the deleted row.
 

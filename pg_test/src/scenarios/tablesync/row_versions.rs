@@ -272,7 +272,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A node joins two writing nodes, as docs/guides/table-sync.md describes.
+/// A node joins two writing nodes, as docs/guides/subscriptions.md describes.
 fn keyless(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;
@@ -333,7 +333,7 @@ fn keyless(stage: &Stage) -> Result<()> {
     compare::identical(&cluster, &["visits", "whole"])
 }
 
-/// A node joins two nodes that update counters, as docs/guides/table-sync.md describes, and copies a second time.
+/// A node joins two nodes that update counters, as docs/guides/subscriptions.md describes, and copies a second time.
 fn counters(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(3))?;
     cluster.create_nodes()?;

@@ -1,7 +1,7 @@
 //! Merge columns: computes each column's value from the plan, according to its type.
 //!
 //! Integers are added without intermediate overflow; only a result outside the type's range is an error. Other types
-//! use their own operators. See docs/internals/merge-columns.md for the meaning of NULL.
+//! use their own operators. See docs/guides/conflicts.md for the meaning of NULL.
 #![allow(unsafe_code)]
 
 use pg_ha_replication::conflict::{ColumnAction, MergeRule, Plan, Side, WriteAction, nullable_sum};

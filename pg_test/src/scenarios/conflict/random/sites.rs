@@ -110,7 +110,7 @@ impl Sites {
         Ok(())
     }
 
-    /// The last site joins as docs/guides/table-sync.md describes, with a copy from the first. `copy_is_due` is called
+    /// The last site joins as docs/guides/subscriptions.md describes, with a copy from the first. `copy_is_due` is called
     /// before waiting for the copy.
     pub(super) fn join(&self, copy_is_due: impl FnOnce() -> Result<()>) -> Result<()> {
         let new = self.setup.topology.sites();

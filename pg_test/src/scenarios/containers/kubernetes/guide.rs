@@ -20,7 +20,7 @@ kubectl get configmap db-root -o 'jsonpath={.data.root\.crt}' | kubectl exec -i 
   for host in db-rw db-rw.shop.svc db-ro.shop.svc.cluster.local; do psql -h $host -c "TABLE orders"; done'
 "#;
 
-/// The `sh` blocks that have not run yet, each with its heading.
+/// The `sh` blocks that have not run yet, each with its heading. Subsections have later tasks, and do not count.
 struct Guide<'a> {
     cluster: &'a Kubernetes,
     blocks: Vec<(String, String)>,
@@ -32,7 +32,8 @@ impl<'a> Guide<'a> {
         let mut blocks = Vec::new();
         for section in text.split("\n## ") {
             let heading = section.lines().next().unwrap_or_default();
-            let scripts = section
+            let before_subsections = section.split("\n### ").next().unwrap_or_default();
+            let scripts = before_subsections
                 .split("```sh\n")
                 .skip(1)
                 .filter_map(|rest| rest.split("```").next());

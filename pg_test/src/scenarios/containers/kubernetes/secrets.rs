@@ -24,7 +24,7 @@ PGPASSWORD=$(cat "$POSTGRES_PASSWORD_FILE") psql -Atc 'TABLE greeting' \
   'host=db-rw sslmode=verify-full sslrootcert=/etc/pg-ha/tls/ca.crt'
 "#;
 
-/// As in docs/guides/kubernetes-operations.md. The test's volumes cannot grow, but the StatefulSet must take the size.
+/// As in docs/guides/kubernetes.md. The test's volumes cannot grow, but the StatefulSet must take the size.
 const NEW_PASSWORD_AND_SIZE: &str = r#"
 kubectl patch secret db-owner --patch '{"stringData": {"password": "new @/word"}}'
 kubectl delete statefulset db --cascade=orphan

@@ -1,7 +1,7 @@
 //! Failure story: a process hangs, a disk freezes or a link half works. Every member still answers, so nothing is done
 //! and nothing is reported, while writes stand still for as long as the fault lasts.
 //!
-//! This is the fault oracle; see docs/internals/fault-oracle.md. A scenario's name says which combination it runs.
+//! This is the fault oracle; see docs/internals/verification.md. A scenario's name says which combination it runs.
 
 mod checks;
 mod clients;
