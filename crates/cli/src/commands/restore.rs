@@ -68,6 +68,9 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         options.bindir.as_deref(),
         programs::major_in(&path),
     )?;
+    if !path.join("PG_VERSION").exists() {
+        crate::host::server::forget_file(&path)?;
+    }
     let registered = DebianCluster::find(&path, major)
         .filter(|found| machine::is_writable(&found.configuration_directory()));
     let cluster = registered.or_else(|| DebianCluster::suggested_by(&path, major));

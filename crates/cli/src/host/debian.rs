@@ -26,8 +26,8 @@ impl DebianCluster {
         let wanted = real(data_directory);
         let entries = fs::read_dir(format!("{CONFIGURATION}/{major}")).ok()?;
         entries.flatten().find_map(|entry| {
-            let text = raw_text::decode(&fs::read(entry.path().join("postgresql.conf")).ok()?);
-            let found = real(Path::new(&auto_conf::value(&text, "data_directory")?));
+            let found = named_data_directory(&entry.path().join("postgresql.conf"), 0)?;
+            let found = real(Path::new(&found));
             let name = entry.file_name().into_string().ok()?;
             (found == wanted).then_some(DebianCluster { major, name })
         })
@@ -68,6 +68,12 @@ impl DebianCluster {
         format!("{CONFIGURATION}/{}/{}", self.major, self.name).into()
     }
 
+    /// Whether `pg_ctlcluster` refuses to start it, as it may where Patroni has done that.
+    pub(crate) fn is_disabled(&self) -> bool {
+        let text = fs::read_to_string(self.configuration_directory().join("start.conf")).unwrap_or_default();
+        text.lines().any(|line| line.trim_start().starts_with("disabled"))
+    }
+
     pub(crate) fn log(&self) -> PathBuf {
         let link = self.configuration_directory().join("log");
         fs::canonicalize(link).unwrap_or_else(|_| {
@@ -79,5 +85,59 @@ impl DebianCluster {
         let mut command = programs::command(Path::new("/usr/bin/pg_ctlcluster"));
         command.args([&self.major.to_string(), &self.name, action]);
         command
+    }
+}
+
+/// The last `data_directory` in a configuration file and those that it includes. Patroni moves it to an included one.
+fn named_data_directory(file: &Path, depth: usize) -> Option<String> {
+    // The server's own limit.
+    let text = raw_text::decode(&fs::read(file).ok().filter(|_| depth <= 10)?);
+    text.lines().rev().find_map(|line| {
+        let path = |directive: &str| Some(file.parent()?.join(auto_conf::value(line, directive)?));
+        let mut included = Vec::from_iter(path("include").or_else(|| path("include_if_exists")));
+        let entries = path("include_dir").and_then(|directory| fs::read_dir(directory).ok());
+        let files = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+        included.extend(files.filter(|file| file.extension().is_some_and(|extension| extension == "conf")));
+        included.sort();
+        let inner = included
+            .iter()
+            .rev()
+            .find_map(|file| named_data_directory(file, depth + 1));
+        inner.or_else(|| auto_conf::value(line, "data_directory"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_directory_is_found_in_included_files() {
+        let root = std::env::temp_dir().join(format!("pg_ha_debian_{}", std::process::id()));
+        fs::create_dir_all(root.join("conf.d")).unwrap();
+        let with = |file: &str, text: &str| {
+            fs::write(root.join(file), text).unwrap();
+            named_data_directory(&root.join("postgresql.conf"), 0)
+        };
+        assert_eq!(
+            with("postgresql.conf", "include 'postgresql.base.conf'\nport = '5432'"),
+            None
+        );
+        let base = "data_directory = '/base'\t# use data in another directory\ninclude_dir = 'conf.d'";
+        assert_eq!(with("postgresql.base.conf", base).as_deref(), Some("/base"));
+        assert_eq!(
+            with("conf.d/old.bak", "data_directory = '/old'").as_deref(),
+            Some("/base")
+        );
+        assert_eq!(
+            with("conf.d/b.conf", "data_directory = '/b'").as_deref(),
+            Some("/b")
+        );
+        assert_eq!(
+            with("conf.d/a.conf", "data_directory = '/a'").as_deref(),
+            Some("/b")
+        );
+        assert_eq!(with("postgresql.conf", "include 'postgresql.conf'"), None);
+        fs::remove_dir_all(root).unwrap();
     }
 }

@@ -42,6 +42,16 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     Ok(absolute.components().collect())
 }
 
+/// Whether two paths are one name in one directory. A link to a file is not that file: what it includes is looked for
+/// beside the link.
+pub(crate) fn is_same_entry(one: &Path, other: &Path) -> bool {
+    let parent = |path: &Path| {
+        path.parent()
+            .map(|parent| parent.canonicalize().unwrap_or_else(|_| parent.to_owned()))
+    };
+    one.file_name() == other.file_name() && parent(one) == parent(other)
+}
+
 /// What the directory holds. Anything that is not PostgreSQL's is an error.
 pub(crate) fn inspect(directory: &Path) -> Result<Contents> {
     let shown = directory.display();

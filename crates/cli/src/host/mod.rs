@@ -5,6 +5,7 @@ pub(crate) mod container;
 pub(crate) mod debian;
 pub(crate) mod directory;
 pub(crate) mod hba;
+pub(crate) mod last_start;
 pub(crate) mod machine;
 pub(crate) mod password;
 pub(crate) mod programs;

@@ -23,10 +23,18 @@ pub(crate) struct Server {
     pub(crate) programs: Programs,
     pub(crate) data_directory: PathBuf,
     pub(crate) debian: Option<debian::DebianCluster>,
+    /// The `config_file` of an adopted server, if the data directory would lead to another one or to none.
+    pub(crate) named_file: Option<PathBuf>,
 }
 
 impl Server {
     pub(crate) fn open(data_directory: &Path, bindir: Option<&Path>) -> Result<Server> {
+        let server = Server::locate(data_directory, bindir)?;
+        server.require_configuration().map(|()| server)
+    }
+
+    /// Like [`Self::open`], but the configuration file may be missing.
+    pub(crate) fn locate(data_directory: &Path, bindir: Option<&Path>) -> Result<Server> {
         let data_directory = directory::absolute(data_directory)?;
         let shown = data_directory.display().to_string();
         let version = fs::read_to_string(data_directory.join("PG_VERSION"));
@@ -35,30 +43,65 @@ impl Server {
         let major = version.trim().parse();
         let major =
             major.context(|| format!("\"{shown}\" has the unsupported version {}", version.trim()))?;
-        let server = Server {
+        let named_file = fs::read_to_string(file_record(&data_directory)).ok();
+        Ok(Server {
             programs: Programs::find(bindir, Some(major))?,
-            debian: debian::DebianCluster::find(&data_directory, major),
+            debian: debian::DebianCluster::find(&data_directory, major).filter(|_| named_file.is_none()),
+            named_file: named_file.map(|text| text.trim_end_matches('\n').into()),
             data_directory,
-        };
-        if !server.configuration_file().is_file() {
-            return Err(
-                Error::new(format!("could not find the configuration of \"{shown}\"")).detail(
-                    "postgresql.conf is neither in the data directory nor in one of Debian's clusters.",
-                ),
-            );
+        })
+    }
+
+    pub(crate) fn require_configuration(&self) -> Result<()> {
+        if self.configuration_file().is_file() {
+            return Ok(());
         }
-        Ok(server)
+        let error = Error::new(format!(
+            "could not find the configuration of \"{}\"",
+            self.data_directory.display()
+        ));
+        Err(match &self.named_file {
+            Some(file) => error.detail(format!(
+                "File \"{}\" is missing, which \"{}\" names.",
+                file.display(),
+                file_record(&self.data_directory).display()
+            )),
+            None => error
+                .detail("postgresql.conf is neither in the data directory nor in one of Debian's clusters."),
+        })
     }
 
     pub(crate) fn configuration_file(&self) -> PathBuf {
-        let directory = self
-            .debian
-            .as_ref()
-            .map(debian::DebianCluster::configuration_directory);
-        directory
-            .as_ref()
-            .unwrap_or(&self.data_directory)
-            .join("postgresql.conf")
+        match (&self.named_file, &self.debian) {
+            (Some(file), _) => file.clone(),
+            (None, Some(cluster)) => cluster.configuration_directory().join("postgresql.conf"),
+            (None, None) => self.data_directory.join("postgresql.conf"),
+        }
+    }
+
+    /// Takes this file as the server's `config_file`. Later commands do so only after [`Self::record_file`].
+    pub(crate) fn use_file(&mut self, file: &Path) -> Result<()> {
+        self.named_file = None;
+        self.debian = debian::DebianCluster::find(&self.data_directory, self.programs.major);
+        if !directory::is_same_entry(file, &self.configuration_file())
+            || self
+                .debian
+                .as_ref()
+                .is_some_and(debian::DebianCluster::is_disabled)
+        {
+            (self.named_file, self.debian) = (Some(directory::absolute(file)?), None);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn record_file(&self) -> Result<()> {
+        match &self.named_file {
+            Some(file) => directory::write_file(
+                &file_record(&self.data_directory),
+                format!("{}\n", file.display()),
+            ),
+            None => forget_file(&self.data_directory),
+        }
     }
 
     pub(crate) fn log(&self) -> PathBuf {
@@ -82,7 +125,7 @@ impl Server {
     pub(crate) fn postgres(&self) -> Command {
         let mut command = self.programs.command("postgres");
         command.arg("-D").arg(&self.data_directory);
-        if self.debian.is_some() {
+        if self.debian.is_some() || self.named_file.is_some() {
             command
                 .arg("-c")
                 .arg(format!("config_file={}", self.configuration_file().display()));
@@ -228,7 +271,12 @@ impl Server {
                 "--timeout",
                 &CONTROL_TIMEOUT.as_secs().to_string(),
             ])),
-            None => programs::run(self.pg_ctl("start").arg("--log").arg(&log)),
+            None => {
+                // pg_ctl gives this to a shell.
+                let option = |file: &PathBuf| format!("--options=-c \"config_file={}\"", file.display());
+                let named = self.named_file.as_ref().map(option);
+                programs::run(self.pg_ctl("start").arg("--log").arg(&log).args(named))
+            }
         };
         started.map(drop).map_err(|error| {
             Error::new("could not start the server")
@@ -276,6 +324,20 @@ impl Server {
     pub(crate) fn port(&self) -> Option<u16> {
         let running = self.pid_file_line(3).filter(|_| self.is_running());
         running.or_else(|| self.setting("port"))?.parse().ok()
+    }
+}
+
+/// The file that holds [`Server::named_file`]. It is outside the data directory, which a rewind or a copy replaces.
+pub(crate) fn file_record(data_directory: &Path) -> PathBuf {
+    directory::with_suffix(data_directory, ".config_file")
+}
+
+/// Removes that file, as before another server gets the data directory.
+pub(crate) fn forget_file(data_directory: &Path) -> Result<()> {
+    let record = file_record(data_directory);
+    match record.exists() {
+        true => fs::remove_file(&record).context(|| format!("could not remove \"{}\"", record.display())),
+        false => Ok(()),
     }
 }
 

@@ -1,8 +1,9 @@
 //! The destination of a set-up: what its data directory holds, and the way into a server that is a member already.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use super::adoption;
 use super::options::ServerOptions;
 use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
@@ -41,8 +42,8 @@ impl Destination {
             directory::finish_commit(&path)?;
             contents = Contents::DataDirectory;
         }
-        let server = match contents {
-            Contents::DataDirectory => Some(Server::open(&path, options.bindir.as_deref())?),
+        let mut server = match contents {
+            Contents::DataDirectory => Some(Server::locate(&path, options.bindir.as_deref())?),
             Contents::Nothing | Contents::Committed => None,
         };
         server.iter().try_for_each(Server::wait_for_transition)?;
@@ -50,14 +51,24 @@ impl Destination {
             .settings
             .iter()
             .rfind(|(name, _)| name == "ha.state_directory");
-        let state = match (given, &server) {
+        let state_of = |server: Option<&Server>| match (given, server) {
             (Some((_, state)), _) => path.join(state),
             (None, Some(server)) => server.state_directory(),
             (None, None) => directory::with_suffix(&path, ".ha"),
         };
-        let is_member = ["identity", "member"]
-            .iter()
-            .any(|file| state.join(file).exists());
+        let has_member = |state: &Path| {
+            ["identity", "member"]
+                .iter()
+                .any(|file| state.join(file).exists())
+        };
+        if let Some(server) = &mut server {
+            if !has_member(&state_of(Some(server))) {
+                adoption::find_configuration(server)?;
+            }
+            server.require_configuration()?;
+        }
+        let state = state_of(server.as_ref());
+        let is_member = has_member(&state);
         match &server {
             None if is_member => {
                 return Err(Error::new(format!(

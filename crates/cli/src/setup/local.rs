@@ -5,15 +5,15 @@ use std::rc::Rc;
 
 use pg_ha_tls::{Authority, Certificate, Files};
 
+use super::adoption;
 use super::destination::Destination;
 use super::options::ServerOptions;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
-use crate::cluster::local_login::LocalLogin;
-use crate::cluster::{citus, node, superuser};
+use crate::cluster::{citus, node};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::programs::{self, Programs};
-use crate::host::server::Server;
+use crate::host::server::{self, Server};
 use crate::host::settings::{self, Settings};
 use crate::host::{container, debian, hba, machine, password};
 use crate::terminal::error::{Context, Error, Result};
@@ -43,6 +43,8 @@ pub(crate) struct Local<'a> {
     database: String,
     /// Settings for `pg_ha.conf` that do not depend on the configuration files.
     chosen: Settings,
+    /// Those among them that an adopted server has from its command line.
+    command_line: Settings,
     /// A further minimum: our own for a server that founds a group, and the primary's for an adopted standby.
     pub(crate) locks: Option<(&'static str, u32)>,
     /// It does without the settings that only multi-master needs.
@@ -85,15 +87,24 @@ impl<'a> Local<'a> {
             port,
             database: database.to_owned(),
             chosen: Settings::default(),
+            command_line: Settings::default(),
             inherited,
             authority: None,
             citus: None,
             locks: None,
             is_failover_only: false,
         };
-        local.keep_command_line()?;
+        local.command_line = local
+            .running()
+            .map(adoption::command_line)
+            .transpose()?
+            .unwrap_or_default();
+        local.chosen = local.command_line.clone();
         for (name, value) in &options.settings {
             local.chosen.set(name, value);
+        }
+        if let Some(server) = &local.destination.server {
+            adoption::require_writable(server, local.configured("hba_file"))?;
         }
         match cluster.and_then(|cluster| Some((cluster.authority.clone()?, cluster.certificate))) {
             Some((authority, CertificateKind::Managed)) => local.use_authority(authority)?,
@@ -110,22 +121,6 @@ impl<'a> Local<'a> {
             .server
             .as_ref()
             .filter(|server| server.is_running())
-    }
-
-    /// Keeps the settings on a running server's command line, which a restart would lose. This also proves that we can
-    /// log in.
-    fn keep_command_line(&mut self) -> Result<()> {
-        let Some(server) = self.running() else {
-            return Ok(());
-        };
-        let connection = server.connect("postgres")?;
-        superuser::require(&connection)?;
-        let sql =
-            "SELECT name, current_setting(name) AS value FROM pg_settings WHERE source = 'command line'";
-        for row in connection.query(sql, &[])?.iter() {
-            self.chosen.set(row.text("name"), row.text("value"));
-        }
-        Ok(())
     }
 
     /// The value that a setting would have without this command's defaults.
@@ -426,6 +421,7 @@ impl<'a> Local<'a> {
             return self.options.step(
                 &format!("write {} and add lines to pg_hba.conf", file.display()),
                 || {
+                    adoption::keep(server, &self.command_line)?;
                     self.with_authority(|| Ok(()))?;
                     self.configure(server, edit_hba)
                 },
@@ -433,10 +429,12 @@ impl<'a> Local<'a> {
         }
         self.options.step(&format!("{what} in {}", path.display()), || {
             let mut directory = NewDirectory::claim(path)?;
+            server::forget_file(path)?;
             let staged = Server {
                 programs: self.programs.clone(),
                 data_directory: directory.staging(),
                 debian: None,
+                named_file: None,
             };
             self.with_authority(|| {
                 fill(&mut directory)?;

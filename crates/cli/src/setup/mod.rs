@@ -3,6 +3,7 @@
 //! A command checks all that it can before it changes anything. Each step looks at what is there instead of at a journal,
 //! so the same command continues after an interruption. A server that has become a member is never reconfigured.
 
+mod adoption;
 pub(crate) mod backups;
 pub(crate) mod destination;
 pub(crate) mod failover_only;

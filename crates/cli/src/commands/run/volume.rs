@@ -154,6 +154,7 @@ impl Volume {
             programs: self.programs.clone(),
             data_directory: self.data.clone(),
             debian: None,
+            named_file: None,
         }
     }
 

@@ -68,6 +68,7 @@ impl Scratch {
                 programs: programs.clone(),
                 data_directory: directory.join("data"),
                 debian: None,
+                named_file: None,
             },
             superuser,
             directory,
