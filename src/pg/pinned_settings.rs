@@ -1,18 +1,17 @@
 //! The settings that pg_ha's workers, peer connections and child programs run under, whatever the server, the database,
 //! the role, the connection string or the environment says.
 //!
-//! The lists below are the only ones. The scenario `awkward_settings` gives every other setting of `pg_settings` an
+//! [`SESSION`] and the lists below are the only ones. The scenario `awkward_settings` gives every other setting of `pg_settings` an
 //! awkward value, and fails for a setting that it does not know.
 
 use std::ffi::{CStr, CString};
 use std::process::Command;
 
 use pg_ha_model::conninfo::{Conninfo, ConninfoError};
+use pg_ha_model::session::{self, SESSION, Setting};
 use pgrx::pg_sys;
 
 use super::{bgworker, compat, search_path, server};
-
-type Setting = (&'static CStr, &'static CStr);
 
 /// Settings under which a value or an expression as text means the same to its writer and its reader.
 pub(crate) const CANONICAL: [Setting; 12] = [
@@ -32,36 +31,6 @@ pub(crate) const CANONICAL: [Setting; 12] = [
     (c"quote_all_identifiers", c"off"),
     // Names of objects come qualified, and users' objects cannot stand in for the server's functions and operators.
     search_path::PINNED_SETTING,
-];
-
-/// Settings that would end, refuse or slow down pg_ha's work. Every role may set them, on every supported version.
-/// The timeouts come first, so that they do not end the statements that set the rest.
-const SESSION: [Setting; 21] = [
-    (c"statement_timeout", c"0"),
-    (c"lock_timeout", c"0"),
-    (c"idle_session_timeout", c"0"),
-    (c"idle_in_transaction_session_timeout", c"0"),
-    (c"role", c"none"),
-    (c"exit_on_error", c"off"),
-    // A standby refuses serializable transactions.
-    (c"default_transaction_isolation", c"read committed"),
-    (c"default_transaction_read_only", c"off"),
-    (c"default_transaction_deferrable", c"off"),
-    (c"row_security", c"on"),
-    (c"client_min_messages", c"warning"),
-    (c"default_tablespace", c""),
-    (c"default_table_access_method", c"heap"),
-    (c"gin_fuzzy_search_limit", c"0"),
-    // Our queries are small: compiling them or starting processes for them takes longer than running them.
-    (c"jit", c"off"),
-    (c"max_parallel_workers_per_gather", c"0"),
-    (c"backslash_quote", c"safe_encoding"),
-    // Enough that they need no temporary files, whose limit a link role may be unable to lift.
-    (c"work_mem", c"4MB"),
-    // An idle session whose client is lost gives up its locks, snapshot and temporary slots within a minute.
-    (c"tcp_keepalives_idle", c"30"),
-    (c"tcp_keepalives_interval", c"5"),
-    (c"tcp_keepalives_count", c"6"),
 ];
 
 /// Settings that some servers lack, or that only privileged roles may set. They are pinned where that is possible. They
@@ -121,11 +90,8 @@ pub(crate) fn pin_worker() {
 /// Adds the pinned settings to the parameters of a connection, so that they hold from the session's first moment.
 /// Follow it with [`session_sql`] where the connection is ours.
 pub(crate) fn pin_connection(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
-    let mut options = conninfo.get("options").unwrap_or_default().to_owned();
-    for (name, value) in SESSION.into_iter().chain(CANONICAL) {
-        let value = value.to_string_lossy().replace(' ', "\\ ");
-        options.push_str(&format!(" -c {}={value}", name.to_string_lossy()));
-    }
+    let pinned = session::options(SESSION.into_iter().chain(CANONICAL));
+    let options = [conninfo.get("options").unwrap_or_default(), &pinned].concat();
     conninfo.set("options", options.trim_start())?;
     // In a process without a database this is SQL_ASCII, which turns conversion off.
     conninfo.set("client_encoding", &server::encoding())?;

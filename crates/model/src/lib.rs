@@ -16,6 +16,7 @@ pub mod raw_text;
 pub mod record;
 pub mod redaction;
 pub mod release;
+pub mod session;
 pub mod slot_name;
 pub mod sql;
 pub mod text;

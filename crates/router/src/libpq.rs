@@ -4,6 +4,7 @@
 use std::ffi::{CStr, CString, c_int};
 use std::ptr::{NonNull, null};
 
+use pg_ha_model::session::{self, SESSION};
 use pq_sys::ConnStatusType::CONNECTION_OK;
 use pq_sys::ExecStatusType::PGRES_TUPLES_OK;
 use pq_sys::{
@@ -17,17 +18,16 @@ pub(crate) struct Connection(NonNull<PGconn>);
 impl Connection {
     pub(crate) fn open(dsn: &str) -> Result<Connection, String> {
         let dsn = CString::new(dsn).map_err(|_| "the connection string contains a zero byte")?;
+        let options =
+            session::options(SESSION) + " -c client_min_messages=error -c search_path=pg_catalog,pg_temp";
+        let options = CString::new(options).unwrap_or_default();
         // Later entries override the connection string. The options lift settings of the role or database.
         let parameters = [
             (c"dbname", dsn.as_c_str()),
             (c"application_name", c"pg_ha router"),
             (c"client_encoding", c"UTF8"),
             (c"target_session_attrs", c"any"),
-            (
-                c"options",
-                c"-c role=none -c statement_timeout=0 -c client_min_messages=error \
-                  -c default_transaction_isolation=read\\ committed -c search_path=pg_catalog,pg_temp",
-            ),
+            (c"options", options.as_c_str()),
         ];
         let keywords: Vec<_> = parameters
             .iter()

@@ -15,6 +15,7 @@ use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::time::SECOND;
 use pg_ha_backup_policy::wal::{self, Segment};
 use pg_ha_model::Lsn;
+use pg_ha_model::session::{self, SESSION};
 use serde_json::Value;
 
 use super::{Destination, Order, Store};
@@ -128,6 +129,7 @@ impl PgBackRest {
     fn on(&self, name: &str, member: &Member) -> Command {
         let mut command = self.command(name);
         command
+            .env("PGOPTIONS", session::options(SESSION))
             .arg(format!("--pg1-path={}", member.data_directory))
             .arg(format!("--pg1-port={}", member.port))
             .args(

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
 use nix::sys::signal::Signal;
 use pg_ha_model::auto_conf;
+use pg_ha_model::session::{self, SESSION};
 
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
@@ -282,10 +283,11 @@ impl Server {
     /// A client program that connects as a superuser, whatever settings its role and database have.
     pub(crate) fn client(&self, program: &str) -> Command {
         let mut command = process::postgres(program);
-        let options = "-c default_transaction_read_only=off -c statement_timeout=0 \
-                       -c search_path=pg_catalog,pg_temp -c session_replication_role=replica \
-                       -c client_min_messages=error -c role=none -c ha.replicate_ddl=off";
-        let options = [options, if self.has_citus { CITUS_OPTIONS } else { "" }].concat();
+        let own = " -c search_path=pg_catalog,pg_temp -c session_replication_role=replica \
+                   -c client_min_messages=error -c ha.replicate_ddl=off \
+                   -c standard_conforming_strings=on -c quote_all_identifiers=off -c datestyle=ISO";
+        let citus = if self.has_citus { CITUS_OPTIONS } else { "" };
+        let options = [&session::options(SESSION), own, citus].concat();
         clear_environment(&mut command)
             .env("PGHOST", self.private.path())
             .envs([

@@ -13,15 +13,10 @@ use pg_ha_model::Conninfo;
 use pq_sys as pq;
 use serde_json::Value;
 
+use super::session_settings;
 use crate::host::password;
 use crate::terminal::error::{Cause, Context, Error, Result};
 use crate::terminal::{interrupt, output};
-
-/// How each session begins. Settings of the role or database must not change what the command's statements
-/// mean, or cut them short.
-const SESSION_SETTINGS: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES \
-     ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
-     ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning')) AS setting (name, value)";
 
 /// A server that takes longer for statements that need no work counts as hung.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -86,26 +81,41 @@ pub(crate) struct Connection {
     /// Not null, and valid until the drop.
     raw: *mut pq::PGconn,
     parameters: Conninfo,
+    /// The settings of its role and database that it has overridden, as libpq's `options`.
+    overrides: String,
 }
 
 impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
-        let connection = Connection::log_in(parameters)?;
-        // A standby refuses every query of a serializable transaction, also one that calls set_config().
-        connection.within(ANSWER_TIMEOUT, || {
-            connection.execute("SET default_transaction_isolation = 'read committed'", &[])?;
-            connection.execute(SESSION_SETTINGS, &[])
+        let mut connection = match Connection::log_in(parameters, session_settings::AT_LOGIN) {
+            // PgBouncer takes no options.
+            Err(error) if error.message.contains("unsupported startup parameter") => {
+                Connection::log_in(parameters, "")
+            }
+            other => other,
+        }?;
+        connection.overrides = connection.within(ANSWER_TIMEOUT, || {
+            // SAFETY: the connection is valid.
+            if unsafe { pq::PQserverVersion(connection.raw) } >= 170_000 {
+                connection.execute("SET transaction_timeout = 0", &[])?;
+            }
+            for statement in session_settings::FIXED {
+                connection.execute(statement, &[])?;
+            }
+            let changed = connection.query(session_settings::OVERRIDE_ATTACHED, &[])?;
+            let option = |row: Row<'_>| pg_ha_model::session::option(row.text("name"), row.text("value"));
+            Ok(changed.iter().map(option).collect())
         })?;
         Ok(connection)
     }
 
     /// Fails unless the server accepts a physical replication connection, as a standby makes it.
     pub(crate) fn try_replication(parameters: &Conninfo) -> Result<()> {
-        Connection::log_in(&with(parameters, &[("replication", "true")])?).map(drop)
+        Connection::log_in(&with(parameters, &[("replication", "true")])?, "").map(drop)
     }
 
-    fn log_in(parameters: &Conninfo) -> Result<Connection> {
+    fn log_in(parameters: &Conninfo, options: &str) -> Result<Connection> {
         let mut parameters = with(parameters, &[("client_encoding", "UTF8")])?;
         let mut defaults = vec![
             ("fallback_application_name", "pg_ha command".to_owned()),
@@ -121,13 +131,17 @@ impl Connection {
         for (keyword, value) in defaults {
             parameters.set_default(keyword, &value).context(invalid)?;
         }
-        let text = c_string(&parameters.to_conninfo())?;
+        let text = c_string(&with_options(&parameters, options)?.to_conninfo())?;
         // SAFETY: the argument is a C string.
         let raw = unsafe { pq::PQconnectdb(text.as_ptr()) };
         if raw.is_null() {
             return Err(Error::new("out of memory"));
         }
-        let connection = Connection { raw, parameters };
+        let connection = Connection {
+            raw,
+            parameters,
+            overrides: String::new(),
+        };
         if !connection.is_open() {
             return Err(connection.connect_error());
         }
@@ -171,6 +185,10 @@ impl Connection {
         {
             parameters.remove(keyword);
         }
+        let parameters = with_options(
+            &parameters,
+            &[session_settings::AT_LOGIN, &self.overrides].concat(),
+        )?;
         program.envs(self.password().map(|password| ("PGPASSWORD", password)));
         program.envs(std::env::var_os("PGSERVICE").map(|service| ("PGSERVICE", service)));
         program.args(["--no-password", "--dbname", &parameters.to_conninfo()]);
@@ -445,6 +463,18 @@ pub(crate) fn with(base: &Conninfo, settings: &[(&str, &str)]) -> Result<Conninf
         changed.set(keyword, value).context(invalid)?;
     }
     Ok(changed)
+}
+
+/// `base` with these options after the user's own. Those of a service are not known here, and must not be replaced.
+fn with_options(base: &Conninfo, options: &str) -> Result<Conninfo> {
+    let has_service = base.get("service").is_some() || std::env::var_os("PGSERVICE").is_some();
+    let own = match base.get("options") {
+        _ if options.is_empty() => return Ok(base.clone()),
+        None if has_service => return Ok(base.clone()),
+        Some(own) => own.to_owned(),
+        None => std::env::var("PGOPTIONS").unwrap_or_default(),
+    };
+    with(base, &[("options", format!("{own} {options}").trim_start())])
 }
 
 pub(crate) fn parse(dsn: &str) -> Result<Conninfo> {

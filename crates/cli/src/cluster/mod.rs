@@ -13,6 +13,7 @@ pub(crate) mod primary;
 pub(crate) mod residency;
 pub(crate) mod roles;
 pub(crate) mod session;
+mod session_settings;
 pub(crate) mod shard;
 pub(crate) mod shard_addresses;
 pub(crate) mod shard_directory;

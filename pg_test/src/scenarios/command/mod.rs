@@ -1,7 +1,9 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
 mod access;
+mod attached_settings;
 mod bad_input;
+mod configuration_files;
 mod databases;
 mod dead_region;
 mod dormant;
@@ -57,6 +59,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     members::SCENARIOS,
     dry_run::SCENARIOS,
     access::SCENARIOS,
+    attached_settings::SCENARIOS,
+    configuration_files::SCENARIOS,
     dead_region::SCENARIOS,
     bad_input::SCENARIOS,
 ];

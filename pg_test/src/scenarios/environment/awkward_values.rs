@@ -34,6 +34,7 @@ const CHOSEN: &[(&str, &str)] = &[
     ("lc_monetary", "'POSIX'"),
     ("lc_numeric", "'POSIX'"),
     ("lc_time", "'POSIX'"),
+    ("local_preload_libraries", "nowhere"),
     ("log_min_messages", "panic"),
     ("max_parallel_workers", "8"),
     ("max_parallel_workers_per_gather", "8"),
@@ -60,7 +61,6 @@ const EXEMPT: &[(&str, &str)] = &[
     ("extension_control_path", "says where pg_ha is installed"),
     ("extension_destdir", "says where pg_ha is installed"),
     ("ha.", "is meant for pg_ha"),
-    ("local_preload_libraries", "a wrong value locks every session out"),
     ("log_statement_stats", "excludes the other log_*_stats"),
     (
         "output_plugin_libraries",
@@ -123,6 +123,7 @@ fn session_overrides(script: &str) -> String {
         });
     [
         "role=none",
+        "local_preload_libraries=",
         "lock_timeout=0",
         "idle_session_timeout=0",
         "idle_in_transaction_session_timeout=0",
