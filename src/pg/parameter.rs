@@ -78,6 +78,17 @@ pub(crate) fn requires_restart(name: &str) -> bool {
     record(name).is_some_and(|known| known.context == GucContext::PGC_POSTMASTER)
 }
 
+/// Whether a setting needs a privilege that the role lacks. Not known for one whose library is not loaded. In a transaction.
+pub(crate) fn is_denied(name: &str, role: pg_sys::Oid) -> bool {
+    let (text, set) = (
+        encoding::c_string(name).unwrap_or_default(),
+        pg_sys::AclMode::from(pg_sys::ACL_SET),
+    );
+    record(name).is_some_and(|known| known.context != GucContext::PGC_USERSET)
+        // SAFETY: catalog lookups by a terminated name.
+        && unsafe { pg_sys::pg_parameter_aclcheck(text.as_ptr(), role, set) } != pg_sys::AclResult::ACLCHECK_OK
+}
+
 /// Whether the last reload found a change that needs a restart.
 ///
 /// The server also flags a value that the command line outranks, and keeps the flag of a line that was added and removed

@@ -45,6 +45,12 @@ pub(super) fn of_session() -> std::collections::BTreeMap<String, String> {
         .collect()
 }
 
+/// Notes that the entry's text is now one that the server has composed for pg_ha, with standard string constants.
+pub(super) fn note_composed_text(run: &mut Run) {
+    run.settings
+        .insert("standard_conforming_strings".to_owned(), "on".to_owned());
+}
+
 /// Whether an entry may set this setting as it is, and this server has it. The search path is not among them.
 pub(super) fn is_sent(name: &str) -> bool {
     name == DEFAULT_TABLESPACE || SETTINGS.contains(&name) && server::setting(name).is_some()

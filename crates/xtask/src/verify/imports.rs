@@ -158,12 +158,14 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "password",
             "settings",
             "hba",
+            "last_start",
             "server",
         ],
     ),
     (
         "cluster",
         &[
+            "session_settings",
             "connection",
             "superuser",
             "target",
@@ -192,6 +194,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
         &[
             "options",
             "backups",
+            "adoption",
             "destination",
             "local",
             "source",
@@ -223,7 +226,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     (
         "origin::",
         "freeze trial lock entries rules unsupported uncaptured shared_objects extension expressions \
-         foreign rows effects repeated locked deferred prepare capture",
+         foreign rows effects reparse repeated locked deferred prepare capture",
     ),
 ];
 

@@ -46,6 +46,7 @@ fn statements(stage: &Stage) -> Result<()> {
     ensure!(failed.is_err(), "the index was built");
     run(&cluster, 2, "CREATE INDEX again ON zeros (v)")?;
     refusals(&cluster)?;
+    string_constants(&cluster)?;
     all_equal(&cluster)?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
     let expected = cluster.node(1)?.text(verifier)?;
@@ -107,6 +108,68 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         "SELECT count(*) FROM pg_locks WHERE classid = 'pg_extension'::regclass AND objsubid = 4 AND granted";
     cluster.node(2)?.eventually(locks, "0")?;
     session.exec("ROLLBACK")
+}
+
+/// Other nodes read a statement as its origin has, and store no setting that its role may not make there.
+fn string_constants(cluster: &Cluster) -> Result<()> {
+    const OFF: &str = "SET standard_conforming_strings = off";
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(r"SET ROLE app; CREATE FUNCTION app.tuned() RETURNS text RETURN 'a\b'; CREATE MATERIALIZED VIEW slashed AS SELECT 'a\b'; RESET ROLE")?;
+    // With the new value, the first constant ends later, and the second one becomes a clause.
+    let smuggled = r"ALTER FUNCTION app.tuned() SET application_name = 'a\' SET search_path = ' SET log_statement = none --'";
+    let mut changed = vec![r"SET backslash_quote = off; COMMENT ON TABLE a IS E'it\'s'".to_owned()];
+    if one.install.major < 19 {
+        changed.extend(
+            [
+                smuggled,
+                r"CREATE MATERIALIZED VIEW misread AS SELECT 'a\b'",
+                "COMMENT ON FUNCTION app.tuned() IS U&'a'",
+                r"DO $$ BEGIN FOR i IN 1..2 LOOP COMMENT ON FUNCTION app.tuned() IS 'a\b'; SET standard_conforming_strings = on; END LOOP; END $$",
+            ]
+            .map(|statement| format!("SET ROLE app; {OFF}; {statement}")),
+        );
+        // A change in a query of its own is sent. The bound is sent as the server writes it.
+        let mut session = one.session()?;
+        session.exec(OFF)?;
+        session.exec(
+            r"COMMENT ON FUNCTION app.tuned() IS 'a\\b\'c'; CREATE TABLE paths (p text PRIMARY KEY) PARTITION BY LIST (p);
+              CREATE TABLE paths_1 PARTITION OF paths FOR VALUES IN (current_user || '\\b')",
+        )?;
+        two.eventually("SELECT obj_description(to_regproc('app.tuned'))", r"a\b'c")?;
+    }
+    for statement in changed {
+        one.rejects(&statement, &["0A000"], &["parsed under other settings"])?;
+    }
+
+    // An origin of an earlier release sends such a clause. Here a privilege on one node stands in for that.
+    let privilege = |verb: &str| run(cluster, 1, &format!("SET ha.replicate_ddl = off; {verb}"));
+    privilege("GRANT SET ON PARAMETER log_statement TO app")?;
+    run(
+        cluster,
+        1,
+        "SET ROLE app; ALTER FUNCTION app.tuned() SET log_statement = none SET work_mem = '5MB'; ALTER ROLE app SET log_statement = none",
+    )?;
+    let stored =
+        "SELECT proconfig, (SELECT count(*) FROM pg_db_role_setting WHERE setconfig::text ~ 'log_statement'),
+                         (SELECT count(*) FROM ha.events WHERE details ->> 'setting' = 'log_statement')
+                    FROM pg_proc WHERE proname = 'tuned'";
+    two.eventually(stored, "{work_mem=5MB} | 0 | 2")?;
+    privilege(
+        "ALTER FUNCTION app.tuned() RESET log_statement; ALTER ROLE app RESET log_statement; REVOKE SET ON PARAMETER log_statement FROM app",
+    )?;
+    // With the privilege on all nodes, the setting is stored on all.
+    run(
+        cluster,
+        1,
+        "GRANT SET ON PARAMETER log_statement TO app; SET ROLE app; ALTER FUNCTION app.tuned() SET log_statement = none",
+    )?;
+    two.eventually(stored, "{work_mem=5MB,log_statement=none} | 0 | 2")?;
+    all_equal(cluster)?;
+    run(
+        cluster,
+        1,
+        "DROP TABLE IF EXISTS paths; DROP MATERIALIZED VIEW app.slashed; REVOKE SET ON PARAMETER log_statement FROM app",
+    )
 }
 
 /// A statement that fails on a node stops its stream until it is repaired or skipped. A role gains no rights.

@@ -15,7 +15,7 @@ use super::deferred::Kind;
 use super::effects::Finished;
 use super::lock::{self, Turn};
 use super::prepare::{self, Prepared};
-use super::{entries, expressions, rows, unsupported};
+use super::{entries, expressions, reparse, rows, unsupported};
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, Entry};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
@@ -78,6 +78,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     if prepare::examine(statement)?.is_local || is_local_by_text(tag, &command)? {
         return Ok(None);
     }
+    reparse::require_same_reading(statement, &command)?;
     let automatic = schema_mode::is_automatic();
     // Elsewhere the server rejects CONCURRENTLY.
     let commits = statement.may_commit();

@@ -17,7 +17,7 @@ use crate::logical::catalog::ddl_log::{self, Action, Entry, Run, TableName};
 use crate::logical::catalog::{ddl_jobs, ddl_locks};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::replay::jobs;
-use crate::logical::ddl::settings::DEFAULT_TABLESPACE;
+use crate::logical::ddl::settings::{self, DEFAULT_TABLESPACE};
 use crate::logical::ddl::statement::{self, Facts};
 use crate::logical::ddl::targets::Scope;
 use crate::logical::ddl::waits::{BLOCKER_CHECK_INTERVAL, Deadline};
@@ -269,9 +269,11 @@ impl Deferred {
             && let Some(view) = session::find_relation(schema, name)
         {
             entry.command = effects::definition(view, i32::MAX)?;
+            settings::note_composed_text(run);
         }
         if let Some(index) = run.concurrent_index.as_ref().and_then(jobs::find) {
             entry.command = definition(index, run)?;
+            settings::note_composed_text(run);
         }
         Ok(())
     }

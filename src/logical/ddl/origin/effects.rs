@@ -223,7 +223,10 @@ impl Finished<'_> {
             ("CREATE INDEX", Some(index)) if run.meets_private_rows && index.kind == 'i' => {
                 run.private_index = concurrent_index(index)?.filter(|_| !self.facts.is_unique_index);
             }
-            ("IMPORT FOREIGN SCHEMA", _) => entry.command = foreign::definitions(created)?,
+            ("IMPORT FOREIGN SCHEMA", _) => {
+                entry.command = foreign::definitions(created)?;
+                crate::logical::ddl::settings::note_composed_text(run);
+            }
             ("CREATE USER MAPPING" | "ALTER USER MAPPING", _) => foreign::hide_secrets(entry, run),
             ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
             ("CREATE ROLE" | "ALTER ROLE", _) => {

@@ -14,6 +14,7 @@ pub(crate) mod freeze;
 pub(crate) mod lock;
 mod locked;
 mod prepare;
+mod reparse;
 mod repeated;
 mod rows;
 pub(crate) mod rules;

@@ -13,10 +13,12 @@ use crate::logical::catalog::ddl_log::Run;
 use crate::logical::ddl::observed::Access;
 use crate::logical::ddl::statement::{Facts, examine};
 use crate::logical::ddl::{copied_indexes, privileged};
+use crate::node::events::{self, Severity};
 use crate::pg::error::SqlResult;
+use crate::pg::pinned_settings::with_standard_syntax;
 use crate::pg::run_as::user_path;
 use crate::pg::utility::{find_table, members, tag_of};
-use crate::pg::{datum, encoding, search_path, server, session, spi};
+use crate::pg::{datum, encoding, parameter, search_path, server, session, spi, xact};
 
 /// What the running statement has done.
 #[derive(Default)]
@@ -228,7 +230,8 @@ impl Parsed {
 
     /// Replaces the bound of a new or an attached partition.
     fn set_bound(&self, bound: &str) {
-        let model = Parsed::new(&format!("CREATE TABLE a PARTITION OF b {bound}"));
+        // The origin has composed it with standard string constants, whatever its session had set.
+        let model = with_standard_syntax(|| Parsed::new(&format!("CREATE TABLE a PARTITION OF b {bound}")));
         // SAFETY: a foreign table's statement begins with a table's, and ATTACH PARTITION has a PartitionCmd.
         unsafe {
             let Some(model) = model.node::<pg_sys::CreateStmt>(NodeTag::T_CreateStmt) else {
@@ -386,8 +389,8 @@ impl Parsed {
         Ok(true)
     }
 
-    /// Takes the SET and RESET clauses out of CREATE or ALTER FUNCTION.
-    fn take_function_settings(&self) -> *mut pg_sys::List {
+    /// Takes the SET and RESET clauses out of CREATE or ALTER FUNCTION, and returns those that are `wanted`.
+    fn take_function_settings(&self, wanted: impl Fn(&pg_sys::VariableSetStmt) -> bool) -> *mut pg_sys::List {
         let (mut taken, mut kept) = (null_mut(), null_mut());
         // SAFETY: each tag is that of the type; both have a list of DefElem.
         unsafe {
@@ -402,7 +405,8 @@ impl Parsed {
             for option in members(*options) {
                 let argument = (*option.cast::<pg_sys::DefElem>()).arg;
                 match !argument.is_null() && tag_of(argument.cast()) == NodeTag::T_VariableSetStmt {
-                    true => taken = pg_sys::lappend(taken, option),
+                    true if wanted(&*argument.cast()) => taken = pg_sys::lappend(taken, option),
+                    true => {}
                     false => kept = pg_sys::lappend(kept, option),
                 }
             }
@@ -411,8 +415,8 @@ impl Parsed {
         taken
     }
 
-    /// For ALTER ROLE or ALTER DATABASE with SET or RESET: whether it is RESET ALL. Replaces CURRENT_USER by its name.
-    fn stores_setting(&self) -> Option<bool> {
+    /// For ALTER ROLE or ALTER DATABASE with SET or RESET: that clause. Replaces CURRENT_USER by its name.
+    fn stored_setting(&self) -> Option<&pg_sys::VariableSetStmt> {
         // SAFETY: each tag is that of the type; both always have their SET statement.
         unsafe {
             let set = match self.node::<pg_sys::AlterRoleSetStmt>(NodeTag::T_AlterRoleSetStmt) {
@@ -428,7 +432,7 @@ impl Parsed {
                         .setstmt
                 }
             };
-            Some((*set).kind == pg_sys::VariableSetKind::VAR_RESET_ALL)
+            set.as_ref()
         }
     }
 }
@@ -483,9 +487,12 @@ impl Rerun<'_> {
         if let Some(bound) = &self.run.partition_bound {
             statement.set_bound(bound);
         }
-        if let Some(resets_all) = self.as_role(|| statement.stores_setting()) {
+        if let Some(set) = self.as_role(|| statement.stored_setting()) {
             // RESET ALL keeps the settings that the role may not change.
-            self.store_settings(resets_all.then_some(self.role), || statement.execute());
+            let resets_all = set.kind == pg_sys::VariableSetKind::VAR_RESET_ALL;
+            if self.may_store(set) {
+                self.store_settings(resets_all.then_some(self.role), || statement.execute());
+            }
             return Ok(());
         }
         if statement.runs_script() {
@@ -498,7 +505,7 @@ impl Rerun<'_> {
             search_path::with_default(path, || self.as_role(|| statement.execute()));
             return Ok(());
         }
-        let settings = statement.take_function_settings();
+        let settings = statement.take_function_settings(|set| self.may_store(set));
         let copied = match statement.creates_table() && text::has_word(self.command, "like") {
             true => self.facts()?.copied,
             false => Vec::new(),
@@ -549,10 +556,36 @@ impl Rerun<'_> {
         session::as_role(self.role, self.restricted, work)
     }
 
+    /// Whether the role may store this setting here. If not, that is reported, and the stream goes on without it.
+    fn may_store(&self, set: &pg_sys::VariableSetStmt) -> bool {
+        // Only a superuser of the origin is not restricted. RESET ALL has no name.
+        if !self.restricted || set.name.is_null() {
+            return true;
+        }
+        // SAFETY: a name from the parser.
+        let name = unsafe { datum::identifier(set.name) };
+        if !parameter::is_denied(&name, self.role) {
+            return true;
+        }
+        let message = format!(
+            "setting \"{name}\" in a statement of another node was skipped: its role may not set it here"
+        );
+        xact::after_commit(move || {
+            pgrx::warning!("{message}");
+            events::record(
+                "ddl",
+                Severity::Warning,
+                &message,
+                serde_json::json!({ "setting": name }),
+            );
+        });
+        false
+    }
+
     /// Runs `work`, which stores settings for later sessions or calls, as a superuser unless a role is given.
     ///
     /// The server tries each setting. That fails for `role` while the user is switched, and for a setting of a library that
-    /// only the origin's session has loaded. The origin has checked the privileges, and no code of a user runs here.
+    /// only the origin's session has loaded. See [`Self::may_store`]. No code of a user runs here.
     fn store_settings(&self, role: Option<Oid>, work: impl FnOnce()) {
         search_path::with_written(self.run.written_search_path.as_deref(), || {
             session::as_outer_user(role.unwrap_or(pg_sys::BOOTSTRAP_SUPERUSERID.into()), work);
