@@ -45,6 +45,108 @@ BEGIN
 END
 $suspend$;
 
+-- Digests and values of rows ----------------------------------------------------------------------------------
+
+-- A digest of a key confirms a guess, so it is shown only to those who may read the table.
+CREATE OR REPLACE VIEW ha.dead_rows AS
+    SELECT d.relation::regclass AS relation, CASE WHEN r.readable AND d.key <> '' THEN d.key END AS key,
+           coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.writer)) AS deleted_at,
+           CASE WHEN d.committed_at IS NOT NULL THEN d.origin
+                ELSE (SELECT o.node_id FROM ha.origin_ids o
+                       WHERE o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.writer)).roident) END AS origin
+      FROM (SELECT e.relation, e.key, e.committed_at, e.origin, e.xmin AS writer
+              FROM ha.dead_row_entries e WHERE e.keys IS NULL
+            UNION ALL
+            SELECT e.relation,
+                   CASE WHEN substr(e.keys, p.start + 1, 7) <> decode('00000000000000', 'hex')
+                        THEN substr(e.keys, p.start, 16)
+                        ELSE (SELECT substr(sha256(textsend(length(n)::text || ':' || n)), 1, 16)
+                                FROM (VALUES (('x' || encode(substr(e.keys, p.start + 8, 8), 'hex'))
+                                              ::bit(64)::bigint::text)) packed (n)) END,
+                   e.committed_at, e.origin, e.xmin
+              FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start)
+             WHERE e.keys IS NOT NULL) d
+     CROSS JOIN LATERAL (
+         SELECT CASE WHEN pg_catalog.has_table_privilege(d.relation, 'SELECT')
+                     THEN NOT pg_catalog.row_security_active(d.relation)
+                     -- There is no such table here.
+                     ELSE pg_catalog.has_table_privilege(d.relation, 'SELECT') IS NULL
+                          AND EXISTS (SELECT FROM pg_catalog.pg_roles o
+                                       WHERE o.rolname = current_user AND (o.rolsuper OR o.rolbypassrls)
+                                         AND pg_catalog.pg_has_role('pg_read_all_data', 'USAGE')) END AS readable) r;
+COMMENT ON COLUMN ha.dead_rows.key IS
+    'a digest of the row''s key; NULL for a TRUNCATE, and unless the user has SELECT on the whole table and is not '
+    'subject to row security on it';
+
+CREATE OR REPLACE VIEW ha.waiting_rows AS
+    SELECT w.relation::regclass AS relation,
+           CASE WHEN r.readable THEN pg_catalog.jsonb_object(w.columns, w."values") END AS "row",
+           w.committed_at, w.origin, w.since AS waiting_since, CASE WHEN r.readable THEN w.key END AS key
+      FROM ha.waiting_row_entries w
+     CROSS JOIN LATERAL (
+         SELECT coalesce(pg_catalog.has_table_privilege(w.relation, 'SELECT')
+                         AND NOT pg_catalog.row_security_active(w.relation), false) AS readable) r;
+COMMENT ON COLUMN ha.waiting_rows.key IS 'a digest of the row''s key; NULL where row is';
+
+REVOKE SELECT ON ha.row_versions FROM pg_monitor;
+GRANT SELECT (relation, committed_at, origin, holds_for) ON ha.row_versions TO pg_monitor;
+
+-- The error of a deferred constraint is stored with the transaction's last change, but may quote any of its rows.
+CREATE OR REPLACE VIEW ha.exceptions AS
+    WITH changes AS NOT MATERIALIZED (
+        SELECT c.*, CASE WHEN pg_catalog.has_table_privilege(k.oid, 'SELECT')
+                     THEN NOT pg_catalog.row_security_active(k.oid)
+                     -- There is no such table here.
+                     ELSE pg_catalog.has_table_privilege(k.oid, 'SELECT') IS NULL
+                          AND EXISTS (SELECT FROM pg_catalog.pg_roles o
+                                       WHERE o.rolname = current_user AND (o.rolsuper OR o.rolbypassrls)
+                                         AND pg_catalog.pg_has_role('pg_read_all_data', 'USAGE')) END AS readable
+          FROM ha.exception_changes c
+          LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = c.nspname
+          LEFT JOIN pg_catalog.pg_class k ON k.relnamespace = n.oid AND k.relname = c.relname)
+    SELECT c.exception_id, t.at, t.subscription_name,
+           quote_ident(c.nspname) || '.' || quote_ident(c.relname) AS relation, c.operation, t.remote_xid, t.remote_lsn,
+           t.remote_origin, CASE WHEN c.readable THEN c."row" END AS "row",
+           CASE WHEN c.readable THEN c.old_key END AS old_key, c.sqlstate,
+           CASE WHEN e.readable THEN c.message ELSE ha.visible_error(c.message, c.sqlstate, false) END AS message,
+           t.attempts, t.state,
+           CASE WHEN e.readable THEN c.detail END AS detail, t.transaction_id, t.remote_commit_ts, c.waits_for,
+           t.tried_at, t.finished_at, c.omitted,
+           CASE WHEN t.spooled THEN format('exception-%s-%s', t.subscription_id, t.transaction_id) END AS spool_file
+      FROM ha.exception_transactions t
+      JOIN changes c USING (transaction_id)
+     CROSS JOIN LATERAL (
+         SELECT CASE WHEN c.readable AND coalesce(c.message, c.detail) IS NOT NULL
+                     THEN (SELECT bool_and(other.readable) FROM changes other
+                            WHERE other.transaction_id = c.transaction_id) END AS readable) e;
+
+-- The library keeps these columns from pg_read_all_data (src/node/catalog_access.rs). Statistics would show them.
+DO $statistics$
+DECLARE
+    closed record;
+BEGIN
+    FOR closed IN
+        SELECT a.attrelid::regclass AS relation, a.attname, a.attnum
+          FROM (VALUES ('added_columns', '{value}'::name[]), ('applied_changes', '{changes}'),
+                       ('conflict_history', '{key,local_row,remote_row}'), ('copy_errors', '{error}'),
+                       ('ddl_job_catalog', '{entry,error,detail}'), ('ddl_log', '{command,entry}'),
+                       ('ddl_trials', '{failure}'), ('dead_row_entries', '{key,keys}'),
+                       ('exception_changes', '{change,row,old_key,message,detail,row_digests}'),
+                       ('join_state', '{message,detail,hint}'), ('kept_changes', '{frame}'), ('row_versions', '{key}'),
+                       ('waiting_row_entries', '{key,values,rivals}')) t (name, columns)
+          JOIN pg_attribute a ON a.attrelid = ('ha.' || t.name)::regclass AND a.attname = ANY (t.columns)
+    LOOP
+        EXECUTE format('ALTER TABLE %s ALTER %I SET STATISTICS 0', closed.relation, closed.attname);
+        DELETE FROM pg_statistic WHERE starelid = closed.relation AND staattnum = closed.attnum;
+    END LOOP;
+END
+$statistics$;
+
+-- 0.5.0 has left some errors of copies whole in this table, which pg_monitor reads. ha.copy_errors has them too.
+UPDATE ha.subscription_tables
+   SET last_error = concat_ws(' ', '(text withheld)', substring(last_error FROM '\[SQLSTATE [0-9A-Z]{5}\]'))
+ WHERE table_id IN (SELECT table_id FROM ha.copy_errors WHERE error = last_error);
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -134,7 +134,7 @@ $function$;
 CREATE VIEW ha.dead_rows AS
  SELECT d.relation::regclass AS relation,
         CASE
-            WHEN d.key <> '\x'::bytea THEN d.key
+            WHEN r.readable AND d.key <> '\x'::bytea THEN d.key
             ELSE NULL::bytea
         END AS key,
     COALESCE(d.committed_at, pg_xact_commit_timestamp(d.writer)) AS deleted_at,
@@ -163,7 +163,14 @@ CREATE VIEW ha.dead_rows AS
             e.xmin
            FROM ha.dead_row_entries e,
             LATERAL generate_series(1, octet_length(e.keys), 16) p(start)
-          WHERE e.keys IS NOT NULL) d;
+          WHERE e.keys IS NOT NULL) d
+     CROSS JOIN LATERAL ( SELECT
+                CASE
+                    WHEN has_table_privilege(d.relation, 'SELECT'::text) THEN NOT row_security_active(d.relation)
+                    ELSE has_table_privilege(d.relation, 'SELECT'::text) IS NULL AND (EXISTS ( SELECT
+                       FROM pg_roles o
+                      WHERE o.rolname = CURRENT_USER AND (o.rolsuper OR o.rolbypassrls) AND pg_has_role('pg_read_all_data'::name, 'USAGE'::text)))
+                END AS readable) r;
 GRANT SELECT ON ha.dead_rows TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.exception_discard(exception_id bigint)
@@ -181,6 +188,33 @@ CREATE OR REPLACE FUNCTION ha.exception_retry(exception_id bigint DEFAULT NULL::
 AS '$libdir/pg_ha', $function$exception_retry_wrapper$function$;
 
 CREATE VIEW ha.exceptions AS
+ WITH changes AS NOT MATERIALIZED (
+         SELECT c_1.exception_id,
+            c_1.transaction_id,
+            c_1.number,
+            c_1.nspname,
+            c_1.relname,
+            c_1.operation,
+            c_1.change,
+            c_1."row",
+            c_1.old_key,
+            c_1.omitted,
+            c_1.sqlstate,
+            c_1.message,
+            c_1.detail,
+            c_1.waits_for,
+            c_1.table_digests,
+            c_1.row_digests,
+                CASE
+                    WHEN has_table_privilege(k.oid, 'SELECT'::text) THEN NOT row_security_active(k.oid)
+                    ELSE has_table_privilege(k.oid, 'SELECT'::text) IS NULL AND (EXISTS ( SELECT
+                       FROM pg_roles o
+                      WHERE o.rolname = CURRENT_USER AND (o.rolsuper OR o.rolbypassrls) AND pg_has_role('pg_read_all_data'::name, 'USAGE'::text)))
+                END AS readable
+           FROM ha.exception_changes c_1
+             LEFT JOIN pg_namespace n ON n.nspname = c_1.nspname
+             LEFT JOIN pg_class k ON k.relnamespace = n.oid AND k.relname = c_1.relname
+        )
  SELECT c.exception_id,
     t.at,
     t.subscription_name,
@@ -190,22 +224,22 @@ CREATE VIEW ha.exceptions AS
     t.remote_lsn,
     t.remote_origin,
         CASE
-            WHEN r.readable THEN c."row"
+            WHEN c.readable THEN c."row"
             ELSE NULL::jsonb
         END AS "row",
         CASE
-            WHEN r.readable THEN c.old_key
+            WHEN c.readable THEN c.old_key
             ELSE NULL::jsonb
         END AS old_key,
     c.sqlstate,
         CASE
-            WHEN r.readable THEN c.message
+            WHEN e.readable THEN c.message
             ELSE ha.visible_error(c.message, c.sqlstate, false)
         END AS message,
     t.attempts,
     t.state,
         CASE
-            WHEN r.readable THEN c.detail
+            WHEN e.readable THEN c.detail
             ELSE NULL::text
         END AS detail,
     t.transaction_id,
@@ -219,16 +253,14 @@ CREATE VIEW ha.exceptions AS
             ELSE NULL::text
         END AS spool_file
    FROM ha.exception_transactions t
-     JOIN ha.exception_changes c USING (transaction_id)
-     LEFT JOIN pg_namespace n ON n.nspname = c.nspname
-     LEFT JOIN pg_class k ON k.relnamespace = n.oid AND k.relname = c.relname
+     JOIN changes c USING (transaction_id)
      CROSS JOIN LATERAL ( SELECT
                 CASE
-                    WHEN has_table_privilege(k.oid, 'SELECT'::text) THEN NOT row_security_active(k.oid)
-                    ELSE has_table_privilege(k.oid, 'SELECT'::text) IS NULL AND (EXISTS ( SELECT
-                       FROM pg_roles o
-                      WHERE o.rolname = CURRENT_USER AND (o.rolsuper OR o.rolbypassrls) AND pg_has_role('pg_read_all_data'::name, 'USAGE'::text)))
-                END AS readable) r;
+                    WHEN c.readable AND COALESCE(c.message, c.detail) IS NOT NULL THEN ( SELECT bool_and(other.readable) AS bool_and
+                       FROM changes other
+                      WHERE other.transaction_id = c.transaction_id)
+                    ELSE NULL::boolean
+                END AS readable) e;
 GRANT SELECT ON ha.exceptions TO pg_monitor;
 
 CREATE TABLE ha.forgotten_deletes (
@@ -305,7 +337,10 @@ CREATE VIEW ha.waiting_rows AS
     w.committed_at,
     w.origin,
     w.since AS waiting_since,
-    w.key
+        CASE
+            WHEN r.readable THEN w.key
+            ELSE NULL::bytea
+        END AS key
    FROM ha.waiting_row_entries w
      CROSS JOIN LATERAL ( SELECT COALESCE(has_table_privilege(w.relation, 'SELECT'::text) AND NOT row_security_active(w.relation), false) AS readable) r;
 GRANT SELECT ON ha.waiting_rows TO pg_monitor;

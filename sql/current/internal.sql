@@ -1383,7 +1383,6 @@ CREATE TABLE ha.row_versions (
 );
 CREATE INDEX row_versions_key ON ha.row_versions USING btree (relation, key);
 GRANT SELECT ON ha.row_versions TO ha_replication;
-GRANT SELECT ON ha.row_versions TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.rules_of(tables text[], OUT nspname name, OUT relname name, OUT columns text, OUT resolvers text)
  RETURNS SETOF record

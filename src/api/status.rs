@@ -1,7 +1,6 @@
 //! The functions behind the `ha.status*` views, the events and the doctor.
 #![allow(unsafe_code)]
 
-use pg_ha_model::redaction::Marking;
 use pgrx::datum::{Interval, TimestampWithTimeZone};
 use pgrx::iter::TableIterator;
 use pgrx::pg_sys::Oid;
@@ -38,15 +37,11 @@ fn doctor() -> TableIterator<
 }
 
 #[pg_extern(sql = false)]
-fn visible_error(message: Option<Text>, sqlstate: Option<Text>, is_marked: Option<bool>) -> Option<Text> {
+fn visible_error(message: Option<Text>, sqlstate: Option<Text>, _is_marked: Option<bool>) -> Option<Text> {
     let Text(message) = message?;
-    let marking = match is_marked {
-        Some(true) => Marking::Reliable,
-        _ => Marking::Unknown,
-    };
     Some(Text(match sqlstate {
-        Some(Text(sqlstate)) => redaction::message(message, &sqlstate, marking),
-        None => redaction::error(message, marking),
+        Some(Text(sqlstate)) => redaction::message(message, &sqlstate),
+        None => redaction::error(message),
     }))
 }
 
@@ -242,8 +237,7 @@ fn subscription_states() -> TableIterator<
             retries,
             row.workers,
             row.action.map(Text),
-            row.last_error
-                .map(|error| Text(redaction::error(error, Marking::Reliable))),
+            row.last_error.map(|error| Text(redaction::error(error))),
             row.receiver_pid,
             row.applier_pid,
             spool_transactions,

@@ -35,7 +35,6 @@ mod tokens;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_model::redaction::Marking;
 use pg_ha_replication::origin::forwarding;
 use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 
@@ -83,7 +82,7 @@ pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
     // Only here, since the findings of other databases and members were read with the rights of a node.
     for check in &mut checks {
         if check.name.ends_with(": status") || check.found.contains("[SQLSTATE ") {
-            check.found = redaction::error(std::mem::take(&mut check.found), Marking::Reliable);
+            check.found = redaction::error(std::mem::take(&mut check.found));
         }
     }
     Ok(checks)

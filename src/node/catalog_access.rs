@@ -1,4 +1,5 @@
-//! Access to the extension's tables: only their owner and superusers may change them or read connection strings.
+//! Access to the extension's tables: only their owner and superusers may change them or read connection strings. Values
+//! of users' rows are kept from roles that row security may hide them from.
 //!
 //! No grant can say so, because `pg_read_all_data` and `pg_write_all_data` override grants. Row security would not hold
 //! for roles with BYPASSRLS, which backup roles have.
@@ -9,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::redaction;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::permissions::{self, Access};
 use crate::pg::{inval, server};
@@ -16,6 +18,33 @@ use crate::pg::{inval, server};
 /// The upgrade script turns statistics off for the same columns.
 fn holds_passwords(table: &str, column: &str) -> bool {
     column.ends_with("dsn") || (table, column) == ("join_state", "nodes")
+}
+
+/// Tables without a grant whose texts and bytes come from no row that row security can hide. A new table is closed until it
+/// is listed here or granted.
+const WITHOUT_ROW_VALUES: [&str; 10] = [
+    "comparison_results",
+    "dropped_private_tables",
+    "joins",
+    // `pg_read_all_data` reads `pg_largeobject` too.
+    "large_object_chunks",
+    "node_catalog",
+    "restore_point_catalog",
+    "shard_cluster",
+    "shard_groups",
+    "subscription_catalog",
+    "woken_sequences",
+];
+
+/// Whether an access to a table reads what may be a value of a user's row, or its digest, by no more than
+/// `pg_read_all_data`.
+fn reads_hidden_rows(access: &Access, table: &str) -> bool {
+    // Catalogs before 0.6.0 grant this one to `pg_monitor`.
+    let is_granted = || table != "row_versions" && access.is_granted();
+    !WITHOUT_ROW_VALUES.contains(&table)
+        && access.reads_varying_values()
+        && !redaction::reads_all_rows(access.role())
+        && !is_granted()
 }
 
 /// Recently used relations outside schema `ha`. Each entry has the low half of an invalidation generation above the OID.
@@ -67,6 +96,11 @@ pub(crate) fn check(access: &Access) -> SqlResult<()> {
         (
             "Only superusers can read values that may hold a connection string.",
             "The views ha.nodes and ha.subscriptions show connection strings without their passwords.",
+        )
+    } else if permissions::is_table(relation) && reads_hidden_rows(access, &name) {
+        (
+            "Its columns may hold values of rows that row-level security hides from this role.",
+            "Use the views, such as ha.conflicts and ha.exceptions, or a role with pg_read_all_data and BYPASSRLS.",
         )
     } else {
         return Ok(());

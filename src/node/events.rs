@@ -51,9 +51,6 @@ pub(crate) struct Event {
     pub(crate) severity: String,
     pub(crate) message: String,
     pub(crate) details: Value,
-    /// The error of a user's function would be marked in the message, as from release 0.5.0.
-    #[serde(default)]
-    pub(crate) marks_raised: bool,
 }
 
 /// Records that something happened, from any process, inside or outside of a transaction.
@@ -90,7 +87,6 @@ pub(crate) fn record_for(
         severity: severity.as_str().to_owned(),
         message: shortened(message).to_owned(),
         details,
-        marks_raised: true,
     };
     if let Err(error) = append(&event) {
         Report::new(

@@ -352,7 +352,7 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
     // A function chooses its SQLSTATE freely, so that does not tell whether its message quotes a row.
     if is_own()
         && RAISING_FILES.contains(&report.file())
-        && pg_ha_model::redaction::is_harmless(&sqlstate_text(report.sql_error_code()))
+        && pg_ha_model::redaction::is_of_server(&sqlstate_text(report.sql_error_code()))
     {
         message.insert_str(0, pg_ha_model::redaction::RAISED);
     }

@@ -56,8 +56,8 @@ impl Access {
         self.writes() && self.selected.is_null()
     }
 
-    /// The names of the columns that it reads. A reference to the whole row reads all of them.
-    pub(crate) fn columns(&self) -> Vec<String> {
+    /// The numbers and names of the columns that it reads. A reference to the whole row reads all of them.
+    fn selected(&self) -> impl Iterator<Item = (i16, String)> {
         // SAFETY: the set is alive (see `new`), and an empty one is null.
         let selects = |number: c_int| unsafe {
             pg_sys::bms_is_member(number - pg_sys::FirstLowInvalidHeapAttributeNumber, self.selected)
@@ -71,20 +71,56 @@ impl Access {
         };
         (1..)
             .map_while(name)
-            .filter(|(number, _)| selects(0) || selects(c_int::from(*number)))
-            .map(|(_, name)| name)
-            .collect()
+            .filter(move |(number, _)| selects(0) || selects(c_int::from(*number)))
+    }
+
+    /// The names of the columns that it reads.
+    pub(crate) fn columns(&self) -> Vec<String> {
+        self.selected().map(|(_, name)| name).collect()
+    }
+
+    /// Whether it reads a column whose values vary in length, such as `text`, `bytea`, `jsonb` or an array.
+    pub(crate) fn reads_varying_values(&self) -> bool {
+        // SAFETY: catalog look-ups, which give 0 for a dropped column.
+        self.selected()
+            .any(|(number, _)| unsafe { pg_sys::get_typlen(pg_sys::get_atttype(self.relation, number)) } < 0)
+    }
+
+    /// The role whose privileges count.
+    pub(crate) fn role(&self) -> Oid {
+        match self.user == pg_sys::InvalidOid {
+            // SAFETY: reads this process's state.
+            true => unsafe { pg_sys::GetUserId() },
+            false => self.user,
+        }
     }
 
     /// Whether its role is a superuser, or has the privileges of the relation's owner.
     pub(crate) fn is_by_owner(&self) -> bool {
-        // SAFETY: catalog look-ups within the statement's transaction.
+        // SAFETY: a catalog look-up within the statement's transaction.
+        owner_of(self.relation).is_some_and(|owner| unsafe { pg_sys::has_privs_of_role(self.role(), owner) })
+    }
+
+    /// Whether a GRANT on the relation lets its role read, as opposed to `pg_read_all_data`.
+    pub(crate) fn is_granted(&self) -> bool {
+        let cache = pg_sys::SysCacheIdentifier::RELOID as _;
+        // SAFETY: a catalog look-up, whose row is read before it is released. That attribute is null or an ACL.
         unsafe {
-            let user = match self.user == pg_sys::InvalidOid {
-                true => pg_sys::GetUserId(),
-                false => self.user,
+            let tuple = pg_sys::SearchSysCache1(cache, self.relation.into());
+            if tuple.is_null() {
+                return false;
+            }
+            let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+            let mut is_null = true;
+            let acl =
+                pg_sys::SysCacheGetAttr(cache, tuple, pg_sys::Anum_pg_class_relacl as _, &raw mut is_null);
+            let is_granted = !is_null && {
+                let acl = pg_sys::pg_detoast_datum(acl.cast_mut_ptr()).cast();
+                let select = pg_sys::AclMode::from(pg_sys::ACL_SELECT);
+                pg_sys::aclmask(acl, self.role(), owner, select, pg_sys::AclMaskHow::ACLMASK_ANY) != 0
             };
-            owner_of(self.relation).is_some_and(|owner| pg_sys::has_privs_of_role(user, owner))
+            pg_sys::ReleaseSysCache(tuple);
+            is_granted
         }
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
-use pg_ha_model::redaction::{self, Marking};
+use pg_ha_model::redaction;
 use pg_ha_router_api::message::ToRouter;
 use pg_ha_router_api::status::{DATABASE_MARK, Monitor, Sections};
 use pgrx::JsonB;
@@ -255,11 +255,11 @@ fn rows(query: &str) -> Option<Value> {
 /// nothing that is stored in a table.
 fn redact(row: &mut Value) {
     if let Some(Value::String(error)) = row.get_mut("last_error") {
-        *error = redaction::error(error, Marking::Reliable).into_owned();
+        *error = redaction::error(error).into_owned();
     }
     if let Some(Value::String(sqlstate)) = row.get("sqlstate").cloned()
         && let Some(Value::String(message)) = row.get_mut("message")
     {
-        *message = redaction::message(message, &sqlstate, Marking::Unknown).into_owned();
+        *message = redaction::message(message, &sqlstate).into_owned();
     }
 }

@@ -1,6 +1,6 @@
 //! `ha.events`.
 
-use pg_ha_model::redaction::Marking;
+use pg_ha_model::redaction::concerns_event;
 use pgrx::datum::TimestampWithTimeZone;
 use serde_json::Value;
 
@@ -26,9 +26,9 @@ pub(crate) fn events_read() -> SqlResult<Vec<EventRow>> {
         .into_iter()
         .map(|event| EventRow {
             at: TimestampWithTimeZone::try_from(event.at - POSTGRES_EPOCH).ok(),
-            message: match Marking::of_event(&event.kind, &event.message, event.marks_raised) {
-                Some(marking) => redaction::error(event.message, marking),
-                None => event.message,
+            message: match concerns_event(&event.kind) {
+                true => redaction::error(event.message),
+                false => event.message,
             },
             node_name: event.node_name,
             kind: event.kind,

@@ -1,7 +1,8 @@
 //! Redaction: an error or a statement as a role may see it that cannot read the tables.
 //!
-//! It works on finished texts, because they are stored, nested in each other, and sent by nodes of older releases. A text
-//! that may quote a row is not searched for values. It is rebuilt from the phrases that are known to name only objects.
+//! It works on finished texts, because they are stored, nested in each other, and sent by nodes of older releases. An error
+//! stays whole only if it is known to have occurred without a row. Any other is not searched for values, since the server
+//! can quote one under every SQLSTATE. It is rebuilt from the phrases that are known to name only objects.
 
 use std::borrow::Cow;
 
@@ -10,7 +11,7 @@ use crate::sql::lexer::{self, TokenKind};
 /// Stands for a message that may quote a value.
 pub const WITHHELD: &str = "(text withheld)";
 
-/// Begins the message of an error that a user's function raised under a SQLSTATE that [`is_harmless`].
+/// Begins the message of an error that a user's function raised under a SQLSTATE that [`is_of_server`].
 pub const RAISED: &str = "a function raised: ";
 
 const SQLSTATE: &str = " [SQLSTATE ";
@@ -21,20 +22,26 @@ const MAX_WHOLE_BYTES: usize = 1000;
 /// SQLSTATE classes about connections, logins, concurrency, resources and files.
 const OF_SERVERS: [&str; 9] = ["08", "25", "28", "3D", "40", "53", "57", "58", "F0"];
 
-/// Classes about definitions, privileges and the state of objects. Applications raise them too.
-const OF_OBJECTS: [&str; 6] = ["0A", "2B", "3F", "42", "54", "55"];
-
-/// Errors of those classes that quote their input.
-const OF_SYNTAX: [&str; 3] = ["42601", "42602", "42622"];
-
-/// Phrases after which a message may quote anything, whatever its SQLSTATE.
-const QUOTING_MESSAGES: [&str; 2] = [RAISED, "returned invalid result"];
-
-/// The same for a DETAIL.
-const QUOTING_DETAILS: [&str; 3] = [
+/// Phrases after which a text may quote anything, whatever else it says.
+const QUOTING: [&str; 5] = [
+    RAISED,
+    "Context: ",
+    "Remote transaction ",
     "The statement is: ",
     "The transaction failed with: ",
-    ", value \"",
+];
+
+/// Phrases by which pg_ha says that an error has ended work on rows.
+const OF_ROW_WORK: [&str; 9] = [
+    "copy of table ",
+    "could not apply ",
+    "index of DDL ",
+    " of another group: ",
+    " of the join has failed: ",
+    "the join could not ",
+    " quarantined ",
+    "the applier ended: ",
+    "the copier ended: ",
 ];
 
 /// What pg_ha puts before an error. In all phrases, `*` stands for a name or a number.
@@ -69,9 +76,13 @@ const LEADS: &[&str] = &[
 ];
 
 /// How the errors begin that occur before any row is read.
-const BEFORE_ROWS: [&str; 2] = [
+const BEFORE_ROWS: [&str; 6] = [
     "could not connect to the provider: ",
     "could not start streaming from the provider: ",
+    "could not read the subscription: ",
+    "replication slot \"*\" does not exist on the provider",
+    "replication slot \"*\" was invalidated on the provider",
+    "gap in the stream from new primary \"*\"",
 ];
 
 /// Messages of PostgreSQL and of pg_ha that name only objects. The values are in their DETAIL.
@@ -98,6 +109,22 @@ const MESSAGES: &[&str] = &[
     "conflict * on table \"*\" has resolver \"error\"",
     "subscription \"*\" of node \"*\" has failed",
     "quarantine is full",
+    "table does not exist on the provider",
+    "table is not in any of the subscription's replication sets on the provider",
+    "the provider has quarantined changes to the table from node \"*\"",
+    "the provider has not yet copied table \"*\" from node \"*\"",
+    "the local table is not empty",
+    "the copy blocks the applier",
+    "the applier ended",
+    "the DDL histories of the nodes have diverged",
+    "DDL * has not arrived",
+    "canceling statement due to lock timeout",
+    "could not extend file \"*\": No space left on device",
+    "deadlock detected",
+    "out of memory",
+    "out of shared memory",
+    "terminating background worker \"*\" due to administrator command",
+    "terminating connection due to administrator command",
 ];
 
 /// The sentences of a DETAIL that say where an error occurred, without their ends.
@@ -125,46 +152,36 @@ const OF_CITUS_SERVERS: [&str; 6] = [
     "terminating ",
 ];
 
-/// Whether a text shows that a user's function has chosen its SQLSTATE.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Marking {
-    /// It would have [`RAISED`], or no function has run.
-    Reliable,
-    /// A release before 0.5.0 may have stored it.
-    Unknown,
-}
-
-impl Marking {
-    /// That of an event's message. None for the kinds that never carry the error of a statement or of a row's change.
-    #[must_use]
-    pub fn of_event(kind: &str, message: &str, marks_raised: bool) -> Option<Marking> {
-        let has_run_functions = match kind {
-            "subscription" => ["Remote transaction ", "copy of table ", "index of DDL "]
-                .iter()
-                .any(|phrase| message.contains(phrase)),
-            "ddl" | "exception" | "join" => true,
-            _ => return None,
-        };
-        Some(match has_run_functions && !marks_raised {
-            true => Marking::Unknown,
-            false => Marking::Reliable,
-        })
-    }
-}
-
-/// Whether PostgreSQL's and pg_ha's own errors with this SQLSTATE quote no row.
+/// Whether events of this kind can carry the error of a statement or of a row's change.
 #[must_use]
-pub fn is_harmless(sqlstate: &str) -> bool {
-    is_of(&OF_SERVERS, sqlstate) || is_of(&OF_OBJECTS, sqlstate) && !OF_SYNTAX.contains(&sqlstate)
+pub fn concerns_event(kind: &str) -> bool {
+    ["subscription", "ddl", "exception", "join"].contains(&kind)
 }
 
-fn is_of(classes: &[&str], sqlstate: &str) -> bool {
-    classes.iter().any(|class| sqlstate.starts_with(class))
+/// Whether a SQLSTATE is about a server rather than about its data or definitions.
+#[must_use]
+pub fn is_of_server(sqlstate: &str) -> bool {
+    OF_SERVERS.iter().any(|class| sqlstate.starts_with(class))
 }
 
 /// A text that may be or end in an error, `message [SQLSTATE code] DETAIL: ... HINT: ...`, without rows and statements.
 #[must_use]
-pub fn error(text: &str, marking: Marking) -> Cow<'_, str> {
+pub fn error(text: &str) -> Cow<'_, str> {
+    redact(text, OF_ROW_WORK.iter().any(|phrase| text.contains(phrase)))
+}
+
+/// [`error`] for the message of a change, a job or a join, whose SQLSTATE is stored beside it. A message that is changed
+/// ends in that SQLSTATE.
+#[must_use]
+pub fn message<'t>(message: &'t str, sqlstate: &str) -> Cow<'t, str> {
+    let whole = format!("{message}{SQLSTATE}{sqlstate}]");
+    match redact(&whole, true) {
+        shown if shown == whole => Cow::Borrowed(message),
+        shown => Cow::Owned(shown.into_owned()),
+    }
+}
+
+fn redact(text: &str, is_of_row_work: bool) -> Cow<'_, str> {
     let mut rest = text;
     while let Some((_, after)) = LEADS.iter().find_map(|lead| split_phrase(rest, lead)) {
         rest = after;
@@ -172,27 +189,29 @@ pub fn error(text: &str, marking: Marking) -> Cow<'_, str> {
     let leads = text.strip_suffix(rest).unwrap_or_default();
     // A value can imitate a SQLSTATE, so all of them count.
     let sqlstates: Vec<&str> = text.split(SQLSTATE).skip(1).filter_map(sqlstate_at).collect();
-    let is_safe = |sqlstate: &str| match marking {
-        Marking::Reliable => is_harmless(sqlstate),
-        Marking::Unknown => is_of(&OF_SERVERS, sqlstate),
-    };
-    let unsafe_state = sqlstates.iter().copied().find(|sqlstate| !is_safe(sqlstate));
-    let has = |text: &str, phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-    let is_trusted = match sqlstates[..] {
-        // Release 0.4.0 records a failed index job without its SQLSTATE.
+    let of_data = sqlstates.iter().copied().find(|sqlstate| !is_of_server(sqlstate));
+    let had_no_row = match sqlstates[..] {
+        // pg_ha's own words. But release 0.4.0 records a failed index job without its SQLSTATE.
         [] => !leads.ends_with(" of another group: "),
-        _ => unsafe_state.is_none() || BEFORE_ROWS.iter().any(|start| rest.starts_with(start)),
-    } && text.len() <= MAX_WHOLE_BYTES
-        && !has(text, &QUOTING_MESSAGES);
-    if is_trusted && !has(text, &QUOTING_DETAILS) {
+        _ if BEFORE_ROWS
+            .iter()
+            .any(|start| split_phrase(rest, start).is_some()) =>
+        {
+            true
+        }
+        _ => of_data.is_none() && (!is_of_row_work || rest.starts_with("could not connect to ")),
+    };
+    if had_no_row && text.len() <= MAX_WHOLE_BYTES && !QUOTING.iter().any(|phrase| text.contains(phrase)) {
         return Cow::Borrowed(text);
     }
 
-    let message = rest.split(SQLSTATE).next().unwrap_or_default();
+    // The error of a join has its SQLSTATE after the DETAIL and the HINT.
+    let ends = [SQLSTATE, " DETAIL: ", " HINT: "].map(|mark| rest.find(mark));
+    let (message, _) = rest.split_at(ends.into_iter().flatten().min().unwrap_or(rest.len()));
     let is_known = |phrase: &&str| split_phrase(message, phrase).is_some_and(|(_, after)| after.is_empty());
-    let is_kept = is_trusted && !has(message, &QUOTING_DETAILS) || MESSAGES.iter().any(is_known);
+    let is_kept = MESSAGES.iter().any(is_known) && !leads.contains(RAISED);
     let mut shown = format!("{leads}{}", if is_kept { message } else { WITHHELD });
-    if let Some(sqlstate) = unsafe_state.or(sqlstates.first().copied()) {
+    if let Some(sqlstate) = of_data.or(sqlstates.first().copied()) {
         shown.extend([SQLSTATE, sqlstate, "]"]);
     }
     for (label, phrases) in [(" DETAIL:", &PLACES[..]), (" HINT:", &HINTS)] {
@@ -204,16 +223,6 @@ pub fn error(text: &str, marking: Marking) -> Cow<'_, str> {
         shown.extend(found.flat_map(|sentence| [" ", sentence.trim_end_matches('.'), "."]));
     }
     Cow::Owned(shown)
-}
-
-/// [`error`] for a message whose SQLSTATE is stored beside it. A message that is changed ends in that SQLSTATE.
-#[must_use]
-pub fn message<'t>(message: &'t str, sqlstate: &str, marking: Marking) -> Cow<'t, str> {
-    let whole = format!("{message}{SQLSTATE}{sqlstate}]");
-    match error(&whole, marking) {
-        shown if shown == whole => Cow::Borrowed(message),
-        shown => Cow::Owned(shown.into_owned()),
-    }
 }
 
 /// The message of a failed job of Citus, without its further lines.
@@ -268,7 +277,8 @@ fn split_phrase<'t>(text: &'t str, phrase: &str) -> Option<(&'t str, &'t str)> {
     for word in words {
         let name;
         (name, rest) = rest.split_once(word)?;
-        if name.contains(": ") || name.contains(", ") {
+        // COPY separates values by tabs.
+        if name.contains(": ") || name.contains(", ") || name.contains('\t') {
             return None;
         }
     }
@@ -286,8 +296,8 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> String {
-        let once = error(text, Marking::Reliable).into_owned();
-        assert_eq!(error(&once, Marking::Reliable), once, "a second pass changes it");
+        let once = error(text).into_owned();
+        assert_eq!(error(&once), once, "a second pass changes it");
         once
     }
 
@@ -318,7 +328,7 @@ mod tests {
             (
                 "could not apply CREATE TABLE of node \"n1\": relation \"t\" already exists [SQLSTATE 42P07] DETAIL: The \
                  statement is: CREATE TABLE t AS SELECT 'anna'. HINT: Run SELECT ha.ddl_skip(3) to go on without this statement.",
-                "could not apply CREATE TABLE of node \"n1\": relation \"t\" already exists [SQLSTATE 42P07] HINT: Run SELECT \
+                "could not apply CREATE TABLE of node \"n1\": (text withheld) [SQLSTATE 42P07] HINT: Run SELECT \
                  ha.ddl_skip(3) to go on without this statement.",
             ),
             (
@@ -337,7 +347,9 @@ mod tests {
             "subscription \"s\" is replicating again",
             "subscription \"s\" is down: could not connect to the provider: refused [SQLSTATE 08001] HINT: Check it.",
             "could not start streaming from the provider: set \"x\" is unknown [SQLSTATE 22023]",
-            "replication slot \"pg_ha_1\" was invalidated [SQLSTATE 55000] DETAIL: It was too large.",
+            "replication slot \"pg_ha_1\" was invalidated on the provider [SQLSTATE 55000] DETAIL: It was too large.",
+            "lost the connection to the provider: server closed the connection unexpectedly [SQLSTATE 08006]",
+            "step \"copy\" of the join has failed: could not connect to db1 [SQLSTATE 08001] DETAIL: Refused.",
             "copy of table t failed: could not extend file \"base/1\": No space left on device [SQLSTATE 53100]",
         ] {
             assert_eq!(shown(text), text);
@@ -363,51 +375,58 @@ mod tests {
     }
 
     #[test]
-    fn an_older_release_does_not_say_who_chose_a_sqlstate() {
-        let old = |text, sqlstate| message(text, sqlstate, Marking::Unknown);
-        assert_eq!(old("anna may not", "42501"), "(text withheld) [SQLSTATE 42501]");
-        assert_eq!(old("disk full", "53100"), "disk full");
-        let missing = "table \"public.t\" does not exist on this node";
-        assert_eq!(old(missing, "42P01"), missing);
+    fn no_sqlstate_makes_an_error_in_work_on_rows_safe() {
+        for class in OF_SERVERS
+            .iter()
+            .chain(&["0A", "22", "2B", "3F", "42", "54", "55", "P0", "XX"])
+        {
+            let sqlstate = format!("{class}000");
+            for (before, after) in [
+                ("copy of table t failed: ", ""),
+                ("copy of table \"a, b\" failed: ", ""),
+                (
+                    "copy of table t failed: request to the provider failed: ",
+                    " HINT: Ask anna.",
+                ),
+                ("", " DETAIL: Context: COPY t, line 1: \"1\tanna\"."),
+                (
+                    "",
+                    " DETAIL: Context: COPY t, line 1: \"Context: UPDATE of table \"\tanna\t\"\".",
+                ),
+                ("failed: ", " DETAIL: Remote transaction 7 of node 1 ends at 0/A."),
+                ("could not apply CREATE INDEX of node \"n1\": ", ""),
+                (
+                    "could not build index \"i\" of another group: ",
+                    " DETAIL: Key (anna) is long.",
+                ),
+                ("step \"schema\" of the join has failed: ", ""),
+                ("the join could not refresh v: ", ""),
+                (
+                    "subscription \"s\" quarantined 1 change, starting at exception 1: ",
+                    "",
+                ),
+            ] {
+                let found = shown(&format!(
+                    "{before}no relation \"anna\"{SQLSTATE}{sqlstate}]{after}"
+                ));
+                assert!(!found.contains("anna") && found.contains(&sqlstate), "{found}");
+            }
+            let stored = message("no relation \"anna\"", &sqlstate);
+            assert_eq!(stored, format!("{WITHHELD}{SQLSTATE}{sqlstate}]"));
+        }
     }
 
     #[test]
-    fn events_of_an_older_release_keep_only_errors_without_data() {
-        for (kind, text, is_whole) in [
-            (
-                "ddl",
-                "could not build index \"i\" of another group: bad \"anna\"",
-                false,
+    fn a_stored_message_stays_if_it_is_listed() {
+        let missing = "table \"public.t\" does not exist on this node";
+        assert_eq!(message(missing, "42P01"), missing);
+        assert_eq!(
+            message(
+                "out of memory DETAIL: Context: COPY t, line 1: \"anna\".",
+                "53200"
             ),
-            (
-                "ddl",
-                "ALTER ROLE of node \"n1\" was skipped: the log holds no passwords",
-                true,
-            ),
-            (
-                "exception",
-                "subscription \"s\" quarantined 1 change, starting at exception 1: anna [SQLSTATE 42501]",
-                false,
-            ),
-            (
-                "join",
-                "the join could not refresh v: anna [SQLSTATE 55000]",
-                false,
-            ),
-            (
-                "subscription",
-                "subscription \"s\" failed: anna [SQLSTATE 55000] DETAIL: Remote transaction 7 of node 1 ends at 0/A.",
-                false,
-            ),
-            (
-                "subscription",
-                "subscription \"s\" is failed: the slot was invalidated [SQLSTATE 55000]",
-                true,
-            ),
-        ] {
-            let shown = error(text, Marking::of_event(kind, text, false).unwrap());
-            assert!((shown == text) == is_whole && !shown.contains("anna"), "{shown}");
-        }
+            "out of memory [SQLSTATE 53200]"
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ CREATE VIEW privileges AS
             SELECT typname, coalesce(typacl, acldefault('T', typowner)) FROM pg_type WHERE typnamespace = to_regnamespace('ha'))
            objects (name, acl), aclexplode(acl)
      WHERE grantee <> grantor;
--- An update keeps the privileges of the release before it.
+-- An update keeps the privileges of the release before it, except one that showed digests of keys.
 CREATE EXTENSION pg_ha VERSION '0.2.0';
 CREATE TABLE released AS TABLE privileges;
 ALTER EXTENSION pg_ha UPDATE;

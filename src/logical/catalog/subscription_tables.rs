@@ -1,7 +1,7 @@
 //! `ha.subscription_tables`: the tables that subscriptions copy from their providers.
 
 use pg_ha_model::Release;
-use pg_ha_model::redaction::{self, Marking};
+use pg_ha_model::redaction;
 use pgrx::pg_sys::Oid;
 
 use crate::node::release::catalog_has;
@@ -176,7 +176,7 @@ pub(crate) fn set_copied(tables: &[CopiedTable], lsn: u64) -> Result<bool, Error
 ///
 /// `pg_monitor` may read this table, so the whole text goes into `ha.copy_errors`.
 pub(crate) fn set_error(table_id: i32, error: &str, failed: bool) -> Result<bool, Error> {
-    let redacted = redaction::error(error, Marking::Reliable);
+    let redacted = redaction::error(error);
     let mut changed = write(
         "UPDATE ha.subscription_tables t \
             SET last_error = $2, failed = $3, attempts = t.attempts + 1 \

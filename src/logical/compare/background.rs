@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_join::step::is_transient;
 use pg_ha_model::Release;
-use pg_ha_model::redaction::{self, Marking};
+use pg_ha_model::redaction;
 use pg_ha_model::text::count;
 use pg_ha_replication::compare::BACKGROUND_READS;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -197,15 +197,16 @@ fn compare_table(cluster: &mut Cluster, other: usize, table: &str) -> SqlResult<
     Ok(Some(comparison.outcome))
 }
 
-/// An error as `pg_monitor` may see it. Only errors about definitions and connections are known to quote no row.
+/// An error as `pg_monitor` may see it. Only the comparison's own refusals and errors of servers are known to quote no row.
 fn reason(error: &Report) -> String {
-    let sqlstate = sqlstate_text(error.code());
-    let whole = error.to_string();
+    let (message, whole) = (error.message(), error.to_string());
     match error.detail_text() {
-        _ if redaction::error(&whole, Marking::Reliable) != whole || !redaction::is_harmless(&sqlstate) => {
-            format!("error with SQLSTATE {sqlstate}; see the server log")
-        }
-        Some(detail) if sqlstate.starts_with("42") => detail.to_owned(),
-        _ => error.message().to_owned(),
+        Some(detail) if message.starts_with("cannot compare table ") => detail.to_owned(),
+        Some(detail) if detail.starts_with("The comparison cannot tell ") => message.to_owned(),
+        _ if redaction::error(&whole) == whole => message.to_owned(),
+        _ => format!(
+            "error with SQLSTATE {}; see the server log",
+            sqlstate_text(error.code())
+        ),
     }
 }

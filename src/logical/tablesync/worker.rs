@@ -137,7 +137,7 @@ impl Failure {
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
             Failure::Lost(report) => {
                 // An error that may quote a row keeps the SQLSTATE by which it is redacted.
-                let code = match pg_ha_model::redaction::is_harmless(&sqlstate_text(report.code())) {
+                let code = match pg_ha_model::redaction::is_of_server(&sqlstate_text(report.code())) {
                     true => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
                     false => report.code(),
                 };

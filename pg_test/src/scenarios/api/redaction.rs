@@ -125,9 +125,11 @@ fn workers(stage: &Stage) -> Result<()> {
     )?;
     pages_tell(two, &["public.guests", "42501"])?;
 
+    failed_copies(one, two)?;
+
     // The statement has the value too. It stops the subscription.
     one.exec(&format!(
-        "CREATE INDEX partial ON people (number(mail)) WHERE mail = '{VALUE}'; CREATE TABLE later ()"
+        "SET ha.try_ddl = off; CREATE INDEX partial ON people (number(mail)) WHERE mail = '{VALUE}'; CREATE TABLE later ()"
     ))?;
     only_superusers_see(two, "doctor() events exceptions status_subscriptions")?;
     only_superusers_see(one, "ddl_history")?;
@@ -151,6 +153,55 @@ fn workers(stage: &Stage) -> Result<()> {
         "SELECT last_error FROM ha.status_subscriptions",
         &["Connection refused"],
     )
+}
+
+/// The server adds the row to any error of a copy, and a value can be the name in an error about an object.
+fn failed_copies(one: &Node, two: &Node) -> Result<()> {
+    // A domain makes the rows travel as text.
+    one.exec(&format!(
+        "CREATE DOMAIN address AS text; CREATE TABLE letters (mail address PRIMARY KEY); INSERT INTO letters VALUES ('{VALUE}')"
+    ))?;
+    two.eventually(
+        "SELECT count(*) FROM ha.tables WHERE relation::text = 'letters'",
+        "1",
+    )?;
+    two.eventually("SELECT count(*) FROM letters", "1")?;
+    let subscription = two.text("SELECT subscription_name FROM ha.subscriptions")?;
+    for (sqlstate, condition) in [
+        ("42P01", "quote_ident(VALUE)::regclass IS NULL"),
+        (
+            "54000",
+            "array_fill(0, array_fill(1, ARRAY[length(VALUE)])) IS NULL",
+        ),
+    ] {
+        // The row that is here would fail the check, and a copy skips one that is not valid.
+        let mut session = two.session()?;
+        session.exec("SET ha.replicate_ddl = off")?;
+        session.exec(&format!(
+            "ALTER DOMAIN address ADD CONSTRAINT here CHECK ({condition}) NOT VALID;
+             UPDATE pg_constraint SET convalidated = true WHERE conname = 'here'"
+        ))?;
+        session.exec(&format!(
+            "SELECT ha.sub_resync_table('{subscription}', 'letters')"
+        ))?;
+        two.eventually(&format!("SELECT count(*) FROM ha.copy_errors WHERE error ~ '{sqlstate}' AND strpos(error, '{VALUE}') > 0"), "1")?;
+        only_superusers_see(
+            two,
+            "copied_tables doctor() events exceptions status_subscriptions status_tables",
+        )?;
+        watcher_learns(
+            two,
+            "SELECT max(last_error) FROM ha.copied_tables",
+            &["letters", sqlstate],
+        )?;
+        pages_tell(two, &["letters", sqlstate])?;
+        session.exec("ALTER DOMAIN address DROP CONSTRAINT here")?;
+        two.eventually(
+            "SELECT count(*) FROM ha.subscription_tables WHERE state <> 'ready'",
+            "0",
+        )?;
+    }
+    Ok(())
 }
 
 fn failed_join(stage: &Stage) -> Result<()> {
