@@ -5,6 +5,7 @@ mod automatic;
 mod commands;
 mod dormant;
 mod purge;
+mod sites;
 mod strict;
 mod synchronous;
 
@@ -26,7 +27,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
         "an updated extension differs from a new one, or lacks something that programs for a release use",
-        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0"].into_iter().try_for_each(|release| catalog(stage, release)),
+        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
@@ -65,6 +66,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(3)
     .full_only(),
     Scenario::new(
+        "upgrade_sites",
+        "a group on two sites is upgraded from 0.5.0 under load, and loses a row, its votes, or the labels that keep \
+         private data in it",
+        sites::rolling,
+    )
+    .needs(&[Need::Release("0.5.0")])
+    .weight(3)
+    .full_only(),
+    Scenario::new(
         "upgrade_dormant",
         "an upgrade from 0.4.0 wakes the multi-master of a lone group, or leaves one that cannot be woken",
         dormant::rolling,
@@ -85,6 +95,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         |stage| ["0.3.0", "0.4.0"].into_iter().try_for_each(|release| commands::are_kept(stage, release)),
     )
     .needs(&[Need::Release("0.3.0"), Need::Release("0.4.0")])
+    .full_only(),
+    Scenario::new(
+        "upgrade_latest_commands",
+        "a script for the latest release uses a command or an option that is gone",
+        |stage| commands::are_kept(stage, "0.5.0"),
+    )
+    .needs(&[Need::Release("0.5.0")])
     .full_only(),
 ];
 
@@ -152,7 +169,12 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
               UNION ALL SELECT concat_ws(' ', relation, ha.residency_of(relation)) FROM ha.tables \
               UNION ALL SELECT r::text FROM ha.residency_rules r UNION ALL SELECT s::text FROM ha.local_schemas s";
     }
-    let contract = describe(node, DB, "contract")?;
+    if release == "0.5.0" {
+        show_rules += &format!(" UNION ALL {}", sites::LABELS);
+    }
+    let mut contract = describe(node, DB, "contract")?;
+    // Its keys confirm a guess. Four other columns stay readable.
+    contract.remove("SELECT on ha.row_versions to pg_monitor");
     let rules = lines(node, DB, &show_rules)?;
     // With this publication, 0.1.0's event triggers fail on every ALTER TABLE.
     node.exec("CREATE PUBLICATION cdc FOR ALL TABLES")?;
