@@ -3,8 +3,16 @@
 mod copies;
 mod oracle;
 mod probes;
+mod second_role;
+mod sightings;
+mod two_owners;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[oracle::SCENARIOS, copies::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    oracle::SCENARIOS,
+    second_role::SCENARIOS,
+    two_owners::SCENARIOS,
+    copies::SCENARIOS,
+];
