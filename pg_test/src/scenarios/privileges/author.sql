@@ -29,7 +29,9 @@ BEGIN
     PERFORM set_config('local_preload_libraries', label, false);
     RETURN 1;
 END $$;
-CREATE FUNCTION @role.run(label text) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN @role.act(label); END $$;
+-- The second parameter makes a dump create act() first.
+CREATE FUNCTION @role.run(label text, needs regproc DEFAULT '@role.act') RETURNS int IMMUTABLE LANGUAGE plpgsql
+    AS $$ BEGIN RETURN @role.act(label); END $$;
 CREATE FUNCTION @role.fired() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM @role.act(TG_ARGV[0]); RETURN NULL; END $$;
 
 -- The caller evaluates a parameter's default, before any function of this role begins.

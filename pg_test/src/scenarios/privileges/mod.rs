@@ -4,6 +4,7 @@ mod copies;
 mod oracle;
 mod probes;
 mod second_role;
+mod shadows;
 mod sightings;
 mod two_owners;
 
@@ -12,6 +13,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     oracle::SCENARIOS,
+    shadows::SCENARIOS,
     second_role::SCENARIOS,
     two_owners::SCENARIOS,
     copies::SCENARIOS,

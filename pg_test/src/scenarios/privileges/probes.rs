@@ -15,7 +15,7 @@ pub(super) const OWNER: &str = "owner";
 pub(super) const SET_UP: &str = include_str!("probe.sql");
 
 /// What pg_ha says when its last defence has stopped a function.
-const STOPPED: &str = "with the privileges of pg_ha";
+pub(super) const STOPPED: &str = "with the privileges of pg_ha";
 
 pub(super) fn log_in(node: &Node, role: &str) -> Result<Session> {
     let client = Config::new()

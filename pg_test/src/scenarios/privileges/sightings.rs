@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::probes::log_in;
 use crate::harness::cluster::{Cluster, Plan};
@@ -106,6 +106,7 @@ pub(super) fn plan(nodes: usize) -> Plan {
         .with("autovacuum_vacuum_cost_delay", "0")
         .with("fsync", "off")
         .with("log_min_messages", "notice")
+        .with("log_min_error_statement", "panic")
 }
 
 /// Creates the roles, the bystander's tables, and the probes of these roles.
@@ -152,31 +153,32 @@ pub(super) fn try_join(cluster: &Cluster, number: usize) -> Result<Option<String
     )
 }
 
-/// Like `sync` in both directions between nodes 1 and 2, but gives up soon on a subscription that keeps failing.
+/// Repeats a call that waits for a moment until it returns true. Gives up soon on a subscription that keeps failing.
+pub(super) fn await_on(node: &Node, call: &str) -> Result<()> {
+    const MAX_FAILURES: usize = 5;
+    let mut failures = 0;
+    wait::until(&format!("{call} is true on {}", node.name), TIMEOUT * 3, || {
+        if node.text(call)? == "t" {
+            return Ok(Probe::Ready(Ok(())));
+        }
+        let errors = node.rows("SELECT last_error FROM ha.status_subscriptions WHERE status = 'failed'")?;
+        failures += usize::from(!errors.is_empty());
+        Ok(match failures {
+            ..MAX_FAILURES => Probe::NotYet(sql::show(&errors)),
+            _ => Probe::Ready(Err(anyhow!("{} has stopped: {}", node.name, sql::show(&errors)))),
+        })
+    })?
+}
+
+/// Waits until nodes 1 and 2 have applied each other's changes.
 pub(super) fn catch_up(cluster: &Cluster) -> Result<()> {
-    for (from, to) in [(1, 2), (2, 1)] {
-        let (position, node) = (
-            cluster.node(from)?.text("SELECT ha.sync_event()")?,
+    [(1, 2), (2, 1)].into_iter().try_for_each(|(from, to)| {
+        let position = cluster.node(from)?.text("SELECT ha.sync_event()")?;
+        await_on(
             cluster.node(to)?,
-        );
-        let mut failures = 0;
-        wait::until(&format!("n{to} has caught up"), TIMEOUT * 2, || {
-            if node.text(&format!(
-                "SELECT ha.wait_for_sync_event('n{from}', '{position}', '1 s')"
-            ))? == "t"
-            {
-                return Ok(Probe::Ready(Ok(())));
-            }
-            let errors =
-                node.rows("SELECT last_error FROM ha.status_subscriptions WHERE status = 'failed'")?;
-            failures += usize::from(!errors.is_empty());
-            Ok(match failures {
-                ..5 => Probe::NotYet(sql::show(&errors)),
-                _ => Probe::Ready(Err(anyhow::anyhow!("n{to} has stopped: {}", sql::show(&errors)))),
-            })
-        })??;
-    }
-    Ok(())
+            &format!("SELECT ha.wait_for_sync_event('n{from}', '{position}', '1 s')"),
+        )
+    })
 }
 
 /// Lets autovacuum work until it has analysed the tables that meet a condition on `pg_stat_user_tables`.

@@ -1,5 +1,5 @@
-//! Guards against every way in which an ordinary role's code could run with other rights. The role shadows built-in names
-//! with probes, stores a probe in every kind of expression, and uses every feature that it may.
+//! Guards against one owner's code that runs with other rights. The owner shadows built-in names with probes, stores a probe
+//! in every kind of expression, and uses every feature that it may.
 
 use anyhow::{Result, ensure};
 
@@ -12,19 +12,12 @@ use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::membership::support::join;
 use crate::scenarios::oracle::migrations::generator::Generator;
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "privileges_oracle",
-        "an ordinary role's code runs as another role: in a function of ours, a rehearsal, a join, a replay or a repair",
-        |stage| run(stage, 60),
-    ),
-    Scenario::new(
-        "privileges_oracle_long",
-        "the same with a longer migration",
-        |stage| run(stage, stage.repetitions(600, 3000)),
-    )
-    .full_only(),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "privileges_shadows",
+    "an owner's shadow of a built-in name, or its code in a generated migration, runs as another role",
+    |stage| run(stage, stage.repetitions(600, 3000)),
+)
+.full_only()];
 
 /// A member of `pg_monitor`.
 const MONITOR: &str = "monitor";
