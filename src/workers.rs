@@ -8,7 +8,8 @@ use crate::logical::apply::early::worker as early_worker;
 use crate::logical::apply::parallel::writer;
 use crate::logical::apply::quarantine::retry_worker;
 use crate::logical::apply::{unpark_worker, worker as apply_worker};
-use crate::logical::compare::background;
+use crate::logical::catalog::derived;
+use crate::logical::compare::{background, foreign_keys};
 use crate::logical::consistency::worker as token_worker;
 use crate::logical::ddl::{jobs, local_views, trial};
 use crate::logical::join::worker as join_worker;
@@ -16,7 +17,7 @@ use crate::logical::supervisor::{self, cleanup_worker};
 use crate::logical::tablesync::{ranges, worker as tablesync_worker};
 use crate::logical::{clock, receiver};
 use crate::pg::parallel::ParallelWorker;
-use crate::pg::{bgworker, compat, latch};
+use crate::pg::{bgworker, compat, latch, separate_session};
 use crate::router::{agent, monitor};
 use crate::shmem::databases;
 
@@ -134,6 +135,20 @@ pub extern "C-unwind" fn pg_ha_token_worker_main(_argument: pg_sys::Datum) {
 pub extern "C-unwind" fn pg_ha_compare_main(_argument: pg_sys::Datum) {
     initialize_for_database();
     background::run_scheduled();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_foreign_key_check_main(argument: pg_sys::Datum) {
+    initialize();
+    foreign_keys::run_worker(argument.value() as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_residency_check_main(argument: pg_sys::Datum) {
+    initialize();
+    separate_session::serve(argument.value() as u32, |()| derived::undeclared());
 }
 
 #[pg_guard]

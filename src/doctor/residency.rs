@@ -8,16 +8,36 @@ use super::schema::none_of;
 use crate::logical::catalog::{derived, residency};
 use crate::node::peer::connection::Peer;
 use crate::node::prerequisites::Check;
-use crate::pg::error::SqlResult;
-use crate::pg::{spi, subxact};
+use crate::pg::error::{SqlResult, sqlstate_text};
+use crate::pg::{separate_session, spi, subxact};
 
 /// None in a database without rules.
 pub(super) fn derived_relations() -> SqlResult<Option<Check>> {
-    Ok(subxact::run_and_unlock(derived::undeclared)?.map(|found| {
+    const NAME: &str = "residency: derived relations";
+    const WANTED: &str = "no relation without a rule that may hold private rows";
+    // It reads samples of the tables, as their owners.
+    let found: Option<Vec<String>> = match residency::has_rules() && separate_session::is_needed() {
+        false => subxact::run_and_unlock(derived::undeclared)?,
+        true => match separate_session::ask("pg_ha_residency_check_main", &()) {
+            Ok(found) => found,
+            Err(report) => {
+                // With its SQLSTATE, the doctor withholds a text that may quote a row.
+                let found = format!("{} [SQLSTATE {}]", report.message(), sqlstate_text(report.code()));
+                return Ok(Some(Check::new(
+                    NAME,
+                    false,
+                    found,
+                    WANTED,
+                    "Run the doctor as a superuser.",
+                )));
+            }
+        },
+    };
+    Ok(found.map(|found| {
         none_of(
-            "residency: derived relations",
+            NAME,
             &found,
-            "no relation without a rule that may hold private rows",
+            WANTED,
             "Declare each with ha.table_set_residency('<relation>', 'local'), or 'shared' if its rows may leave the region.",
         )
     }))

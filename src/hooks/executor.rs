@@ -15,8 +15,7 @@ use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
 use crate::logical::residency::fills;
 use crate::pg::error::or_raise;
-use crate::pg::own_snapshot;
-use crate::pg::run_as::{self, confinement};
+use crate::pg::{own_snapshot, scope};
 use crate::router::session;
 
 // Declared here to be called without the guard that pgrx puts around each call.
@@ -65,7 +64,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         if expressions::must_check(&*(*query).plannedstmt) {
             check_within_ddl(query);
         }
-        if run_as::supplies_privileges() || confinement::owner().is_some() {
+        if scope::supplies_privileges() || scope::guarded_role().is_some() {
             before_owners_query(query);
         }
         if trigger_guard::is_bypassed() {
@@ -164,8 +163,8 @@ unsafe extern "C-unwind" fn before_owners_query(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the query has a plan, and has not been started.
     unsafe {
         foreign_writes::before_query(&*(*query).plannedstmt);
-        if run_as::supplies_privileges() {
-            run_as::supply_privileges(query);
+        if scope::supplies_privileges() {
+            scope::supply_privileges(query);
         }
     }
 }

@@ -10,14 +10,14 @@ use pgrx::pg_sys::{self, FmgrHookEventType, Oid};
 
 use crate::logical::consistency::redirect as consistency;
 use crate::pg::function::{self, Function};
-use crate::pg::run_as::{confinement, user_path};
-use crate::pg::{own_snapshot, raised};
+use crate::pg::own_snapshot;
+use crate::pg::scope::call::{self, Call};
 
 static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
 
 thread_local! {
     /// The calls in progress.
-    static CALLS: RefCell<Vec<raised::Call>> = const { RefCell::new(Vec::new()) };
+    static CALLS: RefCell<Vec<Call>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Sets the hooks. Called once, in `_PG_init`.
@@ -37,20 +37,13 @@ unsafe extern "C-unwind" fn needs_call(function: Oid) -> bool {
     let previous = |previous: unsafe extern "C-unwind" fn(Oid) -> bool| unsafe { previous(function) };
     PREVIOUS.get().and_then(|hooks| hooks.0).is_some_and(previous)
         || !function::is_built_in(function)
-            && (user_path::is_enabled() || raised::is_possible() || consistency::may_apply())
+            && (call::is_watching() || consistency::may_apply())
             && is_selected(function)
 }
 
 #[pg_guard]
 extern "C-unwind" fn is_selected(oid: Oid) -> bool {
-    let is_watched = |function: &Function| {
-        function.is_interpreted() && (user_path::is_enabled() || raised::must_see(*function))
-    };
-    let function = (user_path::is_enabled() || raised::is_possible()).then(|| Function::find(oid));
-    let watched = function.flatten().filter(is_watched);
-    watched
-        .inspect(|function| user_path::note_opaque_call(*function))
-        .is_some()
+    call::is_watching() && Function::find(oid).is_some_and(call::must_see)
         || consistency::may_apply() && consistency::hides_calls(oid)
 }
 
@@ -73,27 +66,18 @@ unsafe extern "C-unwind" fn on_call(
     }
 }
 
-/// The user comes first, since the path is that user's. The server reports no end of a call for which this raises an
-/// error, so nothing that can raise one comes after the first step that is recorded.
+/// The server reports no end of a call for which this raises an error, so nothing that can raise one comes after the first
+/// step that is recorded.
 fn begin_call(function: Oid) {
     let needs_renewal = own_snapshot::is_needed_by(function);
-    let after_error = raised::Restore::current();
-    let call = raised::Call::begin(function);
-    user_path::begin_call();
-    std::mem::forget(after_error);
+    let call = Call::begin(function);
     CALLS.with_borrow_mut(|calls| calls.push(call));
-    confinement::begin_call();
     own_snapshot::begin_call(needs_renewal);
 }
 
 fn end_call(has_failed: bool) {
     own_snapshot::end_call();
-    confinement::end_call(has_failed);
-    user_path::end_call(has_failed);
     if let Some(call) = CALLS.with_borrow_mut(Vec::pop) {
         call.end(has_failed);
-    }
-    if !has_failed {
-        user_path::forget_opaque_calls();
     }
 }

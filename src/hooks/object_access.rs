@@ -19,8 +19,7 @@ use crate::logical::large_object::{capture as large_objects, wrappers};
 use crate::logical::residency::{labels, reads, restore};
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
-use crate::pg::run_as::user_path;
-use crate::pg::{large_object, raised, server};
+use crate::pg::{large_object, scope, server};
 use crate::router::session;
 use crate::topology::drop_checks;
 
@@ -87,14 +86,13 @@ unsafe extern "C-unwind" fn on_object_access(
             or_raise(large_objects::before_change(object, false))
         }
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
-            raised::function_called(object);
+            scope::call::function_called(object);
             if wrappers::is_writer(object) {
                 gate::before_write();
                 admission::before_large_object_write();
             } else if wrappers::is_reader(object) {
                 admission::before_large_object_read();
             }
-            user_path::function_called();
             wrappers::function_called(object);
             rewrite::repack::function_called(object);
             sequence::function_called(object);

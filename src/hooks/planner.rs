@@ -12,8 +12,8 @@ use pgrx::{pg_guard, pg_sys};
 use crate::logical::consistency::redirect as consistency;
 use crate::logical::output::copy_guard;
 use crate::pg::compat::planner::{self, PlannerCall, PlannerHook};
-use crate::pg::query::Dependencies;
-use crate::pg::raised::{self, Author};
+use crate::pg::query::{self, Dependencies};
+use crate::pg::scope::{self, Author, Scope};
 use crate::pg::{self, sequence};
 
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
@@ -62,10 +62,10 @@ unsafe fn needs_other_rights(query: *mut pg_sys::Query) -> bool {
     unsafe extern "C-unwind" fn examine(query: *mut pg_sys::Query) -> bool {
         // SAFETY: the planner gets rewritten queries.
         copy_guard::is_copy_session()
-            || raised::is_active() && !unsafe { Dependencies::of(query) }.relations.is_empty()
+            || scope::is_raised() && !unsafe { Dependencies::of(query) }.relations.is_empty()
     }
     // SAFETY: a variable of this process, and the caller's promise.
-    unsafe { (pg_sys::am_walsender || raised::is_active()) && examine(query) }
+    unsafe { (pg_sys::am_walsender || scope::may_be_raised()) && examine(query) }
 }
 
 /// # Safety
@@ -86,11 +86,8 @@ unsafe extern "C-unwind" fn plan_with_other_rights(
         if copy_guard::is_copy_session() {
             return copy_guard::plan(query, text, next);
         }
-        raised::for_author(
-            Author::of_query(&Dependencies::of(query).relations),
-            false,
-            || next(query),
-        )
+        let author = Author::of_query(Dependencies::of(query).relations, query::functions(query));
+        Scope::of_author(author).run(|| next(query))
     }
 }
 

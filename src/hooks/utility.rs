@@ -20,7 +20,7 @@ use crate::logical::residency::{fills, follow, labels, restore};
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
 use crate::pg::utility::{self, AfterStep, Statement};
-use crate::pg::{access_changes, raised, subxact};
+use crate::pg::{access_changes, scope, subxact};
 use crate::router::{password, session};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, run it by
@@ -61,7 +61,7 @@ const FEATURES: &[Feature] = &[
     trigger_guard::before_utility,
     rewrite::repack::before_utility,
     rewrite::alter_table::before_utility,
-    raised::before_utility,
+    scope::before_utility,
 ];
 
 type AfterSteps = [Option<AfterStep>; FEATURES.len()];

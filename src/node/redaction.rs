@@ -5,13 +5,13 @@ use pg_ha_model::redaction;
 use pgrx::pg_sys::Oid;
 
 use crate::pg::error::{Report, sqlstate_text};
-use crate::pg::{bgworker, permissions};
+use crate::pg::{bgworker, permissions, scope};
 
 /// Whether the caller may read all rows anyway, or is a node. In a transaction.
 ///
 /// A worker may not: what it reads goes to HTTP clients, or to the code of a table's owner.
 pub(crate) fn shows_data() -> bool {
-    !bgworker::is_own() && permissions::callers().into_iter().all(reads_all_rows)
+    !bgworker::is_own() && scope::callers().into_iter().all(reads_all_rows)
 }
 
 /// Whether nothing hides a row from this role, or it is a node's. In a transaction.

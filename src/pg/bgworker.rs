@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 
 use super::error::{Report, sqlstate_text};
 pub(crate) use super::own_snapshot::with_latest_snapshot;
-use super::{compat, raised, xact};
+use super::{compat, scope, xact};
 
 /// An ERROR that was caught, after the transaction it happened in was aborted.
 #[derive(Debug, Clone)]
@@ -156,6 +156,16 @@ pub(crate) fn start_trial_worker(queue: u32) -> Option<WorkerGuard> {
     start("pg_ha DDL trial", "pg_ha_trial_main", 0, queue).map(|worker| WorkerGuard(Some(worker)))
 }
 
+/// Starts a worker that reads users' tables for this session, also on a standby, and exits. It runs `function`, and is fed by
+/// the queue with this number.
+pub(crate) fn start_check_worker(function: &str, queue: u32) -> Option<WorkerGuard> {
+    prepared("pg_ha check", function, pg_sys::Datum::from(queue))
+        .set_start_time(BgWorkerStartTime::ConsistentState)
+        .load_dynamic()
+        .ok()
+        .map(|worker| WorkerGuard(Some(worker)))
+}
+
 /// Starts the backup worker, also on a standby. Does nothing without a free slot.
 pub(crate) fn start_backup_worker() {
     let _no_free_slot = prepared("pg_ha backup", "pg_ha_backup_main", pg_sys::Datum::from(0))
@@ -239,7 +249,7 @@ pub(crate) fn connect(database: u32) {
     }
     super::message_encoding::install();
     super::pinned_settings::pin_worker();
-    raised::mark();
+    scope::begin_worker();
 }
 
 /// Whether this process is one of pg_ha's workers.
@@ -322,9 +332,9 @@ pub(crate) fn catch<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
 /// As [`catch`], but the caller must abort the transaction or subtransaction.
 pub(crate) fn catch_within<R>(work: impl FnOnce() -> R) -> Result<R, Caught> {
     // pgrx's builder is used only after an error: building one for every applied transaction would be too costly.
-    let rights = raised::State::current();
+    let rights = scope::State::current();
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).map_err(|payload| {
-        rights.restore();
+        rights.set();
         recover(payload)
     })
 }

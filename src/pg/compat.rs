@@ -223,8 +223,8 @@ pub(crate) unsafe fn primary_key_index(relation: pg_sys::Relation) -> pg_sys::Oi
     }
 }
 
-/// Whether [`truncate`] can run triggers as the tables' owners by itself.
-pub(crate) const TRUNCATES_AS_OWNER: bool = cfg!(not(feature = "pg15"));
+/// Whether [`truncate`] can run triggers as the tables' owners by itself. In 16 and 17 it does so only for BEFORE triggers.
+pub(crate) const TRUNCATES_AS_OWNER: bool = RECORDS_DEFERRED_TRIGGER_ROLE;
 
 /// Truncates open relations (ExecuteTruncateGuts); `as_owner`: their triggers run as their owners, from 16 on.
 ///

@@ -21,6 +21,8 @@ pub(crate) struct Function {
     pub(crate) is_event_trigger: bool,
     /// It has a `SET` clause.
     pub(crate) has_settings: bool,
+    /// One of its parameters has a default.
+    pub(crate) has_defaults: bool,
 }
 
 /// Whether initdb has created the function.
@@ -60,6 +62,7 @@ impl Function {
                 is_volatile: form.provolatile as u8 == pg_sys::PROVOLATILE_VOLATILE,
                 is_event_trigger: form.prorettype == pg_sys::EVENT_TRIGGEROID,
                 has_settings: !pg_sys::heap_attisnull(tuple, settings, std::ptr::null_mut()),
+                has_defaults: form.pronargdefaults > 0,
             };
             pg_sys::ReleaseSysCache(tuple);
             Some(function)

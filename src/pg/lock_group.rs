@@ -26,7 +26,7 @@ thread_local! {
 
 /// Starts a worker with a message, in the place of an earlier one. `launch` gets the number for [`join`]. Returns false if
 /// no worker is free.
-pub(crate) fn start(message: &[u8], launch: fn(u32) -> Option<WorkerGuard>) -> bool {
+pub(crate) fn start(message: &[u8], launch: impl FnOnce(u32) -> Option<WorkerGuard>) -> bool {
     stop();
     if !IS_LEADER.replace(true) {
         bgworker::at_exit(|_| stop(), 0);

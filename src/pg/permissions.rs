@@ -186,10 +186,10 @@ pub(crate) fn may_execute(function: Oid) -> bool {
     unsafe { pgrx::direct_function_call(pg_sys::has_function_privilege_id, &arguments) }.unwrap_or(false)
 }
 
-/// The current user, and the role outside of all SECURITY DEFINER functions. In a transaction.
-pub(crate) fn callers() -> [Oid; 2] {
-    // SAFETY: both read this process's state.
-    unsafe { [pg_sys::GetUserId(), pg_sys::GetOuterUserId()] }
+/// Whether a role is a superuser, or has the privileges of the other. In a transaction.
+pub(crate) fn has_privileges_of(role: Oid, other: Oid) -> bool {
+    // SAFETY: catalog lookups.
+    unsafe { pg_sys::has_privs_of_role(role, other) }
 }
 
 /// Whether a role is a superuser, or has the privileges of the named one. In a transaction.

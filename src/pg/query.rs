@@ -1,6 +1,6 @@
 //! What a query uses, before it is planned.
 
-use std::ffi::c_int;
+use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;
 
 use pgrx::pg_sys::{self, Oid};
@@ -67,6 +67,27 @@ pub(crate) unsafe fn from_relations(query: &pg_sys::Query) -> Vec<Oid> {
                     .unwrap_or_default(),
             );
         }
+    }
+    found
+}
+
+/// The functions that a query calls anywhere, also through an operator or a cast.
+///
+/// # Safety
+/// In a transaction; the query has been rewritten.
+pub(crate) unsafe fn functions(query: *mut pg_sys::Query) -> Vec<Oid> {
+    /// Not guarded: it raises nothing.
+    unsafe extern "C-unwind" fn note(function: Oid, found: *mut c_void) -> bool {
+        // SAFETY: the list below.
+        unsafe { (*found.cast::<Vec<Oid>>()).push(function) };
+        false
+    }
+    let mut found: Vec<Oid> = Vec::new();
+    // SAFETY: the server passes the list on to `note`.
+    unsafe {
+        super::redirect::each_node(query, &mut |node| {
+            pg_sys::check_functions_in_node(node, Some(note), (&raw mut found).cast());
+        });
     }
     found
 }

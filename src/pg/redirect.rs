@@ -12,15 +12,28 @@ pub(crate) type Redirect = fn(&mut pg_sys::FuncExpr);
 /// # Safety
 /// In a transaction; the planner is about to get this query, and may therefore change it.
 pub(crate) unsafe fn each_call(query: *mut pg_sys::Query, redirect: Redirect) {
+    // SAFETY: a node's tag gives its type.
+    unsafe {
+        each_node(query, &mut |node| {
+            if (*node).type_ == pg_sys::NodeTag::T_FuncExpr {
+                redirect(&mut *node.cast());
+            }
+        });
+    }
+}
+
+/// Shows each node of a query to `visit`, apart from columns and constants.
+///
+/// # Safety
+/// In a transaction; the query has been analyzed.
+pub(super) unsafe fn each_node(query: *mut pg_sys::Query, visit: &mut dyn FnMut(*mut pg_sys::Node)) {
     // A list and no recursion, so that an expression may be as deep as the server allows.
     let mut due: Vec<*mut pg_sys::Node> = vec![query.cast()];
     while let Some(node) = due.pop() {
         let children = (&raw mut due).cast();
         // SAFETY: a node's tag gives its type; the walkers pass `children` on to `note_child`.
         unsafe {
-            if (*node).type_ == pg_sys::NodeTag::T_FuncExpr {
-                redirect(&mut *node.cast());
-            }
+            visit(node);
             match (*node).type_ {
                 pg_sys::NodeTag::T_Query => {
                     pg_sys::query_tree_walker(node.cast(), Some(note_child), children, 0)
@@ -34,7 +47,7 @@ pub(crate) unsafe fn each_call(query: *mut pg_sys::Query, redirect: Redirect) {
 /// Not guarded: it raises nothing.
 unsafe extern "C-unwind" fn note_child(node: *mut pg_sys::Node, due: *mut c_void) -> bool {
     use pg_sys::NodeTag::{T_Const, T_Var};
-    // SAFETY: null or a node, and the list of `each_call`.
+    // SAFETY: null or a node, and the list of `each_node`.
     unsafe {
         // They are most nodes, and have no children.
         if node

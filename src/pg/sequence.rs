@@ -5,6 +5,7 @@ use std::ffi::CStr;
 use pg_ha_replication::interleave::Position;
 use pgrx::{IntoDatum, pg_sys};
 
+use super::scope::as_superuser;
 use super::systable;
 use super::utility::{Statement, find_table, members};
 
@@ -99,23 +100,6 @@ pub(crate) fn commented_by(statement: &Statement) -> Option<pg_sys::Oid> {
     let comment = Some(comment).filter(|it| it.objtype == pg_sys::ObjectType::OBJECT_SEQUENCE)?;
     // SAFETY: the grammar names a sequence by a list of strings.
     unsafe { find_table(pg_sys::makeRangeVarFromNameList(comment.object.cast())) }
-}
-
-/// Calls one of the server's sequence functions without a check of privileges.
-fn as_superuser<R>(call: impl FnOnce() -> R) -> R {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: assignments of this process; an abort of the (sub)transaction puts back what was there.
-    unsafe {
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        pg_sys::SetUserIdAndSecContext(
-            pg_sys::BOOTSTRAP_SUPERUSERID.into(),
-            context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as i32,
-        );
-    }
-    let result = call();
-    // SAFETY: as above.
-    unsafe { pg_sys::SetUserIdAndSecContext(user, context) };
-    result
 }
 
 /// The furthest value that any session has drawn or cached. None if none was drawn since the position was set.

@@ -488,8 +488,24 @@ impl SettingsLevel {
     /// Opens a level, and makes these settings until it is closed.
     #[inline(never)]
     pub(super) fn open(settings: &[(&CStr, &CStr)]) -> Self {
+        let level = Self::open_empty();
+        Self::set(settings);
+        level
+    }
+
+    #[inline]
+    pub(super) fn open_empty() -> Self {
         // SAFETY: counts up a variable of this process.
-        let level = unsafe { pg_sys::NewGUCNestLevel() };
+        Self(unsafe { super::unguarded::NewGUCNestLevel() })
+    }
+
+    pub(super) fn number(self) -> core::ffi::c_int {
+        self.0
+    }
+
+    /// Makes these settings until the innermost level is closed.
+    #[inline(never)]
+    pub(super) fn set(settings: &[(&CStr, &CStr)]) {
         for (name, value) in settings {
             // SAFETY: zero-terminated literals; the enum values are what function SET clauses use.
             unsafe {
@@ -505,7 +521,6 @@ impl SettingsLevel {
                 );
             }
         }
-        Self(level)
     }
 
     /// Without `keep_changes`, whatever was SET meanwhile is taken back too, as after the functions of an index.

@@ -1,6 +1,5 @@
 //! The state of a session that gives a statement its meaning, and running a statement's text under such a state.
 
-use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
 use pg_ha_model::sql::quote_identifier;
@@ -8,8 +7,7 @@ use pgrx::pg_sys::{self, Oid};
 use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
 use super::error::{Report, SqlResult};
-use super::run_as::NOBODY;
-use super::{datum, encoding, raised, server};
+use super::{datum, encoding, scope, server};
 
 /// The current user's name, and whether that is a superuser. In a transaction.
 pub(crate) fn current_user() -> (String, bool) {
@@ -142,184 +140,19 @@ pub(crate) fn is_superuser(role: Oid) -> bool {
     unsafe { pg_sys::superuser_arg(role) }
 }
 
-/// The current user and its security context.
-#[derive(Clone, Copy)]
-pub(super) struct UserContext {
-    user: Oid,
-    flags: c_int,
-}
-
-// Assignments that cannot fail: declared here to be called without the guard that pgrx puts around each call.
-unsafe extern "C-unwind" {
-    fn GetUserIdAndSecContext(user: *mut Oid, context: *mut c_int);
-    fn SetUserIdAndSecContext(user: Oid, context: c_int);
-}
-
-const SWITCHED: c_int = pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int;
-const RESTRICTED: c_int = pg_sys::SECURITY_RESTRICTED_OPERATION as c_int;
-
-impl UserContext {
-    pub(super) fn current() -> Self {
-        let (mut user, mut flags) = (pg_sys::InvalidOid, 0);
-        // SAFETY: copies two variables of this process.
-        unsafe { GetUserIdAndSecContext(&mut user, &mut flags) };
-        Self { user, flags }
+/// A role's name, or its OID if it has none. In a transaction.
+pub(crate) fn role_name(role: Oid) -> String {
+    // SAFETY: a catalog lookup; the result is null or nul-terminated.
+    unsafe {
+        let name = pg_sys::GetUserNameFromId(role, true).as_ref();
+        name.map_or_else(|| role.to_u32().to_string(), |name| datum::identifier(name))
     }
-
-    pub(super) fn enter(self) {
-        // SAFETY: assignments of this process; an abort puts back what was there.
-        unsafe { SetUserIdAndSecContext(self.user, self.flags) };
-    }
-
-    pub(super) fn user(self) -> Oid {
-        self.user
-    }
-
-    /// Both as one number, which is never 0.
-    pub(super) fn packed(self) -> u64 {
-        u64::from(self.user.to_u32()) << 32 | u64::from(self.flags.cast_unsigned())
-    }
-
-    /// Whether the server refuses to change the role, as in a `SECURITY DEFINER` function.
-    pub(super) fn is_switched(self) -> bool {
-        self.flags & SWITCHED != 0
-    }
-
-    pub(super) fn is_restricted(self) -> bool {
-        self.flags & RESTRICTED != 0
-    }
-
-    pub(super) fn switched(self) -> Self {
-        let flags = self.flags | SWITCHED;
-        Self { flags, ..self }
-    }
-
-    /// The same user, who counts as the session's own.
-    pub(super) fn outermost(self) -> Self {
-        Self { flags: 0, ..self }
-    }
-
-    /// A security-restricted operation of this role.
-    pub(super) fn restricted(self, user: Oid) -> Self {
-        let flags = self.flags | SWITCHED | RESTRICTED;
-        Self { user, flags }
-    }
-
-    /// Runs `work` in this context. The user's code may run, whatever rights pg_ha had before.
-    fn run<R>(self, work: impl FnOnce() -> R) -> R {
-        let (before, _rights) = (UserContext::current(), raised::Restore::current());
-        raised::suspend();
-        self.enter();
-        let result = work();
-        before.enter();
-        result
-    }
-}
-
-/// Runs `work` as a role, which cannot switch back. `restricted`: nor can it leave anything behind in the session.
-pub(crate) fn as_role<R>(role: Oid, restricted: bool, work: impl FnOnce() -> R) -> R {
-    let before = UserContext::current();
-    let context = match restricted {
-        true => before.restricted(role),
-        false => UserContext { user: role, ..before }.switched(),
-    };
-    context.run(work)
-}
-
-/// Runs `work`, which evaluates what a role has written, as that role in every respect: as the current user and the
-/// session user, in a security-restricted operation. Afterwards all settings are as before.
-pub(crate) fn as_owner<R>(role: Oid, work: impl FnOnce() -> R) -> R {
-    with_session_user((role, is_superuser(role)), || {
-        as_role(role, true, || server::with_settings_restored(work))
-    })
-}
-
-/// Runs `work` as a role that counts as the session's own, so that it could change the user. No user's code may run.
-pub(crate) fn as_outer_user<R>(role: Oid, work: impl FnOnce() -> R) -> R {
-    UserContext { user: role, flags: 0 }.run(|| {
-        raised::mark();
-        work()
-    })
 }
 
 /// The name of the session user. In a transaction.
 pub(crate) fn session_user() -> String {
     // SAFETY: a catalog lookup, which raises rather than return null.
     unsafe { datum::identifier(pg_sys::GetUserNameFromId(pg_sys::GetSessionUserId(), false)) }
-}
-
-thread_local! {
-    /// The session user that the process has by itself, while another role has taken its place.
-    static OWN_SESSION_USER: Cell<Option<Oid>> = const { Cell::new(None) };
-}
-
-/// The session user that the process has by itself.
-pub(super) fn own_session_user() -> Oid {
-    // SAFETY: reads a variable of this process.
-    OWN_SESSION_USER
-        .get()
-        .unwrap_or_else(|| unsafe { pg_sys::GetSessionUserId() })
-}
-
-/// A guard that gives `session_user` another value, since policies and functions grant rights by it. The current user
-/// stays. An abort would not undo the switch.
-pub(crate) struct SessionUser {
-    /// Each with whether it is a superuser, which cannot be looked up after an error.
-    previous: (Oid, bool),
-    /// That of SET ROLE, which minor releases before November 2024 forget.
-    role: Option<(Oid, bool)>,
-    own: Option<Oid>,
-}
-
-impl SessionUser {
-    /// In a transaction. None during a parallel operation, in which the user cannot change.
-    pub(crate) fn switch(user: Oid, is_user_super: bool) -> Option<SessionUser> {
-        if server::in_parallel_mode() {
-            return None;
-        }
-        // SAFETY: variables of this process.
-        let (previous, role) = unsafe { (pg_sys::GetSessionUserId(), pg_sys::GetCurrentRoleId()) };
-        let guard = SessionUser {
-            previous: (previous, is_superuser(previous)),
-            role: (role != pg_sys::InvalidOid).then(|| (role, is_superuser(role))),
-            own: OWN_SESSION_USER.replace(Some(own_session_user())),
-        };
-        Self::set((user, is_user_super), None);
-        Some(guard)
-    }
-
-    fn set((user, is_user_super): (Oid, bool), role: Option<(Oid, bool)>) {
-        let before = UserContext::current();
-        before.outermost().enter();
-        // SAFETY: assignments of this process. They want no security context, and also set the current user.
-        unsafe {
-            pg_sys::SetSessionAuthorization(user, is_user_super);
-            if let Some((role, is_role_super)) = role {
-                pg_sys::SetCurrentRoleId(role, is_role_super);
-            }
-        }
-        before.enter();
-    }
-}
-
-impl Drop for SessionUser {
-    fn drop(&mut self) {
-        Self::set(self.previous, self.role);
-        OWN_SESSION_USER.set(self.own);
-    }
-}
-
-/// Settings for work in which the session user changes. Parallel workers would not follow that change, and after an error
-/// among them the user could not be switched back.
-pub(crate) const SERIAL: [(&CStr, &CStr); 2] = [
-    (c"max_parallel_workers_per_gather", c"0"),
-    (c"max_parallel_maintenance_workers", c"0"),
-];
-
-/// Runs `work` with another value of `session_user`. The current user stays.
-pub(crate) fn with_session_user<R>((role, superuser): (Oid, bool), work: impl FnOnce() -> R) -> R {
-    let _session_user = SessionUser::switch(role, superuser);
-    server::with_settings(&SERIAL, work)
 }
 
 /// Whether the value of a setting comes from the session, its role or its database, rather than from the server.
@@ -380,7 +213,7 @@ pub(crate) fn with_user_settings<R>(settings: &[(&str, &str)], work: impl FnOnce
     }
     server::with_settings_restored(|| {
         // The server asks whether the current user may make a setting, also if its library is loaded only later.
-        as_role(NOBODY, true, || set(settings));
+        scope::as_nobody(|| set(settings));
         work()
     })
 }
@@ -409,7 +242,7 @@ pub(crate) fn run_sql(sql: &str) -> SqlResult<()> {
 
 /// Runs one utility statement that commits by itself, such as CREATE INDEX CONCURRENTLY. In a worker, outside a
 /// transaction; after an error the caller must abort. `at_start` runs in its first transaction.
-pub(crate) fn run_at_top_level(sql: &CStr, at_start: &dyn Fn()) {
+pub(super) fn run_at_top_level(sql: &CStr, at_start: &dyn Fn()) {
     // SAFETY: as a backend runs a client's statement. The parse tree lives in a context that outlasts the commits.
     unsafe {
         let mut memory = PgMemoryContexts::new("pg_ha statement");

@@ -48,24 +48,62 @@ pub(crate) enum ReceiveResult<'a> {
     Detached,
 }
 
+/// The server's function that makes this process one end of a queue.
+type SetEnd = unsafe fn(*mut pg_sys::shm_mq, *mut pg_sys::PGPROC);
+
+/// A queue's handle, and its segment.
+type End = (*mut pg_sys::shm_mq_handle, *mut pg_sys::dsm_segment);
+
+/// Makes a queue of `size` bytes, and returns the number that names it for [`attach`].
+fn create(size: usize, set_end: SetEnd) -> (End, u32) {
+    // SAFETY: a fresh segment, mapped until it is detached; the queue is initialised before anyone else can know its
+    // number.
+    unsafe {
+        let segment = pg_sys::dsm_create(size, 0);
+        pg_sys::dsm_pin_mapping(segment);
+        let queue = pg_sys::shm_mq_create(pg_sys::dsm_segment_address(segment), size);
+        set_end(queue, pg_sys::MyProc);
+        let handle = pg_sys::shm_mq_attach(queue, segment, core::ptr::null_mut());
+        ((handle, segment), pg_sys::dsm_segment_handle(segment))
+    }
+}
+
+/// None if the queue's maker is gone already.
+fn attach(number: u32, set_end: SetEnd) -> Option<End> {
+    // SAFETY: the segment's content is a queue, since the number came from the process that started this one.
+    unsafe {
+        let segment = pg_sys::dsm_attach(number);
+        if segment.is_null() {
+            return None;
+        }
+        pg_sys::dsm_pin_mapping(segment);
+        let queue: *mut pg_sys::shm_mq = pg_sys::dsm_segment_address(segment).cast();
+        set_end(queue, pg_sys::MyProc);
+        Some((
+            pg_sys::shm_mq_attach(queue, segment, core::ptr::null_mut()),
+            segment,
+        ))
+    }
+}
+
 impl Sender {
+    fn new((handle, segment): End) -> Sender {
+        Sender {
+            handle,
+            segment,
+            batch: Vec::with_capacity(2 * BATCH_BYTES),
+        }
+    }
+
     /// Makes a queue of `size` bytes with this process as its sender. The number names it for [`Receiver::attach`].
     pub(crate) fn create(size: usize) -> (Sender, u32) {
-        // SAFETY: a fresh segment, mapped until this process ends (no resource owner outside a transaction); the
-        // queue is initialised before anyone else can know its number.
-        unsafe {
-            let segment = pg_sys::dsm_create(size, 0);
-            pg_sys::dsm_pin_mapping(segment);
-            let queue = pg_sys::shm_mq_create(pg_sys::dsm_segment_address(segment), size);
-            pg_sys::shm_mq_set_sender(queue, pg_sys::MyProc);
-            let handle = pg_sys::shm_mq_attach(queue, segment, core::ptr::null_mut());
-            let sender = Sender {
-                handle,
-                segment,
-                batch: Vec::with_capacity(2 * BATCH_BYTES),
-            };
-            (sender, pg_sys::dsm_segment_handle(segment))
-        }
+        let (end, number) = create(size, pg_sys::shm_mq_set_sender);
+        (Sender::new(end), number)
+    }
+
+    /// Attaches to the queue of [`Receiver::create`]; None if its maker is gone already.
+    pub(crate) fn attach(number: u32) -> Option<Sender> {
+        attach(number, pg_sys::shm_mq_set_sender).map(Sender::new)
     }
 
     /// Adds a message to the batch, and sends the batch unless `more` messages follow. After `Full` the message is
@@ -108,24 +146,23 @@ impl Sender {
 }
 
 impl Receiver {
-    /// Attaches to the queue; None if its maker is gone already.
-    pub(crate) fn attach(number: u32) -> Option<Receiver> {
-        // SAFETY: the segment's content is a queue (the number came from the receiver that started this process).
-        unsafe {
-            let segment = pg_sys::dsm_attach(number);
-            if segment.is_null() {
-                return None;
-            }
-            pg_sys::dsm_pin_mapping(segment);
-            let queue: *mut pg_sys::shm_mq = pg_sys::dsm_segment_address(segment).cast();
-            pg_sys::shm_mq_set_receiver(queue, pg_sys::MyProc);
-            let handle = pg_sys::shm_mq_attach(queue, segment, core::ptr::null_mut());
-            Some(Receiver {
-                handle,
-                segment,
-                rest: (core::ptr::null(), 0),
-            })
+    fn new((handle, segment): End) -> Receiver {
+        Receiver {
+            handle,
+            segment,
+            rest: (core::ptr::null(), 0),
         }
+    }
+
+    /// Makes a queue of `size` bytes with this process as its receiver. The number names it for [`Sender::attach`].
+    pub(crate) fn create(size: usize) -> (Receiver, u32) {
+        let (end, number) = create(size, pg_sys::shm_mq_set_receiver);
+        (Receiver::new(end), number)
+    }
+
+    /// Attaches to the queue of [`Sender::create`]; None if its maker is gone already.
+    pub(crate) fn attach(number: u32) -> Option<Receiver> {
+        attach(number, pg_sys::shm_mq_set_receiver).map(Receiver::new)
     }
 
     /// The next message, if there is one; valid until the next call.

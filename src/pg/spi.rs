@@ -11,8 +11,6 @@ use std::any::{Any, TypeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_char, c_int};
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
@@ -22,7 +20,7 @@ use pgrx::{JsonB, pg_sys};
 use super::error::Report;
 use super::pinned_settings::with_standard_syntax;
 use super::text::{self, Json, Text, TextArray};
-use super::{encoding, own_snapshot, raised, search_path, server};
+use super::{encoding, own_snapshot, scope, search_path, server};
 
 /// A failed catalog query. Most failures raise inside SPI instead.
 #[derive(Debug, thiserror::Error)]
@@ -93,51 +91,31 @@ pub(crate) fn encoded<'a>(arguments: &[DatumWithOid<'a>]) -> Vec<DatumWithOid<'a
 }
 
 fn statement(sql: &str) -> Result<CString, Error> {
-    encoding::c_string(sql).map_err(|_| Error::ZeroByte)
+    let text = encoding::c_string(sql).map_err(|_| Error::ZeroByte)?;
+    scope::note_statement(&text);
+    Ok(text)
 }
 
 /// Runs one of pg_ha's own statements. A session's path may have schemas of other roles, whose functions and operators
 /// must not stand in for the server's.
 fn as_own_statement<R>(work: impl FnOnce() -> R) -> R {
-    let _running = Running::begin(&OWN);
+    let _running = scope::begin_statement();
     let level = (!search_path::is_own()).then(|| search_path::Path::of("").open());
-    let result = raised::without_author(|| with_standard_syntax(work));
+    let result = with_standard_syntax(work);
     if let Some(level) = level {
         level.close(true);
     }
     result
 }
 
-/// How many statements of [`write`] and [`execute`] are running.
-static RUNNING: AtomicU32 = AtomicU32::new(0);
-
-/// How many of pg_ha's own statements of any kind are running.
-static OWN: AtomicU32 = AtomicU32::new(0);
-
-/// Counts a statement until it ends, also with an error.
-struct Running(&'static AtomicU32);
-
-impl Running {
-    fn begin(count: &'static AtomicU32) -> Running {
-        count.fetch_add(1, Relaxed);
-        Running(count)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
-}
-
 /// Whether the caller runs within one of pg_ha's own statements.
 pub(crate) fn is_in_own_statement() -> bool {
-    OWN.load(Relaxed) > 0
+    scope::is_in_own_statement()
 }
 
 /// Whether the caller runs within one of pg_ha's own statements that change something.
 pub(crate) fn is_running() -> bool {
-    RUNNING.load(Relaxed) > 0
+    scope::is_in_own_change()
 }
 
 /// Is called with each row of a result.
@@ -337,7 +315,7 @@ pub(crate) fn write<T>(
 
 #[inline(never)]
 fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
-    let _running = Running::begin(&RUNNING);
+    let _running = scope::begin_change();
     as_own_statement(|| {
         if own_snapshot::is_next_users() {
             return run_with_latest_snapshot(sql, arguments, visit).map(drop);
@@ -353,7 +331,7 @@ fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>)
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
     as_own_statement(|| match own_snapshot::is_next_users() {
         true => {
-            let _running = Running::begin(&RUNNING);
+            let _running = scope::begin_change();
             run_with_latest_snapshot(sql, arguments, &mut |_| Ok(()))
         }
         false => execute_for_user(sql, arguments),
@@ -363,7 +341,7 @@ pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize
 /// Like [`execute`], under the current path and with the current author and snapshot, for a statement that evaluates
 /// users' expressions.
 pub(crate) fn execute_for_user(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    let _running = Running::begin(&RUNNING);
+    let _running = scope::begin_change();
     with_standard_syntax(|| {
         Spi::connect_mut(|client| {
             Ok(client

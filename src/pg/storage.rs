@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 
 use pgrx::pg_sys::{self, Oid, TupleTableSlot};
 
+use super::scope::{Scope, owners};
 use super::{compat, memory, server, session};
 
 unsafe extern "C-unwind" {
@@ -29,11 +30,8 @@ struct Open(pg_sys::Relation);
 /// Runs `work` as the owner of a relation, which stays locked until the end of the transaction.
 fn with_open<R>(relation: Oid, lock: u32, work: impl FnOnce(Open) -> R) -> R {
     // SAFETY: raises if there is no such table. After an error the abort closes it.
-    let (open, owner) = unsafe {
-        let open = pg_sys::table_open(relation, lock as i32);
-        (open, (*(*open).rd_rel).relowner)
-    };
-    let result = session::as_owner(owner, || work(Open(open)));
+    let open = unsafe { pg_sys::table_open(relation, lock as i32) };
+    let result = Scope::of_role(owners::acting_for(relation)).run(|| work(Open(open)));
     // SAFETY: opened above, and `Open` does not leave `work`.
     unsafe { pg_sys::table_close(open, pg_sys::NoLock as i32) };
     session::next_command();

@@ -99,7 +99,7 @@ pub(crate) unsafe fn scan(
     mut each: impl FnMut(CatalogRow),
 ) {
     // SAFETY: the caller's promise.
-    unsafe { scan_dyn(table, index, key, &mut each) }
+    unsafe { scan_dyn(table, index, key.map(|key| (1, key)).as_slice(), &mut each) }
 }
 
 /// # Safety
@@ -108,37 +108,36 @@ pub(crate) unsafe fn scan(
 unsafe fn scan_dyn(
     table: pg_sys::Oid,
     index: pg_sys::Oid,
-    key: Option<pg_sys::Oid>,
+    keys: &[(i16, pg_sys::Oid)],
     each: &mut dyn FnMut(CatalogRow),
 ) {
     // SAFETY: the server's own way to read catalogs under the current catalog snapshot.
     unsafe {
         let is_historic = table.to_u32() >= pg_sys::FirstNormalObjectId && pg_sys::HistoricSnapshotActive();
-        if let Some(key) = key.filter(|_| is_historic) {
-            return historic::each_with(table, key, each);
+        if let Some((_, key)) = keys.first().filter(|_| is_historic) {
+            return historic::each_with(table, *key, each);
         }
         let relation = pg_sys::table_open(table, pg_sys::AccessShareLock as i32);
         if is_historic {
             compat::storage::use_current_tablespace(relation);
         }
-        let mut keys = [pg_sys::ScanKeyData::default()];
-        if let Some(key) = key {
+        let mut conditions = [pg_sys::ScanKeyData::default(); 2];
+        for (condition, (column, key)) in conditions.iter_mut().zip(keys) {
             pg_sys::ScanKeyInit(
-                &mut keys[0],
-                1,
+                condition,
+                *column,
                 pg_sys::BTEqualStrategyNumber as u16,
                 pg_sys::F_OIDEQ.into(),
-                pg_sys::Datum::from(key),
+                pg_sys::Datum::from(*key),
             );
         }
-        let count = i32::from(key.is_some());
         let scan = pg_sys::systable_beginscan(
             relation,
             index,
-            key.is_some(),
+            !keys.is_empty(),
             core::ptr::null_mut(),
-            count,
-            keys.as_mut_ptr(),
+            keys.len().min(conditions.len()) as i32,
+            conditions.as_mut_ptr(),
         );
         loop {
             let tuple = pg_sys::systable_getnext(scan);
@@ -175,6 +174,18 @@ pub(crate) fn each_with(
 ) {
     // SAFETY: in a transaction; opening a relation that does not exist raises.
     unsafe { scan(table, index, Some(key), visit) };
+}
+
+/// Visits the rows of a system catalog with these oids in the first two columns of an index. Each comes with the number of
+/// its column in the table.
+pub(crate) fn each_matching(
+    table: pg_sys::Oid,
+    index: pg_sys::Oid,
+    keys: &[(i16, pg_sys::Oid); 2],
+    mut visit: impl FnMut(CatalogRow),
+) {
+    // SAFETY: in a transaction; opening a relation that does not exist raises, and so does a column that the index lacks.
+    unsafe { scan_dyn(table, index, keys, &mut visit) };
 }
 
 /// Reads each row of a small table, whatever the transaction's snapshot shows.

@@ -27,6 +27,8 @@ unsafe extern "C-unwind" {
         estate: *mut pg_sys::EState,
         slot: *mut pg_sys::TupleTableSlot,
     );
+    pub(crate) fn NewGUCNestLevel() -> core::ffi::c_int;
+    pub(crate) fn AtEOXact_GUC(commit: bool, level: core::ffi::c_int);
     pub(crate) fn SetCurrentStatementStartTimestamp();
     pub(crate) fn StartTransactionCommand();
     pub(crate) fn CommitTransactionCommand();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys::{AlterTableType, ObjectType as Object};
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use super::{encoding, raised, search_path};
+use super::{encoding, scope, search_path};
 
 /// A utility statement that is about to run.
 pub(crate) struct Statement {
@@ -402,7 +402,7 @@ pub(crate) unsafe fn members(list: *mut pg_sys::List) -> impl Iterator<Item = *m
 /// Runs `work` with the rights and the search path of the `ha.*` functions. A role that may alter a table may lack the
 /// privileges to change the extension's tables.
 pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
-    raised::as_superuser(|| search_path::with_fixed(work))
+    scope::as_superuser(|| search_path::with_fixed(work))
 }
 
 /// # Safety

@@ -17,7 +17,7 @@ use super::{peers, restore_points, settings};
 use crate::node::local;
 use crate::node::peer::call::Call;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{boottime, session, spi};
+use crate::pg::{boottime, scope, spi};
 use crate::router::reports;
 use crate::shmem::mailbox::request::unreadable;
 use crate::{guc, shmem};
@@ -138,8 +138,8 @@ pub(crate) fn serve(request: Value) -> SqlResult<Value> {
 
 /// Most requests give as much as a base backup would, or direct Citus's connections.
 fn require_replication_role() -> SqlResult<()> {
-    let query = "SELECT rolsuper OR rolreplication FROM pg_roles WHERE rolname = $1::name";
-    match one(query, &[session::session_user().into()])? {
+    let query = "SELECT bool_and(rolsuper OR rolreplication) FROM pg_roles WHERE oid = ANY ($1)";
+    match one(query, &[scope::callers().into()])? {
         Some(true) => Ok(()),
         _ => Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,

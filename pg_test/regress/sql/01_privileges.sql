@@ -19,7 +19,7 @@ CREATE VIEW privileges AS
 CREATE EXTENSION pg_ha VERSION '0.2.0';
 CREATE TABLE released AS TABLE privileges;
 ALTER EXTENSION pg_ha UPDATE;
-TABLE released EXCEPT TABLE privileges;
+TABLE released EXCEPT TABLE privileges ORDER BY 1;
 CREATE TABLE wanted AS TABLE privileges;
 CREATE VIEW differences AS
     SELECT 'extra', * FROM (TABLE privileges EXCEPT TABLE wanted) extra

@@ -49,7 +49,7 @@ use pgrx::pg_sys;
 use crate::logical::conflict::parked_rows;
 use crate::pg::lock::origin_lock_tag;
 use crate::pg::origin::Origin;
-use crate::pg::{compat, raised, run_as, unguarded, walwriter};
+use crate::pg::{compat, run_as, scope, unguarded, walwriter};
 
 /// The local state of the key that a change refers to.
 #[derive(Clone, Copy, Debug)]
@@ -287,9 +287,10 @@ pub(crate) fn commit(origin: Origin, origin_lsn: u64, commit_ts: i64) -> Option<
     unsafe {
         let (wrote, held_back) = unguarded::guarded(|| {
             // Fire the deferred triggers that the changes queued, see `fire_deferred`.
-            let suspended = raised::suspend();
+            let state = scope::State::current();
+            state.unguarded().set();
             unguarded::AfterTriggerFireDeferred();
-            suspended.resume();
+            state.set();
             let wrote = unguarded::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
             compat::origin::set(origin.0, origin_lsn, commit_ts);
             let held_back = wrote && walwriter::hold_back();

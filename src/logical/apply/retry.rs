@@ -24,7 +24,7 @@ use crate::guc;
 use crate::logical::catalog::ddl_log::ENTRY_MESSAGE;
 use crate::logical::ddl::freezer;
 use crate::pg::error::Report;
-use crate::pg::run_as::confinement;
+use crate::pg::scope::call;
 use crate::pg::{bgworker, latch, xact};
 
 /// Longest time between checks for signals while waiting for the next attempt.
@@ -122,7 +122,7 @@ pub(super) fn attempts(
         dropped_indexes::set_failed(has_failed);
         let outcome = run(|| work(apply, again, mode, positions));
         dropped_indexes::set_failed(false);
-        let (is_owners, unmet) = (confinement::take_failed(), apply.take_unmet_dependency());
+        let (is_owners, unmet) = (call::take_failed(), apply.take_unmet_dependency());
         let Err((source, mut classified)) = outcome else {
             return Ok(());
         };

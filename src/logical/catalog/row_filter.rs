@@ -17,7 +17,8 @@ use pgrx::prelude::*;
 
 use crate::pg::bgworker::Caught;
 use crate::pg::error::{Report, SqlResult, catch_as_report};
-use crate::pg::{compat, datum, raised, search_path, server, session};
+use crate::pg::scope::{self, Scope};
+use crate::pg::{compat, datum, search_path, server};
 use evaluator::Evaluator;
 
 /// The operation that a filter is evaluated for, as an index.
@@ -241,8 +242,8 @@ fn examine<T>(
         unsafe {
             let relation = pg_sys::relation_open(relation, pg_sys::AccessShareLock as i32);
             // The parser checks the domains within a constant, before the filter is refused for their type.
-            let result = match raised::is_active() {
-                true => session::as_owner((*(*relation).rd_rel).relowner, || work(relation, &source)),
+            let result = match scope::is_raised() {
+                true => Scope::of_role((*(*relation).rd_rel).relowner).run(|| work(relation, &source)),
                 false => work(relation, &source),
             };
             pg_sys::relation_close(relation, pg_sys::NoLock as i32);

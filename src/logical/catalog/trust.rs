@@ -7,25 +7,28 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{session, spi, subxact};
+use crate::pg::{scope, session, spi, subxact};
 
-/// The SQL condition for the session's role. Only `ha.node_join` sets the groups of `ha.join_state`.
-pub(crate) const IS_TRUSTED: &str = "(ha.schema_mode() = 'automatic' \
-     OR EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
-     OR has_function_privilege(session_user, 'ha.node_join(text, name, text, text)', 'EXECUTE'))";
+/// A [caller](scope::callers) that is not trusted. Only `ha.node_join` sets the groups of `ha.join_state`. Needs a superuser.
+pub(crate) fn untrusted_caller() -> SqlResult<Option<String>> {
+    let query = "SELECT caller::regrole::text FROM unnest($1) caller \
+                  WHERE NOT (ha.schema_mode() = 'automatic' OR EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
+                             OR has_function_privilege(caller, 'ha.node_join(text, name, text, text)', 'EXECUTE'))";
+    Ok(spi::read_one(query, &[scope::callers().into()], |row| {
+        row.get(1)
+    })?)
+}
 
-/// Whether the session's role is a superuser, or [`IS_TRUSTED`] holds. Keeps no lock.
+/// Whether the session's role is a superuser, or is trusted. Keeps no lock.
 pub(crate) fn is_session_trusted() -> bool {
-    let query = format!("SELECT WHERE {IS_TRUSTED}");
-    let read = || or_raise(spi::read_one(&query, &[], |_| Ok(())).map_err(Report::from)).is_some();
+    let read = || or_raise(untrusted_caller()).is_none();
     session::current_user().1
         || catalog_has(Release::V0_2) && subxact::run_and_unlock(|| as_extension_owner(read))
 }
 
-/// Fails unless [`IS_TRUSTED`] holds. In a `SECURITY DEFINER` function.
+/// Fails unless the caller is trusted. In a `SECURITY DEFINER` function.
 pub(crate) fn require_trusted(action: &str) -> SqlResult<()> {
-    let query = format!("SELECT quote_ident(session_user) WHERE NOT {IS_TRUSTED}");
-    let Some(role) = spi::read_one(&query, &[], |row| row.get::<String>(1))? else {
+    let Some(role) = untrusted_caller()? else {
         return Ok(());
     };
     Err(Report::new(

@@ -2,17 +2,21 @@
 //!
 //! `ha.doctor()` must stay cheap, so it reads only the end of a large table, where new rows usually are. The
 //! compare worker reads such tables in full, and stores where their orphans are. The doctor then looks there too.
+//!
+//! Tables are read as their owners. That happens in a separate session unless the caller could act as those roles.
 
-use pg_ha_model::sql::quote_literal;
+mod search;
+
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
 
-use crate::logical::catalog::schema_mode;
+use self::search::{Rows, Search};
 use crate::node::prerequisites::Check;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::run_as::{self, Operation};
 use crate::pg::spi::{self, read, read_one};
-use crate::pg::{bgworker, raised, subxact};
+use crate::pg::utility::as_extension_owner;
+use crate::pg::{bgworker, permissions, relation, scope, separate_session, subxact};
 
 /// The blocks that all foreign keys share, and the least that each gets.
 const BLOCKS: i32 = 8192;
@@ -23,7 +27,7 @@ const NAMED: usize = 5;
 const PLACES: usize = 1000;
 
 /// The fields of [`ForeignKey`], in their order.
-const QUERIES: &str = "\
+const KEYS: &str = "\
     WITH keys AS MATERIALIZED ( \
         SELECT f.leaf, k.oid, k.conname, k.confrelid, \
                held.oids && ARRAY[f.leaf::oid, k.confrelid] AS locked, \
@@ -32,79 +36,101 @@ const QUERIES: &str = "\
                (SELECT ARRAY(SELECT relation FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL)) \
                held (oids) \
          WHERE k.convalidated) \
-    SELECT k.leaf::oid, format('%I on %s', k.conname, k.leaf), \
-           CASE WHEN NOT k.locked AND has_table_privilege(c.relowner, p.oid, 'SELECT') \
-                 AND has_schema_privilege(c.relowner, p.relnamespace, 'USAGE') \
-                 AND has_schema_privilege(c.relowner, c.relnamespace, 'USAGE') \
-                 AND NOT (p.relrowsecurity AND (p.relforcerowsecurity OR p.relowner <> c.relowner)) \
-                THEN ha.orphans_query(k.oid, k.leaf) END, \
+    SELECT k.leaf::oid, format('%I on %s', k.conname, k.leaf), k.locked, \
            greatest(s.first_block, 0), k.oid, \
            (SELECT o.places::text FROM ha.orphan_places o WHERE o.constraint_oid = k.oid AND o.leaf = k.leaf::oid) \
-      FROM keys k JOIN pg_class c ON c.oid = k.leaf JOIN pg_class p ON p.oid = k.confrelid, \
+      FROM keys k, \
            LATERAL (SELECT CASE WHEN k.locked THEN 0 ELSE coalesce(pg_relation_size(k.leaf), 0) END \
                            / current_setting('block_size')::bigint - k.blocks) s (first_block) \
      ORDER BY 2";
 
 /// A foreign key of one table or partition.
+#[derive(Clone, Serialize, Deserialize)]
 struct ForeignKey {
-    table: Oid,
+    table: u32,
     name: String,
-    /// The query for its orphans, unless the table's owner could not run it at once.
-    query: Option<String>,
+    /// One of its tables cannot be read at once.
+    is_locked: bool,
     /// Where the doctor starts to read.
     first_block: i64,
-    constraint: Oid,
+    constraint: u32,
     /// Where the compare worker has found orphans, as an array of `tid`.
     places: Option<String>,
 }
 
 fn foreign_keys() -> SqlResult<Vec<ForeignKey>> {
-    Ok(read(QUERIES, &[BLOCKS.into(), MIN_BLOCKS.into()], |row| {
+    Ok(read(KEYS, &[BLOCKS.into(), MIN_BLOCKS.into()], |row| {
         Ok(ForeignKey {
-            table: row.get(1)?,
+            table: row.get::<Oid>(1)?.to_u32(),
             name: row.get(2)?,
-            query: row.maybe(3)?,
+            is_locked: row.get(3)?,
             first_block: row.get(4)?,
-            constraint: row.get(5)?,
+            constraint: row.get::<Oid>(5)?.to_u32(),
             places: row.maybe(6)?,
         })
     })?)
 }
 
 impl ForeignKey {
-    /// The places of some of the orphans whose `place` meets a condition. `None` if the query could not run.
-    fn orphans(&self, condition: &str) -> SqlResult<Option<Vec<String>>> {
-        let Some(query) = &self.query else { return Ok(None) };
-        // With LIMIT in the same query, the planner would expect to find orphans soon.
-        let query = format!(
-            "WITH found AS MATERIALIZED (SELECT place FROM ({query}) orphans WHERE {condition}) \
-             SELECT place::text FROM found LIMIT {PLACES}"
-        );
-        let run = || read(&query, &[], |row| row.get::<String>(1));
-        run_as::set_mirrored(schema_mode::covers_keyless_tables());
-        // Planning a query may run code of the table's owner. One that the owner may not run must not fail the doctor.
-        match subxact::run(|| run_as::as_owner_of(self.table, &self.name, Operation::Read, run))
-            .map_err(Report::from)
-        {
+    /// The places of some of the orphans among these rows. `None` if they could not be read.
+    fn orphans(&self, rows: Rows<'_>) -> SqlResult<Option<Vec<String>>> {
+        let find = || match Search::of(self.constraint.into(), self.table.into())? {
+            Some(search) => search.places(rows, PLACES),
+            None => Ok(Vec::new()),
+        };
+        if self.is_locked {
+            return Ok(None);
+        }
+        // An error in the code of a table's owner must not fail the doctor.
+        match subxact::run(find).map_err(Report::from).flatten() {
             Err(report) if report.code() == Code::ERRCODE_QUERY_CANCELED => Err(report),
-            outcome => Ok(outcome.ok().and_then(|allowed| allowed.ok()?.ok())),
+            outcome => Ok(outcome.ok()),
         }
     }
 
     /// Whether there is an orphan where the doctor looks.
     fn is_violated(&self) -> SqlResult<Option<bool>> {
-        if let Some(places) = &self.places {
-            let stored = self.orphans(&format!("place = ANY ({}::tid[])", quote_literal(places)))?;
-            if stored.is_some_and(|found| !found.is_empty()) {
-                return Ok(Some(true));
-            }
+        if let Some(places) = &self.places
+            && self
+                .orphans(Rows::At(places))?
+                .is_some_and(|found| !found.is_empty())
+        {
+            return Ok(Some(true));
         }
-        let condition = match self.first_block {
-            0 => "true".to_owned(),
-            block => format!("place >= '({block},0)'"),
-        };
-        Ok(self.orphans(&condition)?.map(|found| !found.is_empty()))
+        let first_block = u32::try_from(self.first_block).unwrap_or(0);
+        Ok(self
+            .orphans(Rows::FromBlock(first_block))?
+            .map(|found| !found.is_empty()))
     }
+}
+
+/// The entry point that calls [`run_worker`].
+const WORKER: &str = "pg_ha_foreign_key_check_main";
+
+/// What a session asks of its worker.
+#[derive(Serialize, Deserialize)]
+enum Request {
+    /// [`ForeignKey::is_violated`] for each.
+    Verdicts(Vec<ForeignKey>),
+    /// [`Search::keys`] of a constraint and a table.
+    Keys(u32, u32),
+}
+
+/// The main function of that worker.
+pub(crate) fn run_worker(queue: u32) {
+    separate_session::serve(queue, |request| match request {
+        Request::Verdicts(keys) => Ok(serde_json::json!(verdicts(&keys)?)),
+        Request::Keys(constraint, leaf) => {
+            let search = Search::of(constraint.into(), leaf.into())?;
+            Ok(serde_json::json!(
+                search.map_or(Ok(Vec::new()), |search| search.keys())?
+            ))
+        }
+    });
+}
+
+fn verdicts(keys: &[ForeignKey]) -> SqlResult<Vec<Option<bool>>> {
+    keys.iter().map(ForeignKey::is_violated).collect()
 }
 
 /// Reads the tables in full that the doctor does not, each in a transaction of its own. In a worker.
@@ -117,11 +143,15 @@ pub(super) fn find_orphans() -> SqlResult<()> {
         bgworker::handle_interrupts(0);
         bgworker::read(|| -> SqlResult<()> {
             // A key that cannot be checked now keeps its places.
-            let found = key.orphans("true")?;
+            let found = key.orphans(Rows::FromBlock(0))?;
             spi::execute(
                 "INSERT INTO ha.orphan_places AS o VALUES ($1, $2, $3::tid[], now()) ON CONFLICT (constraint_oid, leaf) \
                  DO UPDATE SET places = coalesce($3::tid[], o.places), checked_at = now()",
-                &[key.constraint.into(), key.table.into(), found.into()],
+                &[
+                    Oid::from(key.constraint).into(),
+                    Oid::from(key.table).into(),
+                    found.into(),
+                ],
             )?;
             Ok(())
         })?;
@@ -145,9 +175,14 @@ pub(crate) fn check() -> SqlResult<Option<Check>> {
     if keys.is_empty() {
         return Ok(None);
     }
+    let verdicts = match separate_session::is_needed() {
+        false => verdicts(&keys)?,
+        true => separate_session::ask(WORKER, &Request::Verdicts(keys.clone()))
+            .unwrap_or_else(|_| vec![None; keys.len()]),
+    };
     let (mut violated, mut incomplete) = (Vec::new(), 0);
-    for key in keys {
-        match key.is_violated()? {
+    for (key, verdict) in keys.into_iter().zip(verdicts) {
+        match verdict {
             Some(true) => violated.push(key.name),
             Some(false) if key.first_block == 0 => {}
             _ => incomplete += 1,
@@ -175,15 +210,48 @@ pub(crate) fn check() -> SqlResult<Option<Check>> {
     )))
 }
 
-/// The keys of all orphans of one table or partition, as JSON. They are read with the caller's privileges.
+/// The keys of all orphans of one table or partition, as JSON. The current user must be allowed to read both tables.
 pub(crate) fn orphan_keys(constraint: Oid, leaf: Oid) -> SqlResult<Vec<String>> {
-    let arguments = [constraint.into(), leaf.into()];
-    let query = read("SELECT ha.orphans_query($1, $2)", &arguments, |row| {
-        row.maybe::<String>(1)
-    })?;
-    let Some(query) = query.into_iter().flatten().next() else {
+    let allowed = "SELECT WHERE has_function_privilege('ha.check_foreign_keys(regclass)', 'EXECUTE')";
+    if read_one(allowed, &[], |_| Ok(()))?.is_none() {
+        return Err(denied(
+            "permission denied for function check_foreign_keys".to_owned(),
+        ));
+    }
+    let Some(search) = as_extension_owner(|| Search::of(constraint, leaf))? else {
         return Ok(Vec::new());
     };
-    let keys = format!("SELECT key::text FROM ({query}) orphans");
-    Ok(raised::as_caller(|| read(&keys, &[], |row| row.get(1)))?)
+    require_readable(leaf, &search.shown)?;
+    require_readable(search.parent, &search.referenced)?;
+    let mut tables = relation::inheritors(search.parent, pgrx::pg_sys::NoLock as i32);
+    tables.push(leaf);
+    let owners: Vec<Oid> = tables.into_iter().filter_map(relation::owner).collect();
+    let may_act = |caller| {
+        owners
+            .iter()
+            .all(|owner| permissions::has_privileges_of(caller, *owner))
+    };
+    match scope::callers().into_iter().all(may_act) {
+        true => as_extension_owner(|| search.keys()),
+        false => separate_session::ask(WORKER, &Request::Keys(constraint.to_u32(), leaf.to_u32())),
+    }
+}
+
+/// Fails as a query of these columns would that must see all rows.
+fn require_readable(table: Oid, columns: &[String]) -> SqlResult<()> {
+    let query = "SELECT CASE WHEN NOT has_schema_privilege(relnamespace, 'USAGE') \
+                             THEN 'permission denied for schema ' || nspname \
+                             WHEN row_security_active(c.oid) \
+                             THEN format('query would be affected by row-level security policy for table \"%s\"', relname) \
+                             WHEN EXISTS (SELECT FROM unnest($2) name WHERE NOT has_column_privilege(c.oid, name, 'SELECT')) \
+                             THEN 'permission denied for table ' || relname END \
+                   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = $1";
+    let refusal = read_one(query, &[table.into(), columns.to_vec().into()], |row| {
+        row.maybe(1)
+    })?;
+    refusal.flatten().map_or(Ok(()), |message| Err(denied(message)))
+}
+
+fn denied(message: String) -> Report {
+    Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
 }

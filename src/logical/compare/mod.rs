@@ -25,10 +25,7 @@ use self::cluster::{Cluster, LOCAL, Reach};
 use self::comparison::{Comparison, Difference};
 use self::progress::Purpose;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::spi;
-
-/// The caller's role, whatever a `SECURITY DEFINER` function has switched to.
-const CALLER: &str = "coalesce(nullif(current_setting('role'), 'none'), session_user)::name";
+use crate::pg::{scope, session, spi};
 
 /// The condition that role `r` has these privileges on table `c`, and that row security hides no row from it.
 fn has_on_all_rows(privileges: &[&str]) -> String {
@@ -150,15 +147,25 @@ pub(crate) fn table_diff(
 /// Fails unless the role of the caller's name has these privileges on the table of both groups. Otherwise a caller could
 /// reach any table there by creating one of the same name here.
 fn require_privileges(cluster: &mut Cluster, comparison: &Comparison, privileges: &[&str]) -> SqlResult<()> {
-    let query = format!("SELECT rolname::text FROM pg_roles WHERE rolname = {CALLER} AND NOT rolsuper");
-    let Some(caller) = spi::read_one(&query, &[], |row| row.get::<String>(1))? else {
-        return Ok(());
-    };
+    let mut ordinary = scope::callers()
+        .into_iter()
+        .filter(|role| !session::is_superuser(*role));
+    ordinary.try_for_each(|role| {
+        require_privileges_of(&session::role_name(role), cluster, comparison, privileges)
+    })
+}
+
+fn require_privileges_of(
+    caller: &str,
+    cluster: &mut Cluster,
+    comparison: &Comparison,
+    privileges: &[&str],
+) -> SqlResult<()> {
     for (group, shape) in comparison.groups.into_iter().zip(&comparison.shapes) {
         let query = format!(
             "SELECT 1 FROM pg_class c, pg_roles r WHERE c.oid = {} AND r.rolname = {} AND {}",
             shape.oid,
-            quote_literal(&caller),
+            quote_literal(caller),
             has_on_all_rows(privileges)
         );
         if cluster.query(group, &query)?.is_empty() {
@@ -181,11 +188,12 @@ fn require_privileges(cluster: &mut Cluster, comparison: &Comparison, privileges
 /// The qualified name of a table on all of whose rows the caller has these privileges.
 fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
     let query = format!(
-        "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), {} \
-           FROM pg_class c, pg_roles r WHERE c.oid = $1 AND r.rolname = {CALLER}",
+        "SELECT c.oid::regclass::text, c.relkind IN ('r', 'p'), \
+                (SELECT count(*) = cardinality($2) FROM pg_roles r WHERE r.oid = ANY ($2) AND {}) \
+           FROM pg_class c WHERE c.oid = $1",
         has_on_all_rows(privileges)
     );
-    let found = spi::read_one(&query, &[relation.into()], |row| {
+    let found = spi::read_one(&query, &[relation.into(), scope::callers().into()], |row| {
         Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<bool>(3)?))
     })?;
     match found {

@@ -13,7 +13,7 @@ use super::shape::Shape;
 use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::{self, Operation};
-use crate::pg::{server, spi};
+use crate::pg::{scope, server, spi};
 
 const FETCH_ROWS: i64 = 1000;
 
@@ -91,9 +91,14 @@ pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> S
                          WHERE relation = ANY ($1::regclass || ARRAY(SELECT pg_partition_ancestors($1))) \
                            AND (relation = $1 OR include_partitions)) \
                 AND {trusted} \
-             OR (SELECT bool_and(has_table_privilege(session_user, $1, p)) FROM unnest(string_to_array($2, ', ')) p)"
+             OR (SELECT bool_and(has_table_privilege(caller, $1, p)) \
+                   FROM unnest(string_to_array($2, ', ')) p, unnest($3) caller)"
     );
-    let arguments = [Oid::from(shape.oid).into(), privileges.into()];
+    let arguments = [
+        Oid::from(shape.oid).into(),
+        privileges.into(),
+        scope::callers().into(),
+    ];
     if spi::look_up(&query, &arguments, |row| row.get::<bool>(1))? != [true] {
         return Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
@@ -127,11 +132,7 @@ fn require_schema_usage(shape: &Shape, operation: Operation) -> SqlResult<()> {
     let sql = "SELECT relnamespace::regnamespace::text, coalesce((SELECT quote_ident(rolname) FROM pg_roles WHERE oid = $2), 'PUBLIC') \
                  FROM pg_class WHERE oid = $1 AND NOT has_schema_privilege($2, relnamespace, 'USAGE')";
     let table = Oid::from(shape.oid);
-    let role = match operation {
-        Operation::Read => crate::pg::relation::owner(table),
-        _ => Some(run_as::ApplyUser::for_table(table).role()),
-    };
-    let arguments = [table.into(), role.into()];
+    let arguments = [table.into(), run_as::user_for(table, operation).role().into()];
     let found = spi::look_up(sql, &arguments, |row| {
         Ok((row.get::<String>(1)?, row.get::<String>(2)?))
     })?;

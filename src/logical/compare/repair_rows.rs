@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::read_rows::{as_owner, invalid, permitted_shape};
 use super::shape::{Column, Shape, value_from};
 use crate::guc;
-use crate::logical::catalog::trust::IS_TRUSTED;
+use crate::logical::catalog::trust;
 use crate::logical::conflict::tombstones;
 use crate::node::local::require_origin;
 use crate::pg::error::SqlResult;
@@ -31,11 +31,11 @@ pub(super) struct Change {
 pub(crate) fn repair_rows(table: &str, changes: &str) -> SqlResult<String> {
     let changes: Vec<Change> = serde_json::from_str(changes).map_err(|error| invalid(error.to_string()))?;
     // A connecting role may repair what it may write itself, and if it is trusted, what other nodes write anyway.
-    let shape = permitted_shape(
-        table,
-        "INSERT, UPDATE, DELETE",
-        &format!("EXISTS (SELECT FROM ha.subscriptions) AND {IS_TRUSTED}"),
-    )?;
+    let trusted = match trust::untrusted_caller()? {
+        Some(_) => "false",
+        None => "EXISTS (SELECT FROM ha.subscriptions)",
+    };
+    let shape = permitted_shape(table, "INSERT, UPDATE, DELETE", trusted)?;
     if shape.key.is_empty() || shape.has_merge_rules {
         return Err(invalid(format!(
             "Table {table} has no key, or has merge columns."

@@ -11,7 +11,8 @@ use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::ddl_log::CopiedIndex;
 use crate::logical::catalog::repset_tables::without_event_triggers;
 use crate::pg::error::SqlResult;
-use crate::pg::{index_build, server, session, spi};
+use crate::pg::scope::Scope;
+use crate::pg::{index_build, server, spi};
 
 struct Index {
     oid: Oid,
@@ -142,7 +143,7 @@ pub(super) fn make_equal(created: &[Oid], wanted: &[CopiedIndex], role: Oid) -> 
     }
     for index in missing {
         for statement in [&index.definition].into_iter().chain(&index.details) {
-            without_event_triggers(|| session::as_owner(role, || spi::run_script(statement)))?;
+            without_event_triggers(|| Scope::of_replay(role, true).run(|| spi::run_script(statement)))?;
         }
     }
     Ok(())

@@ -23,8 +23,9 @@ use crate::logical::tablesync::{schema_restore, unreplicated};
 use crate::node::local::require_local_node;
 use crate::node::peer::connection::{PeerError, parse_dsn};
 use crate::pg::error::{Report, SqlResult, catch_as_report};
+use crate::pg::scope::{Author, Scope};
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{relation, run_as, server, session, spi, subxact};
+use crate::pg::{relation, server, session, spi, subxact};
 
 /// Runs a query that returns one JSON value.
 pub(crate) fn query<T: DeserializeOwned>(sql: &str) -> SqlResult<T> {
@@ -357,18 +358,19 @@ pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<
 /// Fills a materialized view, and gathers a relation's statistics.
 pub(super) fn analyze(name: &str, is_view: bool) -> SqlResult<()> {
     without_triggers(|| {
-        // Functions in the view or in an index may rely on the usual search path.
-        run_as::user_path::enabled_for(|| {
-            // The server runs them as the owner. They must not see a superuser in `session_user` either: a policy may go
-            // by that.
-            let owner = relation::owner(oid_of(name)?).ok_or(spi::Error::Null { column: 1 })?;
-            session::with_session_user((owner, session::is_superuser(owner)), || {
-                if is_view {
-                    spi::execute(&format!("REFRESH MATERIALIZED VIEW {name}"), &[])?;
-                }
-                spi::execute(&format!("ANALYZE {name}"), &[])?;
-                Ok(())
-            })
-        })
+        let oid = oid_of(name)?;
+        let owner = relation::owner(oid).ok_or(spi::Error::Null { column: 1 })?;
+        let run = |scope: Scope, statement: String| {
+            scope
+                .with_users_path()
+                .run(|| spi::execute_for_user(&statement, &[]))
+        };
+        if is_view {
+            // The view's query is its owner's choice, as on a plain server.
+            let scope = Scope::of_author(Author::none()).session_of((owner, session::is_superuser(owner)));
+            run(scope, format!("REFRESH MATERIALIZED VIEW {name}"))?;
+        }
+        run(Scope::of_maintenance(oid), format!("ANALYZE {name}"))?;
+        Ok(())
     })
 }

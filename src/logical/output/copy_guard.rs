@@ -20,8 +20,7 @@ use pgrx::pg_sys::{self, Oid};
 use crate::logical::catalog::{residency, row_filter, tombstones, trust};
 use crate::pg::error::Report;
 use crate::pg::query::{self, Dependencies};
-use crate::pg::raised::{self, Author};
-use crate::pg::run_as::ApplyUser;
+use crate::pg::scope::{Author, NOBODY, Scope};
 use crate::pg::{relation, server, session};
 
 /// Each connection that copies rows sets this first, from release 0.4.0 on.
@@ -78,14 +77,10 @@ pub(crate) unsafe fn plan(
         reject_user_code();
     }
     let author = match !calls_functions && trust::is_session_trusted() {
-        true => Author::of_query(&tables),
-        false => Author::UNKNOWN,
+        true => Author::of_tables(tables),
+        false => Author::unknown(),
     };
-    let _rights = raised::Restore::current();
-    let saved_user = ApplyUser::NOBODY.begin();
-    let planned = raised::for_author(author, false, || next(query));
-    saved_user.end();
-    planned
+    Scope::of_role(NOBODY).run(|| Scope::of_author(author).run(|| next(query)))
 }
 
 /// A subscriber is asking what to copy. Before release 0.4.0 it goes by the replication sets alone.

@@ -28,7 +28,7 @@ pub(crate) struct FetchTable {
     relation: Oid,
     /// The topmost partitioned table above it, or itself.
     pub(crate) root: Oid,
-    /// The table is in a replication set, or the session user may read it anyway.
+    /// The table is in a replication set, or the caller may read it anyway.
     pub(crate) may_be_read: bool,
     name: String,
 }
@@ -38,9 +38,10 @@ pub(crate) fn table(name: &str) -> Result<Option<FetchTable>, Error> {
     read_one(
         "SELECT t.oid, coalesce(pg_catalog.pg_partition_root(t.oid)::oid, t.oid), \
                 EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = t.oid) \
-                  OR pg_catalog.has_table_privilege(session_user, t.oid, 'SELECT') \
+                  OR (SELECT pg_catalog.bool_and(pg_catalog.has_table_privilege(caller, t.oid, 'SELECT')) \
+                        FROM pg_catalog.unnest($2) caller) \
            FROM (SELECT $1::pg_catalog.regclass::oid) t (oid)",
-        &[name.into()],
+        &[name.into(), crate::pg::scope::callers().into()],
         |row| {
             Ok(FetchTable {
                 relation: row.get(1)?,

@@ -118,9 +118,9 @@ pub(crate) fn into(
     target.check(Operation::Insert)?;
     let columns: Vec<usize> = target.columns.iter().map(|column| column.index).collect();
     // The table's own code runs as its owner.
-    let saved_user = target.switch_user();
+    let scope = target.apply_user.enter();
     let rows = into_columns(target.oid, &columns, format, connection, on_chunk);
-    saved_user.end();
+    scope.leave();
     Ok(rows)
 }
 
@@ -140,6 +140,12 @@ pub(crate) fn into_columns(
     with_source(connection, on_chunk, || unsafe {
         let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        // The server refuses to defer a trigger in a restricted operation, and must not fire one outside the scope.
+        pg_sys::AfterTriggerSetState(&mut pg_sys::ConstraintsSetStmt {
+            type_: pg_sys::NodeTag::T_ConstraintsSetStmt,
+            constraints: core::ptr::null_mut(),
+            deferred: false,
+        });
         let (state, copy) = begin(relation, columns, format);
         let noted = ErrorContextGuard::new();
         let rows = pg_sys::CopyFrom(copy);

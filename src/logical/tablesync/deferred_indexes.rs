@@ -11,8 +11,9 @@ use crate::logical::apply::exec::truncate::delete_rows::DeleteRowsError;
 use crate::pg::bgworker::with_latest_snapshot;
 use crate::pg::relation::with_partitions;
 use crate::pg::run_as::{self, Operation};
+use crate::pg::scope::Scope;
 use crate::pg::server;
-use crate::pg::spi::{Error, execute, read, read_one};
+use crate::pg::spi::{Error, execute, execute_for_user, read, read_one};
 
 /// Disables the indexes of an empty table and its partitions for this transaction, and returns them for [`build`].
 /// Tables that have rows are skipped, and nothing is deferred if triggers fire, since they may look up rows. Other
@@ -122,13 +123,19 @@ pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, DeleteRo
 /// Builds one index and enables it again. Its name is looked up now, since another session may have renamed it and
 /// given the old name to another index.
 pub(crate) fn build(index: Oid) -> Result<(), Error> {
-    let name = read_one(
-        "SELECT $1::oid::pg_catalog.regclass::text",
+    let (name, table, has_code): (String, Oid, bool) = read_one(
+        "SELECT indexrelid::pg_catalog.regclass::text, indrelid, indexprs IS NOT NULL OR indpred IS NOT NULL \
+           FROM pg_catalog.pg_index WHERE indexrelid = $1",
         &[index.into()],
-        |row| row.get::<String>(1),
+        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
     )?
     .ok_or(Error::Null { column: 1 })?;
-    execute(&format!("REINDEX INDEX {name}"), &[])?;
+    let statement = format!("REINDEX INDEX {name}");
+    // Outside a scope the build can have parallel workers.
+    match has_code {
+        true => Scope::of_maintenance(table).run(|| execute_for_user(&statement, &[]))?,
+        false => execute(&statement, &[])?,
+    };
     let built = with_latest_snapshot(|| {
         read_one(
             "SELECT indisready AND indisvalid FROM pg_catalog.pg_index WHERE indexrelid = $1",

@@ -160,8 +160,8 @@ fn local_workers(
     Ok(limit.min(copy_ranges::share_of(free, copies)))
 }
 
-/// Whether loading the local table takes only heap inserts, and no SQL or procedural function of a user: that may not
-/// be able to run in a parallel worker. Call it after the indexes were deferred.
+/// Whether loading the local table takes only heap inserts, and only immutable functions that are built in. Others may not
+/// be able to run in a parallel worker, which also keeps its session user. Call it after the indexes were deferred.
 fn is_plain(target: &Target) -> Result<bool, spi::Error> {
     let query = format!(
         "SELECT c.relkind = 'r' AND c.relam = {HEAP} AND NOT c.relispartition \
@@ -177,6 +177,10 @@ fn is_plain(target: &Target) -> Result<bool, spi::Error> {
                                AND d.classid = 'pg_catalog.pg_constraint'::pg_catalog.regclass \
                              WHERE k.conrelid = $1 AND k.contype = 'c' \
                                AND d.refclassid <> 'pg_catalog.pg_class'::pg_catalog.regclass) \
+            AND NOT EXISTS (SELECT FROM pg_catalog.pg_constraint k, \
+                                        pg_catalog.regexp_matches(k.conbin::text, 'funcid ([0-9]+)', 'g') called (ids) \
+                              JOIN pg_catalog.pg_proc f ON f.oid = ids[1]::oid \
+                             WHERE k.conrelid = $1 AND f.provolatile <> 'i') \
            FROM pg_catalog.pg_class c WHERE c.oid = $1"
     );
     let arguments = [target.oid.into(), (target.columns.len() as i64).into()];

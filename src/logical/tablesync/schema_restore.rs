@@ -1,7 +1,7 @@
 //! The restore of a provider's schema dump, with the grantors and extensions that the provider has.
 //!
 //! A superuser runs the statements, since an owner may lack the privileges to create its objects again. The expressions that
-//! the server evaluates meanwhile run as the [owner](Author).
+//! the server evaluates meanwhile run as their [`Author`].
 
 use pg_ha_replication::dump_script::column_order::{self, ReorderedTable};
 use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
@@ -10,8 +10,7 @@ use pgrx::pg_sys::Oid;
 
 use crate::node::peer::connection::Peer;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::raised::{self, Author};
-use crate::pg::run_as::user_path;
+use crate::pg::scope::{Author, NOBODY, Scope, call, user_path};
 use crate::pg::{search_path, server, session, spi, subxact};
 
 /// The provider's extensions. Each keeps its version if this server has that.
@@ -78,50 +77,75 @@ pub(crate) fn restore(script: &str, extensions: Vec<Extension>) -> SqlResult<()>
 pub(crate) fn restore_parts(parts: &[Part]) -> SqlResult<()> {
     let run = || server::with_settings_restored(|| run_parts(parts));
     // pg_dump wrote the script's constants under the canonical settings.
-    user_path::enabled_for(|| {
-        server::with_canonical(|| search_path::with_default(user_path::of_new_session, run))
-    })
+    server::with_canonical(|| search_path::with_default(user_path::of_new_session, run))
 }
 
-/// A part is run by its owner if a superuser must not evaluate its expressions, or if one is immutable only when the planner
-/// inlines its functions. Such parts are rare, and a subtransaction for each part would be slow. So the parts before one are
-/// rolled back with it, and run again.
+/// A part is run in another way if a superuser must not evaluate its expressions, or if one is immutable only when the
+/// planner inlines its functions. Such parts are rare, and a subtransaction for each part would be slow. So the parts before
+/// one are rolled back with it, and run again.
 fn run_parts(mut parts: &[Part]) -> SqlResult<()> {
     loop {
         let mut done = 0;
-        raised::take_refused();
+        call::take_refused();
         let error = match subxact::run(|| parts.iter().try_for_each(|part| run(part).map(|()| done += 1))) {
             Ok(outcome) => return outcome,
             Err(caught) => Report::from(caught),
         };
-        let needs_owner = raised::take_refused() || error.code() == Code::ERRCODE_INVALID_OBJECT_DEFINITION;
         let (before, rest) = parts.split_at(done);
-        let Some((
-            refused @ Part {
-                owner: Some(owner), ..
-            },
-            after,
-        )) = rest.split_first().filter(|_| needs_owner)
-        else {
+        let Some((failed, after)) = rest.split_first() else {
             error.raise();
         };
+        let refused = call::take_refused();
+        let owner = failed.owner.as_deref().map(role_oid).transpose()?;
+        let needs_inlining = error.code() == Code::ERRCODE_INVALID_OBJECT_DEFINITION;
+        let scope = match (refused, owner.filter(|owner| !session::is_superuser(*owner))) {
+            // A trigger has no owner, so the role that has written its condition may create it.
+            (Some(author), _) if Some(author) == owner || is_trigger(failed) && author != NOBODY => {
+                Scope::of_role(author)
+            }
+            (None, Some(owner)) if needs_inlining && !is_trigger(failed) => Scope::of_role(owner),
+            (None, None) if needs_inlining => Scope::of_author(Author::unknown()),
+            _ => error.raise(),
+        };
         before.iter().try_for_each(run)?;
-        let execute = || user_path::disabled_for(|| spi::execute(&refused.text, &[]));
-        session::as_owner(role_oid(owner)?, execute)?;
+        // Only the table's owner may run the commands that follow a trigger's creation.
+        let commands = failed.commands();
+        let (own, others) = commands.split_at(if is_trigger(failed) { 1 } else { commands.len() });
+        let execute = |command: &&str| spi::execute_for_user(command, &[]).map(drop);
+        scope.inlining().run(|| own.iter().try_for_each(execute))?;
+        others.iter().try_for_each(|command| run_command(command, None))?;
         parts = after;
     }
+}
+
+/// Whether a part creates a trigger, which any role with that privilege on the table may have written.
+fn is_trigger(part: &Part) -> bool {
+    let starts = ["CREATE TRIGGER ", "CREATE CONSTRAINT TRIGGER "];
+    let is_creation = |command: &&str| starts.iter().any(|start| command.trim_start().starts_with(start));
+    part.commands().first().is_some_and(is_creation)
 }
 
 fn run(part: &Part) -> SqlResult<()> {
     if part.is_setting || part.role.is_some() {
         return run_as_grantor(part);
     }
-    let author = Author::of_object(part.owner.as_deref().map(role_oid).transpose()?);
-    for command in part.commands() {
-        raised::for_author(author, dump_script::sets_user(command), || {
-            spi::execute_for_user(command, &[])
-        })?;
-    }
+    let owner = part.owner.as_deref().map(role_oid).transpose()?;
+    let owner = owner.filter(|owner| !session::is_superuser(*owner) && !is_trigger(part));
+    part.commands()
+        .iter()
+        .try_for_each(|command| run_command(command, owner))
+}
+
+/// `author`: the ordinary role that is known to have written it.
+fn run_command(command: &str, author: Option<Oid>) -> SqlResult<()> {
+    let author = author.map_or_else(|| Author::of_text(command), Author::of_role);
+    let scope = match dump_script::sets_user(command) {
+        true => Scope::of_author(author).allowing_set_role(),
+        false => Scope::of_author(author),
+    };
+    scope
+        .with_users_path()
+        .run(|| spi::execute_for_user(command, &[]))?;
     Ok(())
 }
 
@@ -170,7 +194,7 @@ fn run_as_role(part: &Part, role: &str) -> SqlResult<()> {
     if let Some(schemas) = &closed {
         spi::execute(&format!("GRANT USAGE ON SCHEMA {schemas} TO {role}"), &[])?;
     }
-    session::as_role(oid, false, || spi::execute(&part.text, &[]))?;
+    Scope::of_replay(oid, false).run(|| spi::execute(&part.text, &[]))?;
     if let Some(schemas) = &closed {
         spi::execute(&format!("REVOKE USAGE ON SCHEMA {schemas} FROM {role}"), &[])?;
     }

@@ -119,7 +119,7 @@ impl SharedPart {
                 spi::write("SELECT 'pg_temp.ha_copied'::regclass::oid", &[], |row| row.get(1))?;
             SqlResult::Ok((staged[0], self.statements(target, &sent)?))
         })?;
-        let saved_user = target.switch_user();
+        let scope = target.apply_user.enter();
         let rows = copy_in::into_columns(
             staged,
             &Vec::from_iter(0..sent.len()),
@@ -127,7 +127,7 @@ impl SharedPart {
             connection,
             on_chunk,
         );
-        saved_user.end();
+        scope.leave();
         bgworker::with_latest_snapshot(|| {
             for (operation, sql) in statements {
                 residency::as_owner(target.oid, operation, || spi::execute(&sql, &[]))?;

@@ -25,7 +25,11 @@ pub(crate) unsafe fn set_checks(result: *mut pg_sys::ResultRelInfo, checks: *mut
 ///
 /// # Safety
 /// The plan is the caller's own copy.
-pub(crate) unsafe fn check_as(plan: *mut pg_sys::PlannedStmt, relation: pg_sys::Oid, user: pg_sys::Oid) {
+pub(crate) unsafe fn check_as(
+    plan: *mut pg_sys::PlannedStmt,
+    is_wanted: impl Fn(pg_sys::Oid) -> bool,
+    user: pg_sys::Oid,
+) {
     #[cfg(feature = "pg15")]
     // SAFETY: a range table is a list of its entries.
     let entries = unsafe { members((*plan).rtable).map(|entry| &mut *entry.cast::<pg_sys::RangeTblEntry>()) };
@@ -33,7 +37,7 @@ pub(crate) unsafe fn check_as(plan: *mut pg_sys::PlannedStmt, relation: pg_sys::
     // SAFETY: that list holds such nodes.
     let entries =
         unsafe { members((*plan).permInfos).map(|entry| &mut *entry.cast::<pg_sys::RTEPermissionInfo>()) };
-    for entry in entries.filter(|entry| entry.relid == relation) {
+    for entry in entries.filter(|entry| is_wanted(entry.relid)) {
         entry.checkAsUser = user;
     }
 }

@@ -261,16 +261,10 @@ extern "C-unwind" fn own_lastval(value: &mut Option<i64>) {
 
 /// The server's own `currval` or `lastval`. An identity column needs no privilege on its sequence, so neither does this.
 fn read_native(index: usize, sequence: Oid, is_defined: bool) -> Option<i64> {
-    // SAFETY: both functions take at most this argument. An abort of the (sub)transaction puts the user back.
-    let read = || unsafe {
-        let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-        pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-        let changed = context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as c_int;
-        pg_sys::SetUserIdAndSecContext(pg_sys::BOOTSTRAP_SUPERUSERID.into(), changed);
-        let value = pg_sys::DirectFunctionCall1Coll(original(index), pg_sys::InvalidOid, sequence.into());
-        pg_sys::SetUserIdAndSecContext(user, context);
-        Ok::<_, ()>(value.value() as i64)
-    };
+    // SAFETY: both functions take at most this argument.
+    let call =
+        || unsafe { pg_sys::DirectFunctionCall1Coll(original(index), pg_sys::InvalidOid, sequence.into()) };
+    let read = || Ok::<_, ()>(crate::pg::scope::as_superuser(call).value() as i64);
     let result = if is_defined {
         read()
     } else {

@@ -1,4 +1,4 @@
-//! The project rules that neither rustc nor clippy can check: where `unsafe` and version differences may be, what pure
+//! The project rules that neither rustc nor clippy can check: where `unsafe`, switches of the user and version differences may be, what pure
 //! crates may use, and the import rule.
 
 use std::fs;
@@ -25,6 +25,18 @@ const IMPURE: &[&str] = &[
     "now_utc",
     "RandomState",
 ];
+
+/// The server's functions that change the current user or the session user.
+const USER_SWITCHES: &[&str] = &[
+    "SetUserIdAndSecContext",
+    "SetUserIdAndContext",
+    "SetSessionAuthorization",
+    "SetCurrentRoleId",
+    "SwitchToUntrustedUser",
+];
+
+/// The one file that may call them. Only the scope can use it.
+const USER_FILE: &str = "src/pg/scope/user.rs";
 
 /// The files of `src/` and of the programs that opt in to `unsafe`, so that one more is a change that a reviewer sees.
 const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
@@ -103,6 +115,9 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
                 "a test in src/ never runs: move its subject to a pure crate",
             );
         }
+        if name != USER_FILE && USER_SWITCHES.iter().any(|function| has_word(code, function)) {
+            report(number, "a switch of the user outside src/pg/scope: enter a Scope");
+        }
         if !version_file && mentions_version(with_strings) {
             report(number, "a PostgreSQL version's cfg outside src/pg/compat");
         }
@@ -168,6 +183,13 @@ mod tests {
         assert!(sentences("src/status/mod.rs", "// unsafe\nlet x = \"unsafe\";").is_empty());
         assert!(sentences("src/lib.rs", "#[allow(unsafe_code)]\nmod pg;").is_empty());
         assert_eq!(sentences("src/api/mod.rs", "#![allow(unsafe_code)]").len(), 1);
+    }
+
+    #[test]
+    fn only_the_scope_switches_the_user() {
+        let call = "fn f() { pg_sys::SetUserIdAndSecContext(user, 0) }";
+        assert_eq!(sentences("src/pg/sequence.rs", call).len(), 1);
+        assert!(sentences(USER_FILE, call).is_empty());
     }
 
     #[test]

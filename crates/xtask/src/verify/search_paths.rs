@@ -28,9 +28,9 @@ const ALLOWED: &[(&str, &str)] = &[
     // These read the setting, or name it in a list or a message.
     ("", "setting(\"search_path\")"),
     ("", "eq_ignore_ascii_case(\"search_path\")"),
-    ("src/pg/run_as/user_path.rs", "'search_path"),
-    ("src/pg/run_as/user_path.rs", "from the search_path of"),
-    ("src/pg/run_as/user_path.rs", "could not determine"),
+    ("src/pg/scope/user_path.rs", "'search_path"),
+    ("src/pg/scope/user_path.rs", "from the search_path of"),
+    ("src/pg/scope/user_path.rs", "could not determine"),
     ("src/logical/catalog/ddl_log.rs", "const SCHEMAS"),
     ("crates/failover/src/profile.rs", ""),
     ("crates/join/src/roles.rs", ""),

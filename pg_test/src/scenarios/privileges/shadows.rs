@@ -209,11 +209,6 @@ fn call_everything(node: &Node, session: &mut Session, role: &str, schema: &str)
         calls.len()
     );
     if role == MONITOR {
-        // The planner folds the caller's function too, which must not run as the table's owner.
-        let own = format!(
-            "SELECT pg_catalog.to_jsonb(probe.run('in a query', '{MONITOR}')) AS key FROM {schema}.literals"
-        );
-        session.exec(&format!("SELECT ha.orphans({})", literal(&own)))?;
         session.exec(
             "SELECT FROM ha.doctor(); SELECT FROM ha.schema_diff(); SELECT FROM ha.check_foreign_keys()",
         )?;

@@ -9,7 +9,6 @@ use super::table::OpenTable;
 use super::target::Target;
 use crate::logical::conflict::parked_rows::ParkedRow;
 use crate::pg::error::Report;
-use crate::pg::run_as::confinement;
 use crate::pg::{unguarded, xact};
 
 /// An open table while a change is applied to it. It exists only within [`OpenTable::applying`]: as the table's apply
@@ -41,7 +40,7 @@ impl OpenTable {
     #[inline]
     pub(super) fn applying<T>(&mut self, target: &Target, change: impl FnOnce(&mut Applying<'_>) -> T) -> T {
         xact::require();
-        let saved_user = self.apply_user.begin();
+        let scope = self.apply_user.enter();
         let (estate, has_triggers) = (self.estate, self.has_triggers);
         // SAFETY: the state lives as long as the open table; plain pointers and numbers cross the guard.
         let memory = unsafe {
@@ -59,10 +58,6 @@ impl OpenTable {
                 previous
             })
         };
-        // For the conditions of triggers and the actions of rules, which run outside any function.
-        let _session = (has_triggers || self.rules.is_some())
-            .then(confinement::owner_session)
-            .flatten();
         let result = change(&mut Applying {
             table: self,
             target,
@@ -71,7 +66,7 @@ impl OpenTable {
             parked: None,
             was_parked: false,
         });
-        let (local_row, new_row) = (self.local_row, self.new_row);
+        let (local_row, new_row, settings) = (self.local_row, self.new_row, scope.nest_level());
         // SAFETY: undoes the steps above, in reverse; plain pointers and numbers cross the guard.
         unsafe {
             unguarded::guarded(|| {
@@ -84,9 +79,10 @@ impl OpenTable {
                 pg_sys::MemoryContextSwitchTo(memory);
                 unguarded::MemoryContextReset((*(*estate).es_per_tuple_exprcontext).ecxt_per_tuple_memory);
                 unguarded::CommandCounterIncrement();
-                saved_user.end_unguarded();
+                unguarded::AtEOXact_GUC(false, settings);
             });
         }
+        drop(scope);
         result
     }
 }

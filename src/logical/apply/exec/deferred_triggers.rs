@@ -3,13 +3,13 @@
 //! The server refuses to defer a trigger within a security-restricted operation. Their events are therefore queued
 //! apart from all others: the code that may run while they are made (conditions of triggers) runs as the owner, and
 //! only the step that moves them to the end of the transaction is taken unrestricted; it runs no code. They are fired by
-//! [`run_as::fire_deferred`].
+//! [`crate::pg::run_as::fire_deferred`].
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
 
 use super::applying::Applying;
-use crate::pg::run_as;
+use crate::pg::scope;
 
 /// The deferred triggers of a table.
 pub(crate) struct DeferredTriggers {
@@ -27,7 +27,7 @@ pub(super) enum QueuedEvent {
     Delete,
 }
 
-fn fires(trigger: &pg_sys::Trigger) -> bool {
+pub(super) fn fires(trigger: &pg_sys::Trigger) -> bool {
     let enabled = trigger.tgenabled as u8;
     enabled == pg_sys::TRIGGER_FIRES_ALWAYS || enabled == pg_sys::TRIGGER_FIRES_ON_REPLICA
 }
@@ -158,7 +158,7 @@ impl Applying<'_> {
                 }
             }
             (*result).ri_TrigDesc = own;
-            run_as::unrestricted(|| {
+            scope::as_outer_user(scope::SUPERUSER, || {
                 // Code that ran before may have said SET CONSTRAINTS IMMEDIATE, which would fire them here.
                 let mut all = pg_sys::ConstraintsSetStmt {
                     type_: pg_sys::NodeTag::T_ConstraintsSetStmt,

@@ -1,4 +1,4 @@
-//! Foreign writes: what a confined owner's code does to other roles' tables while a change is applied.
+//! Foreign writes: what an ordinary role's code does to other roles' tables while a change or DDL is applied.
 //!
 //! Ordinary triggers, foreign keys and rules do not fire in the applier. An owner can switch off those of its own tables
 //! anyway, but must not get past another role's, which may be there to refuse just that write.
@@ -9,17 +9,15 @@ use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
 use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
 use crate::pg::relation::inheritors;
-use crate::pg::run_as::confinement;
 use crate::pg::utility::members;
-use crate::pg::{relation, spi};
+use crate::pg::{relation, scope, server, spi};
 
 /// Checks the tables that a query writes.
 ///
 /// # Safety
 /// The executor is about to start this plan.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
-    // The actions of a rule run outside any function.
-    if !has_targets(plan) || spi::is_running() && !confinement::is_in_call() {
+    if !has_targets(plan) || spi::is_running() {
         return;
     }
     let lock = pg_sys::RowExclusiveLock as i32;
@@ -38,13 +36,16 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
 
 /// Checks a table that is about to be truncated, and is locked.
 pub(crate) fn before_truncate(table: pg_sys::Oid) {
-    if confinement::is_in_call() {
+    if scope::call::is_running() {
         check(table);
     }
 }
 
 fn check(table: pg_sys::Oid) {
-    let Some(owner) = confinement::owner() else { return };
+    // The script of a trusted extension runs as a superuser.
+    let Some(owner) = scope::guarded_role().filter(|_| !server::runs_extension_script()) else {
+        return;
+    };
     // SAFETY: the statement has locked the relation, which is closed again.
     let is_bypassed = unsafe {
         let relation = pg_sys::relation_open(table, pg_sys::NoLock as i32);

@@ -84,7 +84,7 @@ impl PartitionedTable {
     pub(crate) fn open(target: &Target) -> Result<PartitionedTable, ApplyError> {
         let root = OpenTable::open(target, true)?;
         // Loading a partition key may run functions, which need a snapshot.
-        let saved_user = target.apply_user.begin();
+        let scope = target.apply_user.enter();
         // SAFETY: as apply_handle_tuple_routing of PostgreSQL's own worker: a node without a plan.
         unsafe {
             let previous = pg_sys::MemoryContextSwitchTo((*root.estate).es_query_cxt);
@@ -100,7 +100,7 @@ impl PartitionedTable {
             });
             pg_sys::PopActiveSnapshot();
             pg_sys::MemoryContextSwitchTo(previous);
-            saved_user.end();
+            scope.leave();
             let partitions = Partitions {
                 state,
                 routing,

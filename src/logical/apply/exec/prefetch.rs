@@ -45,7 +45,7 @@ pub(crate) fn request_pages(
 ) -> Result<usize, Caught> {
     let mut run = || {
         let rolled_back = subxact::run(|| {
-            let _restored_by_rollback = ApplyUser::NOBODY.begin();
+            let _until_rollback = ApplyUser::NOBODY.enter();
             // SAFETY: in a subtransaction, whose rollback pops the snapshot and frees this memory context.
             unsafe {
                 pg_sys::MemoryContextSwitchTo(pg_sys::CurTransactionContext);

@@ -17,9 +17,9 @@ pub(crate) fn name_of(
     row: &Tuple<'_>,
 ) -> Result<Option<(pg_sys::Oid, KeyDigest)>, ApplyError> {
     // Functions of the key's types are run.
-    let saved_user = target.switch_user();
+    let scope = target.apply_user.enter();
     let name = name_as_owner(target, (OldKind::Full, row));
-    saved_user.end();
+    scope.leave();
     name
 }
 

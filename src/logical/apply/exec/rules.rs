@@ -24,6 +24,7 @@ use crate::pg::{compat, datum, unguarded};
 pub(super) struct RewriteRules {
     name: String,
     partitioned: bool,
+    owner: ApplyUser,
     apply_user: ApplyUser,
     events: Vec<pg_sys::CmdType::Type>,
 }
@@ -44,6 +45,7 @@ impl RewriteRules {
             Rc::new(RewriteRules {
                 name: target.name.clone(),
                 partitioned: target.partitioned,
+                owner: ApplyUser::for_owner(crate::pg::relation::owner(target.oid).unwrap_or_default()),
                 apply_user: target.apply_user,
                 events,
             })
@@ -83,6 +85,7 @@ struct Rewritten {
     /// The remainder of the original statement, as a query that returns a row if the write should happen.
     own: Option<*mut pg_sys::Query>,
     actions: Vec<*mut pg_sys::Query>,
+    owner: ApplyUser,
     apply_user: ApplyUser,
 }
 
@@ -192,7 +195,8 @@ impl Applying<'_> {
                 .params
                 .as_mut_slice(types.len())
                 .copy_from_slice(&parameters.0);
-            let saved_user = table_rules.apply_user.begin();
+            // This evaluates nothing, and a role that stands in may lack access to the table.
+            let scope = table_rules.owner.enter();
             let queries = pg_sys::pg_analyze_and_rewrite_fixedparams(
                 pg_sys::list_nth(pg_sys::pg_parse_query(text.as_ptr()), 0).cast(),
                 text.as_ptr(),
@@ -200,7 +204,7 @@ impl Applying<'_> {
                 types.len() as i32,
                 core::ptr::null_mut(),
             );
-            saved_user.end();
+            scope.leave();
             let (own, actions): (Vec<*mut pg_sys::Query>, _) =
                 (0..queries.as_ref().map_or(0, |list| list.length))
                     .map(|position| pg_sys::list_nth(queries, position).cast::<pg_sys::Query>())
@@ -215,6 +219,7 @@ impl Applying<'_> {
                 parameters: list,
                 own: own.first().copied(),
                 actions,
+                owner: table_rules.owner,
                 apply_user: table_rules.apply_user,
             }
         }
@@ -291,7 +296,8 @@ impl Rewritten {
     /// Within the change that it was made for; once for each query.
     unsafe fn run(&self, query: *mut pg_sys::Query) -> u64 {
         let text: &CStr = &self.text;
-        let saved_user = self.apply_user.begin();
+        let scope = self.apply_user.scope().with_tables_of(self.owner.role()).enter();
+        crate::pg::scope::note_statement(text);
         // SAFETY: as the server runs each of the queries of a rewritten statement; an abort releases what is left.
         let rows = unsafe {
             pg_sys::CommandCounterIncrement();
@@ -337,7 +343,7 @@ impl Rewritten {
             pg_sys::CommandCounterIncrement();
             rows
         };
-        saved_user.end();
+        scope.leave();
         rows
     }
 }

@@ -18,7 +18,8 @@ use super::whole_row::RowFinder;
 use super::{ApplyError, ConflictResolver, checks, estate_cache};
 use crate::guc;
 use crate::logical::conflict::{parked_rows, row_versions};
-use crate::pg::run_as::{ApplyUser, confinement};
+use crate::pg::run_as::ApplyUser;
+use crate::pg::scope::call;
 use crate::pg::{compat, inval};
 use crate::shmem::tombstone_hints;
 
@@ -140,10 +141,10 @@ impl OpenTable {
     /// # Errors
     /// The table and one of another owner both have deferred triggers, which the server cannot separate.
     pub(crate) fn open(target: &Target, locked: bool) -> Result<OpenTable, ApplyError> {
-        confinement::set_time_limit(guc::apply_function_timeout());
-        let saved_user = target.apply_user.begin();
+        call::set_time_limit(guc::apply_function_timeout());
+        let scope = target.apply_user.enter();
         let opened = Self::open_as_owner(target, locked);
-        saved_user.end();
+        scope.leave();
         opened
     }
 
@@ -181,7 +182,7 @@ impl OpenTable {
             if defers && (!target.is_mirrored || deferred_triggers::run_code((*result).ri_TrigDesc)) {
                 target.apply_user.may_defer(&target.name)?;
             }
-            let deferred = (defers && target.apply_user.restricted)
+            let deferred = (defers && target.apply_user.is_restricted())
                 .then(|| DeferredTriggers::take_from((*result).ri_TrigDesc));
             // Triggers that fire at the end of the statement find the table here instead of opening it again.
             (*estate).es_opened_result_relations =

@@ -19,7 +19,7 @@ use crate::logical::catalog::residency;
 use crate::logical::catalog::{ddl_log, row_identity, schema_mode, subscription_tables};
 use crate::pg::datum::{self, Plain};
 use crate::pg::inval::{self, Invalidated};
-use crate::pg::run_as::{self, ApplyUser, Operation, SavedUserContext, TablePrivileges};
+use crate::pg::run_as::{self, ApplyUser, Operation, TablePrivileges};
 use crate::pg::{bgworker, compat, encoding, spi, stored_value, xact};
 
 /// A table as the provider described it.
@@ -437,7 +437,7 @@ impl Target {
         let Some(column) = self.columns.get(col_idx) else {
             return Ok(None);
         };
-        let saved_user = self.switch_user();
+        let scope = self.apply_user.enter();
         // SAFETY: in a transaction, with a snapshot for functions that want one.
         let text = unsafe {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
@@ -445,7 +445,7 @@ impl Target {
             pg_sys::PopActiveSnapshot();
             text
         };
-        saved_user.end();
+        scope.leave();
         text
     }
 
@@ -482,11 +482,6 @@ impl Target {
     /// Whether the apply user may make this change.
     pub(crate) fn check(&self, operation: Operation) -> Result<(), ApplyError> {
         Ok(self.rights.check(self.apply_user, &self.name, operation)?)
-    }
-
-    /// Switches to the role that changes the table.
-    pub(crate) fn switch_user(&self) -> SavedUserContext {
-        self.apply_user.begin()
     }
 
     pub(crate) fn no_key(&self) -> ApplyError {

@@ -15,8 +15,9 @@ use crate::logical::catalog::{schema_mode, write_sets};
 use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
 use crate::pg::relation::inheritors;
-use crate::pg::run_as::{ApplyUser, Operation};
-use crate::pg::{bgworker, compat, latch, lock, lock_group, raised, server, session, spi, xact};
+use crate::pg::run_as::{self, ApplyUser, Operation};
+use crate::pg::scope::Scope;
+use crate::pg::{bgworker, compat, latch, lock, lock_group, relation, server, spi, xact};
 use crate::shmem::tombstone_hints;
 
 /// Whether foreign keys of other tables reference one of these. Those tables are not truncated along with them, because
@@ -65,17 +66,8 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
                 }
             }
         }
-        for (apply_user, oids) in groups(wanted, lock) {
-            let saved_user = apply_user.map(ApplyUser::begin);
-            let truncate =
-                || server::with_settings(&session::SERIAL, || command(&oids, restart_sequences, lock));
-            match saved_user {
-                Some(saved_user) => {
-                    truncate();
-                    saved_user.end();
-                }
-                None => raised::leave_to_server(truncate),
-            }
+        for (scope, oids) in parts(wanted, lock) {
+            scope.run(|| command(&oids, restart_sequences, lock));
         }
         if restart_sequences {
             sequence::after_restart();
@@ -168,33 +160,64 @@ pub(crate) fn with_partitions(table: &Target) -> Vec<pg_sys::Oid> {
     }
 }
 
-/// Groups the relations by the role that truncates them. The worker truncates those of several owners together if the
-/// server switches to the owners itself. It does that for the expressions of indexes, and from 16 on for triggers.
-fn groups(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> {
+/// The commands that truncate these relations, each with its scope.
+///
+/// Tables that a foreign key connects must be truncated together, whatever their owners. The server switches to each owner
+/// for the expressions of indexes, so only triggers of several roles can make it necessary to split the command.
+fn parts(oids: Vec<pg_sys::Oid>, lock: pg_sys::LOCKMODE) -> Vec<(Scope, Vec<pg_sys::Oid>)> {
+    let owner_of = |table| ApplyUser::for_owner(relation::owner(table).unwrap_or_default());
+    let by_owner = group_by(&oids, owner_of);
+    let with_triggers: Vec<_> = oids
+        .iter()
+        .copied()
+        .filter(|oid| has_triggers(*oid, lock))
+        .collect();
+    let authors = group_by(&with_triggers, ApplyUser::for_table);
+    match (by_owner.as_slice(), authors.as_slice()) {
+        ([(owner, _)], []) => vec![(owner.scope(), oids)],
+        ([(owner, _)], [(author, _)]) if owner == author => vec![(owner.scope(), oids)],
+        (_, []) => vec![(run_as::for_several(None), oids)],
+        (_, [(author, _)]) => vec![(run_as::for_several(Some(*author)), oids)],
+        _ if compat::TRUNCATES_AS_OWNER => vec![(run_as::for_several(None), oids)],
+        _ => group_by(&oids, ApplyUser::for_table)
+            .into_iter()
+            .flat_map(|(_, tables)| parts(tables, lock))
+            .collect(),
+    }
+}
+
+fn group_by(
+    tables: &[pg_sys::Oid],
+    user_of: impl Fn(pg_sys::Oid) -> ApplyUser,
+) -> Vec<(ApplyUser, Vec<pg_sys::Oid>)> {
+    let mut groups: Vec<(ApplyUser, Vec<pg_sys::Oid>)> = Vec::new();
+    for table in tables.iter().copied() {
+        let user = user_of(table);
+        match groups.iter_mut().find(|(other, _)| *other == user) {
+            Some((_, members)) => members.push(table),
+            None => groups.push((user, vec![table])),
+        }
+    }
+    groups
+}
+
+/// Whether a TRUNCATE of the table fires a trigger here.
+fn has_triggers(table: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> bool {
     xact::require();
-    // SAFETY: each relation is opened with its lock and closed again; lists hold oids.
+    let fires = |trigger: &pg_sys::Trigger| {
+        u32::from(trigger.tgtype.cast_unsigned()) & pg_sys::TRIGGER_TYPE_TRUNCATE != 0
+            && super::deferred_triggers::fires(trigger)
+    };
+    // SAFETY: the array has as many members as the descriptor says, and is read while the relation is open.
     unsafe {
-        let mut owned = Vec::new();
-        let mut fires = false;
-        for oid in &oids {
-            let relation = pg_sys::table_open(*oid, lock);
-            owned.push((ApplyUser::for_owner((*(*relation).rd_rel).relowner), *oid));
-            let triggers = (*relation).trigdesc;
-            fires |= !triggers.is_null()
-                && ((*triggers).trig_truncate_before_statement || (*triggers).trig_truncate_after_statement);
-            pg_sys::table_close(relation, pg_sys::NoLock as i32);
-        }
-        let mut groups: Vec<(Option<ApplyUser>, Vec<pg_sys::Oid>)> = Vec::new();
-        for (apply_user, oid) in owned {
-            match groups.iter_mut().find(|(other, _)| *other == Some(apply_user)) {
-                Some((_, members)) => members.push(oid),
-                None => groups.push((Some(apply_user), vec![oid])),
-            }
-        }
-        match groups.len() > 1 && (compat::TRUNCATES_AS_OWNER || !fires) {
-            true => vec![(None, oids)],
-            false => groups,
-        }
+        let relation = pg_sys::table_open(table, lock);
+        let found = (*relation).trigdesc.as_ref().is_some_and(|all| {
+            core::slice::from_raw_parts(all.triggers, all.numtriggers as usize)
+                .iter()
+                .any(fires)
+        });
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        found
     }
 }
 

@@ -17,7 +17,7 @@ use crate::logical::apply::exec::error_context;
 use crate::logical::apply::worker::{self, StreamEnds};
 use crate::logical::sequence;
 use crate::pg::error::or_raise;
-use crate::pg::run_as::confinement;
+use crate::pg::scope::call;
 use crate::pg::shm_mq::{ReceiveResult, Receiver};
 use crate::pg::{self, bgworker, latch, xact};
 use crate::shmem::writers::WriterSlot;
@@ -119,7 +119,7 @@ fn apply_share(
     turn::release();
     apply.abandon_task();
     // The applier meets all of these again.
-    confinement::take_failed();
+    call::take_failed();
     error_context::take_context();
     sequence::forget_deferred();
     if is_cause {

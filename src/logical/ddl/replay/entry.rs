@@ -21,6 +21,7 @@ use crate::logical::ddl::{
 };
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::scope::Scope;
 use crate::pg::{bgworker, origin, relation, server, session, spi, storage, subxact, xact};
 
 /// Unless it is a job, an index of a smaller table is built at once, which blocks its writers for a moment.
@@ -215,7 +216,7 @@ fn replay_as_job(entry: &Entry, run: &Run, role: Oid, automatic: bool) -> SqlRes
     let owned = |index: &Option<ddl_log::ConcurrentIndex>| {
         let index = index.as_ref().and_then(jobs::find);
         index.filter(|index| {
-            ddl_jobs::are_supported() && session::as_role(role, true, || privileges::may_change(*index))
+            ddl_jobs::are_supported() && Scope::of_replay(role, true).run(|| privileges::may_change(*index))
         })
     };
     if let Some((index, id)) = owned(&run.dropped_index).zip(entry.id.filter(|_| automatic)) {
@@ -408,7 +409,7 @@ fn finish_statement(run: &Run, role: Oid, automatic: bool) -> SqlResult<()> {
         let table = find_table(table)?;
         // As the role, since reading the value runs the checks of the domains within its type.
         server::with_canonical(|| {
-            session::as_owner(role, || session::set_missing_value(table, column, value))
+            Scope::of_role(role).run(|| session::set_missing_value(table, column, value))
         });
     }
     if let Some(rule) = run

@@ -6,7 +6,7 @@ use pgrx::pg_sys::Oid;
 use crate::logical::catalog::ddl_log::{Entry, Run};
 use crate::logical::ddl::settings;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::run_as::user_path;
+use crate::pg::scope::Scope;
 use crate::pg::search_path::Path;
 use crate::pg::session;
 
@@ -44,13 +44,14 @@ pub(super) fn settings_of<'a>(entry: &'a Entry, path: &'a Path) -> Vec<(&'a str,
         .collect()
 }
 
-/// The origin's session user, and whether it is a superuser. A login role may exist on the origin alone.
-pub(super) fn session_user_of(entry: &Entry) -> Option<(Oid, bool)> {
+/// Gives a scope the origin's session user. A login role may exist on the origin alone.
+pub(super) fn with_session_user(scope: Scope, entry: &Entry) -> Scope {
     let login = entry.run().and_then(|run| run.session_user.as_ref());
-    login
-        .into_iter()
-        .chain([&entry.role])
-        .find_map(|name| session::find_role(name))
+    let mut names = login.into_iter().chain([&entry.role]);
+    match names.find_map(|name| session::find_role(name)) {
+        Some(user) => scope.session_of(user),
+        None => scope,
+    }
 }
 
 /// Runs `work` with the session user and the settings of an entry, and at its time.
@@ -69,10 +70,9 @@ pub(super) fn in_session_of<R>(entry: &Entry, run: &Run, work: impl FnOnce() -> 
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
-    let work = || user_path::disabled_for(|| crate::pg::restore::replay(run.is_restored, work));
+    let work = || crate::pg::restore::replay(run.is_restored, work);
     let work = || session::with_user_settings(&custom, || session::with_start_times(entry.times, work));
-    session::with_any_settings(&settings, || match session_user_of(entry) {
-        Some(user) => session::with_session_user(user, work),
-        None => work(),
+    session::with_any_settings(&settings, || {
+        with_session_user(Scope::unchanged(), entry).inlining().run(work)
     })
 }

@@ -1,21 +1,18 @@
 //! The first step of another group's concurrent index build: the applier creates the catalog entry, between transactions.
 
-use std::cell::OnceCell;
-
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::spi::quote_qualified_identifier;
 
-use super::environment::{path_of, require_role, session_user_of, settings_of};
+use super::environment::{path_of, require_role, settings_of, with_session_user};
 use super::jobs;
 use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Entry};
 use crate::logical::ddl::{privileged, waits};
 use crate::pg::error::SqlResult;
-use crate::pg::run_as::user_path;
-use crate::pg::session::{self, SessionUser};
-use crate::pg::{bgworker, encoding, index_build, raised, spi};
+use crate::pg::scope::{self, Scope};
+use crate::pg::{bgworker, encoding, index_build, session, spi};
 
 /// How long an applier waits for the table of a new index. Autovacuum gives way after `deadlock_timeout`.
 const INDEX_LOCK_TIMEOUT: &str = "1500ms";
@@ -69,7 +66,7 @@ pub(crate) fn begin_index() -> SqlResult<bool> {
     }
     let outcome = pending()?.map_or(Ok(()), |(id, entry)| {
         // The statement's later transactions begin as its role, and an abort returns to that role.
-        raised::as_superuser(|| create_index(id, &entry))
+        scope::as_superuser(|| create_index(id, &entry))
             .map_err(|error| error.prefixed(&format!("could not build the index of DDL {id}")))
     });
     // An abort has released it.
@@ -89,21 +86,8 @@ fn create_index(id: i64, entry: &Entry) -> SqlResult<()> {
     let path = path_of(entry);
     let mut settings = settings_of(entry, &path);
     // As the role, since even parsing a constant can run its code.
-    let run = |at_start: &dyn Fn()| {
-        // The switch needs a transaction, and lasts through the statement's commits.
-        let session_user = OnceCell::new();
-        let at_start = || {
-            session_user.get_or_init(|| {
-                session_user_of(entry).map(|(user, is_super)| SessionUser::switch(user, is_super))
-            });
-            at_start();
-        };
-        user_path::disabled_for(|| {
-            session::as_role(role, !entry.superuser, || {
-                session::run_at_top_level(&statement, &at_start)
-            });
-        });
-    };
+    let scope = || with_session_user(Scope::of_replay(role, !entry.superuser), entry);
+    let run = |at_start: &dyn Fn()| Scope::run_at_top_level(&statement, &scope, at_start);
     if !has_jobs {
         bgworker::read(|| drop_unfinished(entry))?;
         with_lasting_settings(&settings, &|| bgworker::catch(|| run(&|| ())))?;

@@ -16,9 +16,9 @@ use crate::logical::ddl::{copied_indexes, privileged};
 use crate::node::events::{self, Severity};
 use crate::pg::error::SqlResult;
 use crate::pg::pinned_settings::with_standard_syntax;
-use crate::pg::run_as::user_path;
+use crate::pg::scope::{self, Scope, user_path};
 use crate::pg::utility::{find_table, members, tag_of};
-use crate::pg::{datum, encoding, parameter, search_path, server, session, spi, xact};
+use crate::pg::{datum, encoding, parameter, search_path, server, spi, xact};
 
 /// What the running statement has done.
 #[derive(Default)]
@@ -553,7 +553,7 @@ impl Rerun<'_> {
     }
 
     fn as_role<R>(&self, work: impl FnOnce() -> R) -> R {
-        session::as_role(self.role, self.restricted, work)
+        Scope::of_replay(self.role, self.restricted).run(work)
     }
 
     /// Whether the role may store this setting here. If not, that is reported, and the stream goes on without it.
@@ -588,7 +588,7 @@ impl Rerun<'_> {
     /// only the origin's session has loaded. See [`Self::may_store`]. No code of a user runs here.
     fn store_settings(&self, role: Option<Oid>, work: impl FnOnce()) {
         search_path::with_written(self.run.written_search_path.as_deref(), || {
-            session::as_outer_user(role.unwrap_or(pg_sys::BOOTSTRAP_SUPERUSERID.into()), work);
+            scope::as_outer_user(role.unwrap_or(scope::SUPERUSER), work);
         });
     }
 }

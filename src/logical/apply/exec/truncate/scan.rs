@@ -44,9 +44,9 @@ impl ScannedRow<'_> {
 
     /// Output functions are the owner's code.
     fn as_owner<T>(&self, work: impl FnOnce() -> T) -> T {
-        let saved_user = self.table.apply_user.begin();
+        let scope = self.table.apply_user.enter();
         let done = work();
-        saved_user.end();
+        scope.leave();
         done
     }
 }

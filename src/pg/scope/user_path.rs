@@ -26,7 +26,7 @@ use crate::pg::function::Function;
 use crate::pg::search_path::{self, Path};
 use crate::pg::server::SettingsLevel;
 use crate::pg::utility::as_extension_owner;
-use crate::pg::{bgworker, inval, raised, server, session, spi};
+use crate::pg::{bgworker, inval, server, session, spi};
 
 /// `ALTER ROLE … SET` and `ALTER DATABASE` send no invalidation that we hear, so a path is looked up again after this.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -69,58 +69,37 @@ thread_local! {
     static PATHS: RefCell<HashMap<Oid, UserPath>> = RefCell::new(HashMap::new());
 }
 
-/// Gives users' functions their path for the rest of this process.
-pub(super) fn enable() {
-    ENABLED.set(true);
+/// Says whether users' functions get their path, and returns whether they did.
+pub(super) fn set_enabled(is_enabled: bool) -> bool {
+    ENABLED.replace(is_enabled)
 }
 
 /// Whether users' functions get their path. Raises nothing.
 #[inline]
-pub(crate) fn is_enabled() -> bool {
+pub(super) fn is_enabled() -> bool {
     ENABLED.get()
 }
 
-/// Puts back whether users' functions get their path.
-struct Restore(bool);
-
-impl Drop for Restore {
-    fn drop(&mut self) {
-        ENABLED.set(self.0);
-    }
-}
-
-/// Gives users' functions their path while a backend runs `work`.
-pub(crate) fn enabled_for<R>(work: impl FnOnce() -> R) -> R {
-    let restore = Restore(ENABLED.replace(true));
-    let result = work();
-    drop(restore);
-    forget_opaque_calls();
-    result
-}
-
 /// The function manager's hook has selected this function, so the planner does not inline it.
-pub(crate) fn note_opaque_call(function: Function) {
+pub(super) fn note_opaque_call(function: Function) {
     PREVENTED_INLINING.set(PREVENTED_INLINING.get() || function.may_be_inlined());
 }
 
 /// Called when a part of pg_ha's work ends. After the last one, the cached expressions of indexes would not match those of
 /// the session's queries, which are inlined.
-pub(crate) fn forget_opaque_calls() {
-    if PREVENTED_INLINING.get() && !ENABLED.get() && !raised::is_possible() && !bgworker::is_own() {
+pub(super) fn forget_opaque_calls() {
+    if PREVENTED_INLINING.get()
+        && !super::call::is_watching()
+        && !super::call::is_running()
+        && !bgworker::is_own()
+    {
         PREVENTED_INLINING.set(false);
         session::discard_catalog_caches();
     }
 }
 
-/// Runs `work`, which sets a path of its own, with users' functions treated as in a session. The planner then inlines
-/// them, which decides whether an index or a partition key accepts them.
-pub(crate) fn disabled_for<R>(work: impl FnOnce() -> R) -> R {
-    let _restore = Restore(ENABLED.replace(false));
-    work()
-}
-
 /// A function is about to run.
-pub(crate) fn begin_call() {
+pub(super) fn begin_call() {
     let path = (ENABLED.get() && search_path::is_pinned()).then(current_users_path);
     let call = path.map(|path| (path.value.open(), path));
     CALLS.with_borrow_mut(|calls| calls.push(call));
@@ -128,7 +107,7 @@ pub(crate) fn begin_call() {
 }
 
 /// That function has returned. After an error, the abort of the (sub)transaction restores the path.
-pub(crate) fn end_call(has_failed: bool) {
+pub(super) fn end_call(has_failed: bool) {
     let call = CALLS.with_borrow_mut(Vec::pop).flatten();
     note_open_schemas();
     if let Some((level, _)) = call.filter(|_| !has_failed) {
@@ -143,7 +122,7 @@ fn note_open_schemas() {
 
 /// An expression is about to call a function, whose name has been resolved.
 #[inline]
-pub(crate) fn function_called() {
+pub(super) fn function_called() {
     if SEARCHES_OPEN_SCHEMA.load(Relaxed) {
         require_safe_schemas();
     }
@@ -204,7 +183,7 @@ fn current_users_path() -> UserPath {
         pgrx::log!(
             "pg_ha omits {unsafe_schemas} from the search_path of functions that run as role \"{}\", because less \
              privileged roles own the schema, or have objects there that could stand in for others",
-            super::role_name(user)
+            session::role_name(user)
         );
     }
     let open: Rc<[Oid]> = safe
