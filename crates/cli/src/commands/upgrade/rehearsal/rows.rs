@@ -1,6 +1,7 @@
 //! The rehearsal with rows: a few of each table pass its checks and indexes, and the views that read it.
 //!
-//! This runs users' functions. Each statement therefore has a session of its object's owner, not of the superuser.
+//! This runs users' functions. Each statement therefore has a session of its object's owner. A superuser's statement goes
+//! through the extension, which runs other roles' expressions as those roles.
 
 use pg_ha_join::request::Inventory;
 use pg_ha_model::sql::quote_identifier;
@@ -57,16 +58,20 @@ impl Rehearsal {
                 None => insert(&old.primary, &mut reader, trial)?,
             };
             let Some(statement) = statement else { continue };
-            let owner = match session
-                .take()
-                .filter(|session| session.user() == trial.text("owner"))
-            {
+            let name = trial.text("owner");
+            let owner = match session.take().filter(|session| session.user() == name) {
                 Some(session) => session,
-                None => self.log_in(new, trial.text("owner"))?,
+                None => self.log_in(new, name)?,
             };
-            if let Some(error) =
-                failure(owner.execute(&statement, &[]))?.filter(|error| counts(error, is_insert))
-            {
+            let outcome = match trial.text("is_superuser") {
+                // A deferred trigger would fire outside the extension's function.
+                "t" => owner.execute(
+                    "SELECT ha.restore_statement('SET CONSTRAINTS ALL IMMEDIATE; ' || $1 || ';', NULL)",
+                    &[&statement],
+                ),
+                _ => owner.execute(&statement, &[]),
+            };
+            if let Some(error) = failure(outcome)?.filter(|error| counts(error, is_insert)) {
                 let advice =
                     search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
                 let advice = advice
