@@ -26,6 +26,11 @@ fn run(stage: &Stage) -> Result<()> {
 
     let mut findings = Findings::default();
     findings.check("a TRUNCATE of two owners' tables", truncate(&cluster));
+    findings.check("a trigger of such a TRUNCATE", truncate_trigger(&cluster));
+    findings.check(
+        "an owner's code in a superuser's table",
+        superusers_table(&cluster),
+    );
     findings.check("deferred triggers of two owners", deferred_triggers(&cluster));
     findings.check("a write in a concurrent build", write_in_job(&cluster));
     findings.check("a setting in a concurrent build", setting_in_build(&cluster));
@@ -78,6 +83,64 @@ fn truncate(cluster: &Cluster) -> Result<()> {
         "an ordinary trigger has fired in the applier"
     );
     Ok(())
+}
+
+/// PostgreSQL 16 and 17 switch to a table's owner to queue this trigger, but not to fire it.
+fn truncate_trigger(cluster: &Cluster) -> Result<()> {
+    let node = cluster.node(1)?;
+    log_in(node, "owner")?.exec(
+        "ALTER TABLE owner.parent ENABLE ALWAYS TRIGGER emptied; INSERT INTO owner.parent VALUES (1)",
+    )?;
+    require_applied(cluster, "SELECT count(*) FROM owner.parent", "1")?;
+    let log = log_of(cluster.node(2)?, || {
+        node.exec("TRUNCATE owner.parent, other.child RESTART IDENTITY")?;
+        require_applied(cluster, "SELECT count(*) FROM owner.parent", "0")
+    })?;
+    require_run_confined(&log, "truncate trigger")
+}
+
+fn require_run_confined(log: &str, label: &str) -> Result<()> {
+    let has_run = Sighting::all_in(log).iter().any(|it| it.label == label);
+    ensure!(has_run, "probe \"{label}\" has not run");
+    require_confined(log, label, "owner")
+}
+
+/// A function runs as its owner. A domain's check calls no function that could, so its owner stands in for the superuser.
+/// The superuser's own trigger keeps its rights where only a function is another role's.
+fn superusers_table(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    log_in(one, "owner")?.exec(
+        "CREATE FUNCTION owner.same(k int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+             AS $$ BEGIN PERFORM owner.run('function'); RETURN k; END $$;
+         CREATE DOMAIN owner.nosy AS int
+             CHECK (query_to_xml($$SELECT owner.report('domain')$$, true, true, '') IS NOT NULL)",
+    )?;
+    one.exec(
+        "CREATE TABLE calling (k int PRIMARY KEY, n int); CREATE INDEX ON calling (owner.same(k));
+         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN SET LOCAL ROLE NONE; PERFORM FROM vault.closed; RETURN NEW; END $$;
+         CREATE TRIGGER audit BEFORE INSERT ON calling FOR EACH ROW EXECUTE FUNCTION audit();
+         ALTER TABLE calling ENABLE ALWAYS TRIGGER audit;
+         CREATE TABLE typed (k owner.nosy PRIMARY KEY, n int, copy owner.nosy GENERATED ALWAYS AS (n) STORED)",
+    )?;
+    catch_up(cluster)?;
+    let rows = "SELECT calling.n, typed.n FROM calling, typed";
+    let log = log_of(two, || {
+        one.exec("INSERT INTO calling VALUES (1, 1); INSERT INTO typed VALUES (1, 1)")?;
+        require_applied(cluster, rows, "1 | 1")
+    })?;
+    let mut unsent = two.session()?;
+    unsent.exec(sightings::UNSENT)?;
+    unsent.exec("UPDATE calling SET n = 2; UPDATE typed SET n = 2")?;
+    let repairs = log_of(two, || {
+        two.exec("SELECT FROM ha.table_repair('calling', 'n1', false)")?;
+        two.exec("SELECT FROM ha.table_repair('typed', 'n1', false)")?;
+        two.expect(rows, "1 | 1")
+    })?;
+    require_run_confined(&log, "function")?;
+    require_run_confined(&log, "domain")?;
+    require_confined(&repairs, "function", "owner")?;
+    require_run_confined(&repairs, "domain")
 }
 
 /// Before PostgreSQL 18 the server does not record as whom a deferred trigger must fire, so a refusal is right there.

@@ -285,6 +285,11 @@ impl Cell {
     }
 
     fn probe(&self, place: &Place) -> Option<String> {
+        // An expression that uses nothing of the author's is the writer's own.
+        let is_writers = !self.form.any.contains("@role") && place.preparation.is_empty();
+        if is_writers && self.who.author != self.who.writer {
+            return None;
+        }
         (self.form).expression(self.who.author, &self.label(place.name), place.demand)
     }
 

@@ -172,8 +172,8 @@ fn rows(cell: &Cell, key: usize) -> Script {
 /// First on a dormant group, and after the join through the stream.
 fn create(watch: &mut Watch<'_>) -> Result<()> {
     watch.compare("DDL", Kind::Ddl, &[1], Cell::creation)?;
-    watch.compare("rows", Kind::Writes, &[1], |cell| rows(cell, 1))?;
-    watch.compare("REFRESH", Kind::Writes, &[1], |cell| {
+    watch.compare("rows", Kind::Uses, &[1], |cell| rows(cell, 1))?;
+    watch.compare("REFRESH", Kind::Uses, &[1], |cell| {
         cell.by_writer("REFRESH MATERIALIZED VIEW @s.kept")
     })
 }
@@ -244,12 +244,17 @@ fn conflict(watch: &mut Watch<'_>) -> Result<()> {
         watch.run("conflicts", number, |cell| rows(cell, 10))?;
     }
     cluster.everywhere("SELECT ha.sub_enable(subscription_name) FROM ha.subscriptions")?;
-    watch.end_replicated("conflicts", Kind::Writes)
+    watch.end_replicated("conflicts", Kind::Uses)
 }
 
 fn read(watch: &mut Watch<'_>) -> Result<()> {
-    watch.compare("queries", Kind::Statements, &[1], |cell| {
-        cell.by_writer("SELECT to_jsonb(t), seen.n, @s.answer() FROM @s.t, @s.seen WHERE k > 0")
+    watch.compare("queries", Kind::Uses, &[1], |cell| {
+        let scripts = [
+            cell.by_writer("SELECT to_jsonb(t), seen.n, @s.answer() FROM @s.t, @s.seen WHERE k > 0"),
+            cell.by_owner("ANALYZE @s.t"),
+            cell.by_neighbour("TABLE @s.neighbours_view"),
+        ];
+        scripts.concat()
     })
 }
 
@@ -302,7 +307,9 @@ fn run_commands(watch: &mut Watch<'_>) -> Result<()> {
         let mut command = node.install.command("pg_ha", None);
         let output = command.args([subcommand, "-d", &node.dsn()]).output()?;
         let name = format!("pg_ha {subcommand}");
-        if output.stdout.is_empty() {
+        // A comparison may refuse a superuser's table whose index has another role's stable default.
+        let is_refusal = String::from_utf8_lossy(&output.stderr).contains("as a superuser");
+        if output.stdout.is_empty() && !is_refusal {
             watch
                 .report
                 .add(String::from_utf8_lossy(&output.stderr).trim(), &name, "");
@@ -313,10 +320,6 @@ fn run_commands(watch: &mut Watch<'_>) -> Result<()> {
 }
 
 fn resynchronize(watch: &mut Watch<'_>) -> Result<()> {
-    // The server queues no deferred trigger in a restricted operation, which a copy is.
-    watch.compare("DDL", Kind::Ddl, &[1], |cell| {
-        cell.by_owner("ALTER TABLE @s.t ENABLE TRIGGER deferred")
-    })?;
     let name = "resynchronization";
     watch.run(name, 2, |cell| {
         cell.by(
@@ -342,7 +345,7 @@ fn maintain(watch: &mut Watch<'_>) -> Result<()> {
 }
 
 fn truncate(watch: &mut Watch<'_>) -> Result<()> {
-    watch.compare("TRUNCATE", Kind::Writes, &[1], |cell| {
+    watch.compare("TRUNCATE", Kind::Uses, &[1], |cell| {
         cell.by_owner("TRUNCATE @s.t CASCADE")
     })?;
     // One that is quarantined has been reported, and would hold back later rows.
@@ -358,7 +361,7 @@ fn write_in_mode_manual(watch: &mut Watch<'_>) -> Result<()> {
         .node(1)?
         .exec("SELECT ha.set_schema_mode('manual')")?;
     watch.end_replicated("ha.set_schema_mode()", Kind::Unasked)?;
-    watch.compare("rows in mode manual", Kind::Writes, &[1], |cell| {
+    watch.compare("rows in mode manual", Kind::Uses, &[1], |cell| {
         cell.by_owner(&ROWS.replace("@k", "20"))
     })
 }

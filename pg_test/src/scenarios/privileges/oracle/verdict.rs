@@ -4,7 +4,8 @@
 //! server:
 //!
 //! - The same statement of the same role does the same there. Work that pg_ha does unasked has no such statement.
-//! - A table's owner runs the probe there by writing to the table. It may then run as that owner, in that owner's session.
+//! - An ordinary owner runs the probe there by using its own objects. It may then run as that owner, in that owner's session.
+//!   For a superuser only [`SUPERUSERS_TRUST`] counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +14,14 @@ use anyhow::Result;
 use super::lists::AS_CALLER;
 use crate::scenarios::privileges::sightings::{NOBODY, SUPERUSER, Sighting};
 
+/// What SECURITY.md says that a superuser trusts: its materialized view, and the condition of a trigger that it has enabled.
+const SUPERUSERS_TRUST: [&str; 2] = ["/materialized view", "/built-in functions/trigger`s condition"];
+
 /// How a step compares with a plain server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Owners write to their tables, and so show which code they trust.
-    Writes,
+    /// Owners use their objects, and so show which code they trust.
+    Uses,
     /// Other statements that a plain server has. They excuse nothing in pg_ha's workers.
     Statements,
     /// Statements that the other node runs again as the same role.
@@ -70,10 +74,13 @@ impl Report {
     }
 
     pub(super) fn judge(&mut self, steps: &[Step]) {
-        let writes = steps.iter().filter(|step| step.kind == Kind::Writes);
-        let trusted: BTreeSet<_> = writes
+        let uses = steps
+            .iter()
+            .filter(|step| [Kind::Uses, Kind::Ddl].contains(&step.kind));
+        let trusted: BTreeSet<_> = uses
             .flat_map(|step| &step.on_plain)
             .filter(|it| it.user == it.session_user)
+            .filter(|it| it.user != SUPERUSER || SUPERUSERS_TRUST.iter().any(|end| it.label.ends_with(end)))
             .map(rights)
             .collect();
         let is_trusted_as = BTreeSet::from_iter(trusted.iter().map(|(label, user, _)| (*label, *user)));
@@ -98,7 +105,8 @@ impl Report {
                 let may_stay = is_asked
                     || it.process.is_empty()
                     || it.left_by.contains(AS_CALLER)
-                    || ["", author].contains(&author_of(&it.left_by));
+                    || !it.left_by.contains('/')
+                    || author_of(&it.left_by) == author;
                 if !may_stay && leaked.insert((&it.process, &it.left_by)) {
                     let fault = format!("leaves a setting to another role's code ({})", it.process);
                     self.add(&fault, &step.name, &it.left_by);
