@@ -45,6 +45,12 @@ fn query(kind: &str) -> Option<String> {
             "SELECT name FROM {RELATIONS} WHERE own AND relkind = 'i' AND NOT relispartition
                 AND oid NOT IN (SELECT conindid FROM pg_constraint)"
         ),
+        "any_index" => "SELECT relname FROM pg_class WHERE relowner = 'owner'::regrole AND relkind = 'i'
+                           AND relname !~ '^pg_toast|_pkey$'"
+            .to_owned(),
+        "invalid_index" => "SELECT relname FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+                             WHERE NOT indisvalid AND relkind = 'i' AND relname !~ '^pg_toast'"
+            .to_owned(),
         "indexed" => relations("own AND relkind = 'r' AND relhasindex"),
         "partition" => "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = $table".to_owned(),
         "trigger" => "SELECT tgname FROM pg_trigger WHERE tgrelid = $table AND NOT tgisinternal".to_owned(),
@@ -249,6 +255,10 @@ mod tests {
             "jobs",
             "backlog",
             "beside_jobs",
+            "before_failure",
+            "failing",
+            "retries",
+            "after_failure",
         ]
         .into_iter()
         .chain(["statements"; 50])

@@ -5,6 +5,7 @@
 //!
 //! `PG_HA_MIGRATION_SEEDS="7 8"` runs the migrations with these seeds.
 
+mod failures;
 pub(crate) mod generator;
 mod twin;
 
@@ -52,6 +53,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         |stage| run(stage, with_new_seeds(stage, 31..=32), Pace::BehindWithWriters),
     )
     .needs(&[Need::InjectionPoints])
+    .full_only(),
+    Scenario::new(
+        "migrations_failed_indexes",
+        "what follows a concurrent index statement that has failed stops a stream, or leaves the nodes different",
+        |stage| failures::run(stage, &chosen_or(with_new_seeds(stage, 1..=60))?),
+    )
     .full_only(),
     Scenario::new(
         "migrations_every_type",
@@ -120,13 +127,24 @@ fn start(stage: &Stage, pace: Pace, points: &[Points]) -> Result<Pair> {
     Ok(pair)
 }
 
-fn run(stage: &Stage, mut seeds: Vec<u64>, pace: Pace) -> Result<()> {
-    if let Ok(chosen) = std::env::var("PG_HA_MIGRATION_SEEDS") {
-        seeds = chosen
+fn chosen_or(seeds: Vec<u64>) -> Result<Vec<u64>> {
+    match std::env::var("PG_HA_MIGRATION_SEEDS") {
+        Ok(chosen) => Ok(chosen
             .split_whitespace()
             .map(str::parse)
-            .collect::<Result<_, _>>()?;
+            .collect::<Result<_, _>>()?),
+        Err(_) => Ok(seeds),
     }
+}
+
+fn no_findings(pair: &mut Pair) -> Result<()> {
+    let findings = Vec::from_iter(pair.take_findings().iter().map(ToString::to_string));
+    ensure!(findings.is_empty(), "{}", findings.join("\n"));
+    Ok(())
+}
+
+fn run(stage: &Stage, seeds: Vec<u64>, pace: Pace) -> Result<()> {
+    let seeds = chosen_or(seeds)?;
     let _sessions = SessionCacheGuard::new();
     let (mut failures, mut outcomes) = (Vec::new(), BTreeMap::new());
     let points = match pace {
@@ -276,7 +294,7 @@ impl Migration<'_> {
             }
             if index % SESSIONS_PER_DUMP == 0 {
                 self.pair.compare(Tables::All)?;
-                self.no_findings()?;
+                no_findings(self.pair)?;
             }
         }
         self.administer(CLEAN_UP)
@@ -321,7 +339,7 @@ impl Migration<'_> {
             "SELECT (SELECT count(*) FROM ha.ddl_jobs), count(*) FROM pg_class WHERE relname ~ '^ha_dropped'";
         other.eventually(unfinished, "0 | 0")?;
         self.pair.compare(Tables::Changed)?;
-        self.no_findings()
+        no_findings(self.pair)
     }
 
     /// Entries of a section among the usual ones.
@@ -373,9 +391,9 @@ impl Migration<'_> {
         // A stopped stream explains a statement that has timed out.
         let synced = self.pair.sync(number, other);
         self.pair.check_records(cluster.node(other)?)?;
-        self.no_findings().and(worked).and(synced)?;
+        no_findings(self.pair).and(worked).and(synced)?;
         self.pair.compare_decoding(number)?;
-        self.no_findings()?;
+        no_findings(self.pair)?;
         let expected = contents::rows(plain.node(1)?, "drawn")?;
         for node in &cluster.nodes {
             let found = contents::rows(node, "drawn")?;
@@ -390,17 +408,6 @@ impl Migration<'_> {
                 );
             }
         }
-        Ok(())
-    }
-
-    fn no_findings(&mut self) -> Result<()> {
-        let findings: Vec<String> = self
-            .pair
-            .take_findings()
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        ensure!(findings.is_empty(), "{}", findings.join("\n"));
         Ok(())
     }
 
