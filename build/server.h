@@ -18,6 +18,7 @@
 #include "access/xact.h"
 #include "access/xlogutils.h"
 #include "catalog/partition.h"
+#include "catalog/pg_constraint.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_largeobject.h"
 #include "commands/async.h"

@@ -4,7 +4,7 @@
 use pgrx::pg_sys::{self, IndexStateFlagsAction as Flags, LOCKMODE, Oid};
 
 use super::error::{Report, SqlResult};
-use super::{bgworker, encoding, lock, server, session, xact};
+use super::{bgworker, datum, encoding, lock, server, session, xact};
 
 /// The table of an index that exists.
 pub(crate) fn table_of(index: Oid) -> Option<Oid> {
@@ -35,12 +35,123 @@ pub(crate) fn set_valid(index: Oid, is_valid: bool) {
     session::next_command();
 }
 
-/// Renames an index. That blocks no reader or writer.
-pub(crate) fn rename(index: Oid, name: &str) {
-    let name = encoding::c_string(name).unwrap_or_default();
-    // SAFETY: in a transaction; the server copies the name.
-    unsafe { pg_sys::RenameRelationInternal(index, name.as_ptr(), true, true) };
+/// The CREATE INDEX of an index, with its tablespace, for the current search path.
+pub(crate) fn definition(index: Oid) -> String {
+    let exact = [(c"datestyle", c"ISO"), (c"extra_float_digits", c"3")];
+    // SAFETY: in a transaction; the server returns a terminated text, or raises.
+    server::with_settings(&exact, || unsafe {
+        encoding::decode(std::ffi::CStr::from_ptr(pg_sys::pg_get_indexdef_string(index)).to_bytes())
+    })
+}
+
+/// An invalid index that has been rebuilt, and is valid now.
+pub(crate) struct Rebuilt {
+    pub(crate) before: Oid,
+    /// A change of a column's type drops the index, and creates another under its name.
+    pub(crate) now: Oid,
+    pub(crate) is_unique: bool,
+}
+
+/// The number of the transaction's current command.
+pub(crate) fn current_command() -> pg_sys::CommandId {
+    // SAFETY: reads this process's transaction state.
+    unsafe { pg_sys::GetCurrentCommandId(false) }
+}
+
+/// The invalid indexes that this transaction has made valid, from this command on. No hook reports that, but the row versions
+/// that it has replaced in `pg_index` do.
+pub(crate) fn rebuilt_since(command: pg_sys::CommandId) -> Vec<Rebuilt> {
+    let mut replaced: Vec<(Oid, Oid, bool)> = Vec::new();
+    if !xact::wrote() {
+        return Vec::new();
+    }
     session::next_command();
+    // SAFETY: each row begins with the fixed part of its catalog. Only a version that this transaction has replaced is asked
+    // for its command.
+    unsafe {
+        each_version(pg_sys::IndexRelationId, None, |row| {
+            let (index, header) = (
+                &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_index>(row),
+                (*row).t_data,
+            );
+            let is_no_writer = pg_sys::HEAP_XMAX_INVALID | pg_sys::HEAP_XMAX_IS_MULTI;
+            if !index.indisvalid
+                && u32::from((*header).t_infomask) & is_no_writer == 0
+                && pg_sys::TransactionIdIsCurrentTransactionId((*header).t_choice.t_heap.t_xmax)
+                && pg_sys::HeapTupleHeaderGetCmax(header) >= command
+                && replaced.iter().all(|(known, ..)| *known != index.indexrelid)
+            {
+                replaced.push((index.indexrelid, index.indrelid, index.indisunique));
+            }
+        });
+    }
+    let rebuilt = |(before, table, is_unique): (Oid, Oid, bool)| {
+        let now = table_of(before)
+            .map(|_| before)
+            .or_else(|| successor(before, table))?;
+        (!is_invalid(now)).then_some(Rebuilt {
+            before,
+            now,
+            is_unique,
+        })
+    };
+    replaced.into_iter().filter_map(rebuilt).collect()
+}
+
+/// The index of a table that has the name of one which this transaction has dropped.
+fn successor(dropped: Oid, table: Oid) -> Option<Oid> {
+    let mut name = None;
+    // SAFETY: the row begins with the fixed part of pg_class, whose name is terminated.
+    unsafe {
+        each_version(pg_sys::RelationRelationId, Some(dropped), |row| {
+            if pg_sys::TransactionIdIsCurrentTransactionId((*(*row).t_data).t_choice.t_heap.t_xmax) {
+                let class = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_class>(row);
+                name = Some(datum::identifier(class.relname.data.as_ptr()));
+            }
+        });
+    }
+    session::find_relation(&server::relation_name(table)?.0, &name?)
+        .filter(|index| table_of(*index) == Some(table))
+}
+
+/// Visits all row versions of a catalog, or with `class` those of one relation in pg_class.
+///
+/// # Safety
+/// In a transaction. `visit` reads no value that may be stored out of line.
+unsafe fn each_version(catalog: Oid, class: Option<Oid>, mut visit: impl FnMut(pg_sys::HeapTuple)) {
+    let (mode, mut key) = (
+        pg_sys::AccessShareLock as LOCKMODE,
+        pg_sys::ScanKeyData::default(),
+    );
+    // SAFETY: the server's own way to scan a catalog. The key counts only with `class`.
+    unsafe {
+        let (equal, value) = (
+            pg_sys::BTEqualStrategyNumber as u16,
+            class.unwrap_or_default().into(),
+        );
+        pg_sys::ScanKeyInit(&raw mut key, 1, equal, pg_sys::F_OIDEQ.into(), value);
+        let (relation, snapshot) = (
+            pg_sys::table_open(catalog, mode),
+            &raw mut pg_sys::SnapshotAnyData,
+        );
+        let (index, has_key) = (pg_sys::ClassOidIndexId.into(), class.is_some());
+        let scan =
+            pg_sys::systable_beginscan(relation, index, has_key, snapshot, has_key.into(), &raw mut key);
+        while let Some(row) = pg_sys::systable_getnext(scan).as_mut() {
+            visit(row);
+        }
+        pg_sys::systable_endscan(scan);
+        pg_sys::table_close(relation, mode);
+    }
+}
+
+/// Waits until no concurrent index statement runs on a table, and keeps them out until the transaction ends.
+pub(crate) fn exclude_builds(table: Oid) {
+    // SAFETY: in a transaction; locking an OID that is gone is harmless. A running build would wait for the snapshot.
+    unsafe {
+        pg_sys::InvalidateCatalogSnapshot();
+        pg_sys::LockRelationOid(table, pg_sys::ShareUpdateExclusiveLock as LOCKMODE);
+    }
 }
 
 /// Runs a CREATE INDEX CONCURRENTLY up to its first commit, and cancels it there. That leaves an index which is neither
@@ -79,6 +190,7 @@ pub(crate) fn build(index: Oid, evaluating: impl Fn(&dyn Fn()), finish: impl FnO
     // SAFETY: in a worker, outside a transaction.
     unsafe { pg_sys::StartTransactionCommand() };
     let table = table_of(index);
+    table.into_iter().for_each(exclude_builds);
     table.into_iter().for_each(lock::hold_against_ddl);
     if let Some(table) = table.filter(|_| is_invalid(index)) {
         // SAFETY: the table's lock keeps the index, and each phase has a transaction of its own.
@@ -102,9 +214,7 @@ pub(crate) fn drop(index: Oid) {
     // the memory context outlives the commits.
     unsafe {
         pg_sys::StartTransactionCommand();
-        if let Some(table) = table_of(index) {
-            pg_sys::LockRelationOid(table, pg_sys::ShareUpdateExclusiveLock as LOCKMODE);
-        }
+        table_of(index).into_iter().for_each(exclude_builds);
         if table_of(index).is_some() {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);

@@ -346,3 +346,27 @@ pub(crate) fn is_ordinary_table(relation: Oid) -> bool {
             && pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, relation) == pg_sys::InvalidOid
     }
 }
+
+// Exported by the server and not bound by pgrx.
+unsafe extern "C-unwind" {
+    fn RenameConstraintById(constraint: Oid, name: *const core::ffi::c_char);
+}
+
+/// Renames a constraint that has no index, and not the constraints that inherit from it. Checks no privilege.
+pub(crate) fn rename_constraint(constraint: Oid, name: &str) {
+    let name = super::encoding::c_string(name).unwrap_or_default();
+    // SAFETY: in a transaction; the server copies the name, and raises if it is taken.
+    unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| RenameConstraintById(constraint, name.as_ptr())) };
+    super::session::next_command();
+}
+
+/// Renames an index with its constraint, or a sequence. That blocks no reader or writer of a table. Checks no privilege.
+pub(crate) fn rename(relation: Oid, name: &str) {
+    let (name, is_index) = (
+        super::encoding::c_string(name).unwrap_or_default(),
+        matches!(kind(relation), 'i' | 'I'),
+    );
+    // SAFETY: in a transaction; the server copies the name, and raises if it is taken.
+    unsafe { pg_sys::RenameRelationInternal(relation, name.as_ptr(), true, is_index) };
+    super::session::next_command();
+}

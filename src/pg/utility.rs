@@ -62,6 +62,7 @@ parse_nodes! {
     CreateTrigStmt: T_CreateTrigStmt,
     DropStmt: T_DropStmt,
     GrantStmt: T_GrantStmt,
+    IndexStmt: T_IndexStmt,
     LockStmt: T_LockStmt,
     NotifyStmt: T_NotifyStmt,
     RefreshMatViewStmt: T_RefreshMatViewStmt,
@@ -70,6 +71,7 @@ parse_nodes! {
     SecLabelStmt: T_SecLabelStmt,
     TransactionStmt: T_TransactionStmt,
     TruncateStmt: T_TruncateStmt,
+    VacuumStmt: T_VacuumStmt,
     VariableSetStmt: T_VariableSetStmt,
 }
 
@@ -269,6 +271,40 @@ impl Statement {
         self.is_top_level() && !super::xact::is_in_block()
     }
 
+    /// Runs another statement first, as if the client had sent it. If [`Self::may_commit`], that one may commit, and leaves
+    /// no snapshot active then.
+    pub(crate) fn precede_by(&self, sql: &str) {
+        let (sql, null) = (
+            encoding::c_string(sql).unwrap_or_default(),
+            std::ptr::null_mut::<c_void>(),
+        );
+        // SAFETY: as a backend runs a client's statement. The hook's memory context outlasts the commits, and is current again
+        // afterwards.
+        unsafe {
+            let (memory, text) = (pg_sys::CurrentMemoryContext, pg_sys::pstrdup(sql.as_ptr()));
+            let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(text), 0).cast();
+            let mut planned = pg_sys::PlannedStmt {
+                type_: pg_sys::NodeTag::T_PlannedStmt,
+                commandType: pg_sys::CmdType::CMD_UTILITY,
+                utilityStmt: (*raw).stmt,
+                ..Default::default()
+            };
+            let receiver = pg_sys::None_Receiver;
+            pg_sys::ProcessUtility(
+                &raw mut planned,
+                text,
+                false,
+                self.context,
+                null.cast(),
+                null.cast(),
+                receiver,
+                null.cast(),
+            );
+            pg_sys::CommandCounterIncrement();
+            pg_sys::MemoryContextSwitchTo(memory);
+        }
+    }
+
     pub(crate) fn is_read_only_tree(&self) -> bool {
         self.read_only_tree
     }
@@ -328,6 +364,22 @@ static ATTACHES: AtomicBool = AtomicBool::new(false);
 /// For event triggers at the end of an ALTER TABLE: whether it attaches a partition.
 pub(crate) fn attaches_partition() -> bool {
     ATTACHES.load(Relaxed)
+}
+
+/// Whether this command of ALTER TABLE may give the table new storage, or create its indexes again.
+pub(crate) fn may_rewrite_table(command: pg_sys::AlterTableType::Type) -> bool {
+    use pg_sys::AlterTableType as Type;
+    // AT_SetExpression exists from PostgreSQL 17 on, between these two.
+    let sets_expression = (Type::AT_SetNotNull + 1..Type::AT_DropExpression).contains(&command);
+    sets_expression
+        || matches!(
+            command,
+            Type::AT_AddColumn
+                | Type::AT_AlterColumnType
+                | Type::AT_SetLogged
+                | Type::AT_SetUnLogged
+                | Type::AT_SetAccessMethod
+        )
 }
 
 /// Records the fact that [`attaches_partition`] reports.
@@ -410,6 +462,15 @@ pub(crate) fn as_extension_owner<R>(work: impl FnOnce() -> R) -> R {
 pub(crate) unsafe fn tag_of(node: *mut c_void) -> pg_sys::NodeTag {
     // SAFETY: every node begins with its tag.
     unsafe { (*node.cast::<pg_sys::Node>()).type_ }
+}
+
+/// Whether a Boolean option is given, and true. Raises for another value.
+///
+/// # Safety
+/// `options` is a list of DefElem.
+pub(crate) unsafe fn is_on(options: *mut pg_sys::List, name: &CStr) -> bool {
+    // SAFETY: the caller's promise.
+    unsafe { option(options, name).is_some_and(|option| pg_sys::defGetBoolean(option)) }
 }
 
 /// # Safety

@@ -2,7 +2,9 @@
 //! are refreshed there. Also `ha.ddl_trials`.
 //!
 //! A row whose index is gone is outdated and counts for nothing. So is that of a build whose index has become valid by other
-//! means. A drop goes on in that case: REINDEX, TRUNCATE and VACUUM FULL make a table's indexes valid again.
+//! means.
+//!
+//! A row without an entry is no work for the worker. It records that a session of this group has made the index invalid.
 
 pub(crate) use pg_ha_replication::ddl::protocol::Failure;
 use pgrx::pg_sys::Oid;
@@ -10,7 +12,7 @@ use pgrx::pg_sys::Oid;
 use super::membership::extension_relation;
 use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
 use crate::pg::spi::{Error, execute, read, read_one, write};
-use crate::pg::{bgworker, relation, utility, xact};
+use crate::pg::xact;
 use crate::shmem;
 
 const CURRENT: &str = "EXISTS (SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid \
@@ -27,7 +29,9 @@ pub(crate) struct Job {
     pub(crate) is_drop: bool,
     /// The worker has yet to do it. Otherwise it has failed, or is a unique index that awaits its validation.
     pub(crate) is_pending: bool,
-    /// The entry that has asked for it, as JSON. None while the build on the origin is not logged.
+    /// A rebuild of its table would have made it valid on one server.
+    pub(crate) is_rebuilt: bool,
+    /// The entry that has asked for it, as JSON. None if no other group has a job for it.
     pub(crate) entry: Option<String>,
     pub(crate) failure: Option<Failure>,
 }
@@ -59,7 +63,7 @@ fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
         return Ok(Vec::new());
     }
     let sql = format!(
-        "SELECT index_oid, action = 'drop', state = 'pending', entry, sqlstate, error, detail \
+        "SELECT index_oid, action = 'drop', state = 'pending', entry, sqlstate, error, detail, state = 'rebuilt' \
            FROM ha.ddl_job_catalog WHERE {condition} AND {CURRENT} ORDER BY ddl_id"
     );
     read(&sql, &[argument.into()], |row| {
@@ -69,6 +73,7 @@ fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
             index: row.get(1)?,
             is_drop: row.get(2)?,
             is_pending: row.get(3)?,
+            is_rebuilt: row.get(8)?,
             entry: row.maybe(4)?,
             failure: failure.map(|(sqlstate, message)| Failure {
                 sqlstate,
@@ -81,12 +86,12 @@ fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
 
 /// In the order of their entries.
 pub(crate) fn pending() -> Result<Vec<Job>, Error> {
-    select("state = 'pending' AND ddl_id > $1", 0)
+    select("state = 'pending' AND ddl_id >= $1", 0)
 }
 
 /// The pending jobs and the failed drops: their indexes are not yet here as they are in the other groups.
 pub(crate) fn unfinished() -> Result<Vec<Job>, Error> {
-    select("(state = 'pending' OR action = 'drop') AND ddl_id > $1", 0)
+    select("(state = 'pending' OR action = 'drop') AND ddl_id >= $1", 0)
 }
 
 pub(crate) fn of_entry(id: i64) -> Result<Option<Job>, Error> {
@@ -97,8 +102,13 @@ pub(crate) fn of_index(index: Oid) -> Result<Option<Job>, Error> {
     Ok(select("index_oid = $1::oid", index.to_u32().into())?.pop())
 }
 
-/// Gives the worker a job, which replaces an earlier one for that index.
-pub(crate) fn add(index: Oid, is_drop: bool, id: i64, entry: &str) -> Result<(), Error> {
+fn replace(
+    index: Oid,
+    is_drop: bool,
+    state: &str,
+    id: Option<i64>,
+    entry: Option<&str>,
+) -> Result<(), Error> {
     execute(
         &format!(
             "DELETE FROM ha.ddl_job_catalog WHERE index_oid = $1 OR action <> 'refresh' AND NOT {CURRENT}"
@@ -107,17 +117,34 @@ pub(crate) fn add(index: Oid, is_drop: bool, id: i64, entry: &str) -> Result<(),
     )?;
     let action = if is_drop { "drop" } else { "build" };
     execute(
-        "INSERT INTO ha.ddl_job_catalog (index_oid, action, state, ddl_id, entry) VALUES ($1, $2, 'pending', $3, $4)",
-        &[index.into(), action.into(), id.into(), entry.into()],
-    )?;
-    xact::after_commit(shmem::catalog_changed);
-    Ok(())
+        "INSERT INTO ha.ddl_job_catalog (index_oid, action, state, ddl_id, entry) VALUES ($1, $2, $3, $4, $5)",
+        &[index.into(), action.into(), state.into(), id.into(), entry.into()],
+    )
+    .map(drop)
 }
 
-/// Records a unique index that a session builds, before appliers can meet it.
-pub(crate) fn add_own(index: Oid) -> Result<(), Error> {
-    let sql = "INSERT INTO ha.ddl_job_catalog (index_oid, action, state) VALUES ($1, 'build', 'built')";
-    execute(sql, &[index.into()]).map(drop)
+/// Gives the worker a job, which replaces an earlier one for that index. One that no entry has asked for has the id 0.
+pub(crate) fn add(index: Oid, is_drop: bool, id: i64, entry: Option<&str>) -> Result<(), Error> {
+    xact::after_commit(shmem::catalog_changed);
+    replace(index, is_drop, "pending", Some(id), entry)
+}
+
+/// Records an index that a session builds or drops, before appliers can meet it.
+pub(crate) fn add_own(index: Oid, is_drop: bool) -> Result<(), Error> {
+    replace(index, is_drop, "built", None, None)
+}
+
+/// See [`Job::is_rebuilt`].
+pub(crate) fn set_rebuilt(index: Oid) -> Result<(), Error> {
+    replace(index, false, "rebuilt", None, None)
+}
+
+/// For an index that this transaction has made valid: passes its job on to the OID that it has now. Returns whether that is a
+/// drop; None if neither the worker nor another group has a part in it.
+pub(crate) fn follow(before: Oid, now: Oid) -> Result<Option<bool>, Error> {
+    let sql = "UPDATE ha.ddl_job_catalog SET index_oid = $2 WHERE index_oid = $1 AND ddl_id IS NOT NULL \
+               RETURNING action = 'drop'";
+    Ok(write(sql, &[before.into(), now.into()], |row| row.get(1))?.pop())
 }
 
 /// Records that the index of [`add_own`] is logged.
@@ -154,23 +181,6 @@ pub(crate) fn delete(index: Oid) -> Result<(), Error> {
         &[index.into()],
     )
     .map(drop)
-}
-
-/// For an applier whose row violates an invalid unique index. If that has a job, the row wins: the job fails, so the index
-/// never becomes valid and may lack the row. Returns whether that is so. For any current user.
-pub(crate) fn give_way_to_row(index: Oid) -> Result<bool, Error> {
-    let fail = || {
-        if of_index(index)?.is_none() {
-            return Ok(false);
-        }
-        let failure = Failure {
-            sqlstate: "23505".to_owned(),
-            message: format!("could not create unique index \"{}\"", relation::label(index)),
-            detail: Some("Another group wrote a duplicate key during the build.".to_owned()),
-        };
-        set_failed(index, false, failure).map(|()| true)
-    };
-    utility::as_extension_owner(|| bgworker::with_latest_snapshot(fail))
 }
 
 /// The refresh of a local materialized view.

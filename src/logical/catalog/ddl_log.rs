@@ -116,6 +116,9 @@ pub(crate) struct Run {
     /// The indexes without a constraint that its new tables have on the origin, if it may copy some with LIKE.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copied_indexes: Option<Vec<CopiedIndex>>,
+    /// The names that it has given on the origin. Releases before 0.6.0 neither send nor read them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) names: Option<Names>,
     pub(crate) session_user: Option<String>,
     /// That of the origin's PostgreSQL. Releases before 0.4.0 do not send it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -197,6 +200,18 @@ pub(crate) struct Results {
 pub(crate) struct ConcurrentIndex {
     pub(crate) table: TableName,
     pub(crate) name: String,
+}
+
+/// The names that a statement has given.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Names {
+    /// Those of the relations that it has created, renamed or moved.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) relations: Vec<TableName>,
+    /// Its new objects whose name the server may have chosen: what each is, in words without that name, and the name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) chosen: Vec<(String, String)>,
 }
 
 /// An index of a new table.

@@ -15,6 +15,7 @@ pub(crate) mod exceptions;
 pub(crate) mod extensions;
 pub(crate) mod join_state;
 pub(crate) mod joins;
+pub(crate) mod leftovers;
 pub(crate) mod membership;
 pub(crate) mod merge_columns;
 pub(crate) mod messages;

@@ -7,12 +7,12 @@
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
 
-use crate::logical::catalog::ddl_jobs;
 use crate::logical::catalog::ddl_log::CopiedIndex;
 use crate::logical::catalog::repset_tables::without_event_triggers;
+use crate::logical::catalog::{ddl_jobs, leftovers};
 use crate::pg::error::SqlResult;
 use crate::pg::scope::Scope;
-use crate::pg::{index_build, server, spi};
+use crate::pg::{relation, server, spi};
 
 struct Index {
     oid: Oid,
@@ -77,16 +77,20 @@ pub(super) fn drop_index(index: Oid) -> SqlResult<()> {
     Ok(())
 }
 
-/// Removes the copies of those indexes of `sources` that a job is dropping. `created`: the statement's new relations. Needs
-/// a superuser.
-pub(super) fn remove_dropped(sources: &[Oid], created: &[Oid]) -> SqlResult<()> {
+/// Removes the copies of those indexes of `sources` that a job is dropping. Unless the entry lists the copies, also those
+/// of leftovers. `created`: the statement's new relations. Needs a superuser.
+pub(super) fn remove_unwanted(sources: &[Oid], created: &[Oid], are_listed: bool) -> SqlResult<()> {
     if sources.is_empty() {
         return Ok(());
     }
-    let jobs = ddl_jobs::unfinished()?;
-    let is_dropped = |index: &Index| jobs.iter().any(|job| job.is_drop && job.index == index.oid);
+    let drops = ddl_jobs::unfinished()?.into_iter().filter(|job| job.is_drop);
+    let mut unwanted: Vec<Oid> = drops.map(|job| job.index).collect();
+    if !are_listed && leftovers::matter() {
+        unwanted.extend(leftovers::all()?);
+    }
+    let is_dropped = |index: &Index| unwanted.contains(&index.oid);
     let mut originals = Vec::new();
-    for source in sources.iter().filter(|_| !jobs.is_empty()) {
+    for source in sources.iter().filter(|_| !unwanted.is_empty()) {
         originals.extend(indexes(&[*source])?);
     }
     let (dropped, kept): (Vec<Index>, Vec<Index>) = originals.into_iter().partition(is_dropped);
@@ -114,7 +118,7 @@ fn remove(copy: &Index, copies: &[Index]) -> SqlResult<()> {
     for later in copies.iter().filter(is_later) {
         let name = name_of(later.oid);
         if stem(&name) == stem(&free) {
-            index_build::rename(later.oid, &std::mem::replace(&mut free, name));
+            relation::rename(later.oid, &std::mem::replace(&mut free, name));
         }
     }
     Ok(())

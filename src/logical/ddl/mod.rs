@@ -10,6 +10,7 @@ pub(crate) mod context;
 mod copied_indexes;
 mod frame;
 pub(crate) mod links;
+mod names;
 pub(crate) mod observed;
 mod origin;
 pub(crate) mod private;
@@ -31,7 +32,9 @@ mod waits;
 
 pub(crate) use context::is_replaying;
 pub(crate) use origin::freeze::freeze_writers;
-pub(crate) use origin::{capture, entries, expressions, extension, lock, rules, shared_objects, uncaptured};
+pub(crate) use origin::{
+    capture, entries, expressions, extension, lock, rebuilds, rules, shared_objects, uncaptured,
+};
 use pgrx::PgSqlErrorCode as Code;
 pub(crate) use replay::{freezer, jobs, local_views, lost, skip, trial};
 pub(crate) use serving::commit_check;

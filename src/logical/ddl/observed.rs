@@ -28,6 +28,8 @@ pub(super) struct Observed {
     /// The error context of the statement. Functions and event triggers have their own, which tells their work apart.
     context: usize,
     pub(super) relations: Vec<Oid>,
+    /// The objects of all kinds that were created.
+    pub(super) created: Vec<Object>,
     /// Columns that were added, by table and number.
     pub(super) columns: Vec<(Oid, i32)>,
     /// The role that was created or altered.
@@ -79,6 +81,9 @@ impl Observed {
     }
 
     pub(super) fn note(&mut self, access: Access) {
+        if let Access::Created(class, object, 0) = access {
+            self.created.push((class, object));
+        }
         match access {
             Access::Created(pg_sys::RelationRelationId, relation, 0) => self.relations.push(relation),
             Access::Created(pg_sys::RelationRelationId, table, column) => self.columns.push((table, column)),

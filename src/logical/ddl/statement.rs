@@ -9,8 +9,8 @@ use super::observed::Object as Address;
 use super::privileges::{acts_as, may_change, may_reference, owns_schema};
 use super::settings::{require_named_value, require_named_values};
 use super::targets::{self, Scope};
-use super::{address, privileged, refusal, temporary};
-use crate::logical::catalog::ddl_jobs;
+use super::{address, context, privileged, refusal, temporary};
+use crate::logical::catalog::leftovers::{self, Extent};
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::relation::is_temporary;
@@ -50,13 +50,17 @@ pub(crate) struct Facts {
     pub(super) indexed_parent: Option<(Oid, String)>,
     /// The source of each LIKE that includes indexes.
     pub(super) copied: Vec<Oid>,
+    /// It alters a leftover, which another group may have too.
+    pub(super) alters_leftover: bool,
+    /// For a DROP INDEX that names leftovers of this group alone among others: the statement for the others.
+    pub(super) drop_of_others: Option<String>,
     /// The extension that it creates or updates without naming a version.
     pub(super) unpinned_extension: Option<String>,
     /// It creates or updates an extension.
     pub(super) runs_script: bool,
 }
 
-/// Takes no lock on tables. Objects that do not exist, or that the user may not change, are left to the server.
+/// Locks no table, except that of a leftover. Objects that do not exist, or that the user may not change, are left to the server.
 ///
 /// # Safety
 /// `node` is a utility statement that is about to run.
@@ -92,6 +96,11 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             NodeTag::T_CreateSeqStmt => facts.creates(node!(CreateSeqStmt).sequence),
             NodeTag::T_RefreshMatViewStmt => drop(facts.names(node!(RefreshMatViewStmt).relation)),
             NodeTag::T_AlterSeqStmt => drop(facts.names(node!(AlterSeqStmt).sequence)),
+            NodeTag::T_AlterObjectDependsStmt
+                if node!(AlterObjectDependsStmt).objectType == Object::OBJECT_INDEX =>
+            {
+                facts.names(node!(AlterObjectDependsStmt).relation);
+            }
             NodeTag::T_AlterTableStmt => facts.alter_table(node!(AlterTableStmt)),
             NodeTag::T_DropStmt => facts.drop(node!(DropStmt))?,
             NodeTag::T_IndexStmt => {
@@ -222,10 +231,16 @@ pub(super) unsafe fn examine(node: *mut pg_sys::Node) -> SqlResult<Facts> {
             }
             _ => {}
         }
-        // A concurrent build that has failed leaves its index on this node alone.
-        facts.is_local |= (*node).type_ != NodeTag::T_DropStmt
-            && facts.attached.is_none()
-            && facts.subjects.iter().any(|(_, index)| is_left_over(*index));
+        let tag = (*node).type_;
+        if let Some((pg_sys::RelationRelationId, index)) = facts.subjects.first().copied()
+            && !matches!(tag, NodeTag::T_DropStmt | NodeTag::T_GrantStmt)
+            && let Some(extent) = extent_of(index)?
+        {
+            // Only these have IF EXISTS.
+            facts.alters_leftover =
+                extent != Extent::Local && matches!(tag, NodeTag::T_RenameStmt | NodeTag::T_AlterTableStmt);
+            facts.is_local |= !facts.alters_leftover;
+        }
     }
     Ok(facts)
 }
@@ -473,6 +488,31 @@ impl Facts {
         }
     }
 
+    /// The other groups must not lose an index that merely has the name of this group's leftover.
+    unsafe fn leave_out_leftovers(&mut self, drop: &pg_sys::DropStmt) -> SqlResult<()> {
+        let (mut others, mut has_local) = (Vec::new(), false);
+        // SAFETY: the caller's promise; an index is named by a list of strings.
+        unsafe {
+            for name in members(drop.objects) {
+                let index = relation_of(drop.removeType, name).and_then(|name| find_table(name));
+                match index.map(extent_of).transpose()?.flatten() {
+                    Some(Extent::Local) => has_local = true,
+                    _ => others.push(datum::identifier(pg_sys::NameListToQuotedString(name.cast()))),
+                }
+            }
+        }
+        let cascades = drop.behavior == pg_sys::DropBehavior::DROP_CASCADE;
+        self.is_local |= others.is_empty();
+        self.drop_of_others = has_local.then(|| {
+            format!(
+                "DROP INDEX {}{}",
+                others.join(", "),
+                if cascades { " CASCADE" } else { "" }
+            )
+        });
+        Ok(())
+    }
+
     unsafe fn drop(&mut self, drop: &pg_sys::DropStmt) -> SqlResult<()> {
         let kind = drop.removeType;
         // The server rejects the other forms.
@@ -484,6 +524,9 @@ impl Facts {
         unsafe {
             let names = members(drop.objects).filter_map(|name| relation_of(kind, name));
             let found = self.names_all("DROP", names)?;
+            if kind == Object::OBJECT_INDEX {
+                self.leave_out_leftovers(drop)?;
+            }
             let others: Vec<Address> = members(drop.objects)
                 .filter_map(|name| address::find(kind, name.cast()))
                 .collect();
@@ -628,16 +671,22 @@ fn has_default_partition(table: Oid) -> bool {
     privileged(|| Ok(spi::read_one(sql, &[table.into()], |_| Ok(()))?)).is_ok_and(|found| found.is_some())
 }
 
-pub(super) fn is_invalid_index(relation: Oid) -> bool {
-    // SAFETY: a catalog lookup.
-    let kind = unsafe { pg_sys::get_rel_relkind(relation) };
-    kind as u8 == pg_sys::RELKIND_INDEX && index_build::is_invalid(relation)
-}
-
-/// Whether it is an invalid index that other nodes do not have.
-pub(super) fn is_left_over(relation: Oid) -> bool {
-    let job = || privileged(|| Ok(ddl_jobs::of_index(relation)?)).ok().flatten();
-    is_invalid_index(relation) && job().is_none_or(|job| job.entry.is_none())
+/// None unless the relation is a leftover. On the origin it waits for a build that is running, which may yet succeed.
+fn extent_of(relation: Oid) -> SqlResult<Option<Extent>> {
+    let extent = || {
+        leftovers::includes(relation)?
+            .then(|| leftovers::extent(relation))
+            .transpose()
+    };
+    match extent()? {
+        Some(Extent::Local | Extent::Unknown) if !context::is_replaying() && may_change(relation) => {
+            index_build::table_of(relation)
+                .into_iter()
+                .for_each(index_build::exclude_builds);
+            Ok(extent()?)
+        }
+        other => Ok(other),
+    }
 }
 
 fn is_unlogged(table: Oid) -> bool {

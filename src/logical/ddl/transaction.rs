@@ -11,6 +11,7 @@ use super::frame::{Captured, Frame};
 use super::observed::{Access, Observed};
 use super::protocol::Requirement;
 use crate::logical::catalog::ddl_log::Entry;
+use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::xact;
 
@@ -51,6 +52,10 @@ pub(super) struct Concurrent {
     pub(super) observed: Observed,
     /// Its table, from its first commit on. A session lock keeps that until the entry is logged.
     pub(super) locked: Option<Oid>,
+    /// What a drop does once the server has locked its index and made all checks.
+    pub(super) before_drop: Option<Box<dyn FnOnce(Oid) -> SqlResult<()>>>,
+    /// The entry of a drop.
+    pub(super) logged: Option<i64>,
 }
 
 /// How much of each part of the [`State`] there was. The default is the empty state.
@@ -189,7 +194,7 @@ pub(super) fn begin_concurrent() {
     extend(|state| {
         state.concurrent = Some(Concurrent {
             observed,
-            locked: None,
+            ..Concurrent::default()
         })
     });
     renew_after_commit();

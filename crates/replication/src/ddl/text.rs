@@ -107,9 +107,9 @@ pub fn without_concurrently(text: &str) -> String {
     found.map_or_else(|| text.to_owned(), |(range, _)| replace(text, range, ""))
 }
 
-/// DROP INDEX, without CONCURRENTLY, with IF EXISTS.
+/// DROP INDEX without CONCURRENTLY, ALTER INDEX or ALTER TABLE, with IF EXISTS.
 #[must_use]
-pub fn drop_index_if_exists(text: &str) -> String {
+pub fn with_if_exists(text: &str) -> String {
     let is = |token: &str, word| token.eq_ignore_ascii_case(word);
     match tokens(text).as_slice() {
         [_, _, (_, first), (_, second), ..] if is(first, "if") && is(second, "exists") => text.to_owned(),
@@ -279,15 +279,13 @@ mod tests {
 
     #[test]
     fn if_exists_is_added_once() {
+        assert_eq!(with_if_exists("drop index\"i\""), "drop index IF EXISTS\"i\"");
         assert_eq!(
-            drop_index_if_exists("drop index\"i\""),
-            "drop index IF EXISTS\"i\""
+            with_if_exists("ALTER TABLE ONLY i RENAME TO j"),
+            "ALTER TABLE IF EXISTS ONLY i RENAME TO j"
         );
-        assert_eq!(drop_index_if_exists("DROP INDEX if"), "DROP INDEX IF EXISTS if");
-        assert_eq!(
-            drop_index_if_exists("DROP INDEX If Exists i"),
-            "DROP INDEX If Exists i"
-        );
+        assert_eq!(with_if_exists("DROP INDEX if"), "DROP INDEX IF EXISTS if");
+        assert_eq!(with_if_exists("DROP INDEX If Exists i"), "DROP INDEX If Exists i");
     }
 
     #[test]

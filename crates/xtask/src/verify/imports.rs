@@ -216,7 +216,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
         "",
         "privileged refusal ON_EACH_NODE local_identity freeze_lost \
          context settings versions privileges observed address temporary targets statement \
-         waits protocol links frame transaction traits requirements roles sets private bookkeeping copied_indexes",
+         waits protocol links frame transaction traits requirements roles sets private bookkeeping copied_indexes names",
     ),
     (
         "replay::",
@@ -226,7 +226,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     (
         "origin::",
         "freeze trial lock entries rules unsupported uncaptured shared_objects extension expressions \
-         foreign rows effects reparse repeated locked deferred prepare capture",
+         foreign rows effects reparse repeated locked deferred prepare rebuilds capture",
     ),
 ];
 

@@ -112,7 +112,10 @@ fn objects(stage: &Stage) -> Result<()> {
     one.rejects("ALTER TABLE t DROP v", &["2BP01"], &["view report"])?;
     one.rejects("CREATE TABLE report ()", &["42P07"], &["n2"])?;
     one.rejects("CREATE INDEX CONCURRENTLY own ON t (v)", &["42P07"], &["n2"])?;
-    one.exec("DROP INDEX IF EXISTS own")?;
+    // The invalid index that this has left is another one.
+    one.exec("DROP INDEX own")?;
+    cluster.sync(1, 2)?;
+    two.exec("DROP INDEX own")?;
     two.rejects("CREATE VIEW on_top AS TABLE report", &["42P01"], &["n1"])?;
     locally(2, "DROP VIEW report")?;
     one.exec("ALTER TABLE t DROP v")?;

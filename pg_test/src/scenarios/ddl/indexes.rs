@@ -138,7 +138,7 @@ fn role(stage: &Stage) -> Result<()> {
 fn status(stage: &Stage) -> Result<()> {
     let cluster = three(stage, Plan::nodes(2), TABLE)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let differences = "SELECT string_agg(difference, '; ') FROM ha.schema_diff()";
+    let differences = "SELECT string_agg(difference, '; ' ORDER BY difference) FROM ha.schema_diff()";
     let check = "SELECT ok FROM ha.doctor() WHERE check_name LIKE 'node %: schema'";
     for (statement, action, done) in [
         ("CREATE INDEX CONCURRENTLY i ON t (v)", "build", "built"),
@@ -150,8 +150,15 @@ fn status(stage: &Stage) -> Result<()> {
         ];
         let running = Running::start(one, &[statement])?;
         for ((busy, other), _reader) in [(one, two), (two, one)].into_iter().zip(readers) {
-            busy.eventually(differences, &format!("is being {done} here"))?;
-            other.eventually(differences, &format!("is being {done} there"))?;
+            // The other group begins a drop at once.
+            if action == "drop" && busy.number == one.number {
+                cluster.on_all(|node| {
+                    node.eventually(differences, "is being dropped here; is being dropped there")
+                })?;
+            } else {
+                busy.eventually(differences, &format!("is being {done} here"))?;
+                other.eventually(differences, &format!("is being {done} there"))?;
+            }
             cluster.expect_all(check, "t")?;
             if busy.number == two.number {
                 let shown = command::run(two.client("pg_ha").args(["status", "-d", &cluster.database]))?;

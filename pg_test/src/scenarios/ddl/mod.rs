@@ -4,6 +4,7 @@ mod busy;
 mod committed;
 mod differing;
 mod distant;
+mod failed_indexes;
 mod faults;
 mod freeze;
 mod freeze_steps;
@@ -29,6 +30,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     distant::SCENARIOS,
     load::SCENARIOS,
     indexes::SCENARIOS,
+    failed_indexes::SCENARIOS,
     pending_jobs::SCENARIOS,
     freeze_steps::SCENARIOS,
     queries::SCENARIOS,

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use super::support::{all_equal, run, three};
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::sql::literal;
+use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -31,15 +31,18 @@ fn statements(stage: &Stage) -> Result<()> {
     let failed = session.exec("CREATE INDEX CONCURRENTLY ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
     session.exec("CREATE INDEX CONCURRENTLY ON zeros ((v + 1))")?;
-    let reindex = "REINDEX INDEX zeros_expr_idx";
-    cluster
-        .node(1)?
-        .rejects(reindex, &["0A000"], &["Drop that index"])?;
     session.exec("COMMENT ON INDEX zeros_expr_idx IS 'invalid'; DROP INDEX zeros_expr_idx")?;
     let failed = session.exec("CREATE UNIQUE INDEX CONCURRENTLY left_over ON zeros ((1 / v))");
     ensure!(failed.is_err(), "the index was built");
     for rebuild in ["REINDEX TABLE zeros", "ALTER TABLE zeros ALTER v TYPE bigint"] {
-        cluster.node(1)?.rejects(rebuild, &["0A000"], &["left_over"])?;
+        let error = session
+            .exec(rebuild)
+            .err()
+            .and_then(|error| sql::server_error(&error));
+        ensure!(
+            error.is_some_and(|it| it.sqlstate == "22012"),
+            "{rebuild} does not fail as on one server"
+        );
     }
     session.exec("DROP INDEX left_over")?;
     let failed = session.exec("CREATE INDEX CONCURRENTLY again ON zeros ((1 / v))");

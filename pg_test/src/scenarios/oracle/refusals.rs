@@ -14,7 +14,7 @@ const LISTED: &[(&str, &str)] = &[
         "within the DDL that alters it",
         "event trigger writes to the table",
     ),
-    ("invalid index", "`REINDEX INDEX` of the invalid index"),
+    ("invalid index", "Making an invalid index"),
     ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
     ("a prepared transaction", "`PREPARE TRANSACTION`"),
@@ -26,6 +26,12 @@ const OTHER_ERRORS: &[(&str, &str, &str)] = &[
         "UNLOGGED",
         "could no longer replicate table",
         "unlogged partition",
+    ),
+    // A plain server would take an invalid index of a partition, instead of building one.
+    (
+        "INDEX PARTED_ISVALID_IDX ON",
+        "division by zero",
+        "`CREATE INDEX` on a partitioned table",
     ),
     ("TABLESPACE", PREFIX, "needs a tablespace"),
     (

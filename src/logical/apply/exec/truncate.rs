@@ -11,9 +11,10 @@ use pgrx::pg_sys;
 
 use super::ApplyError;
 use super::target::Target;
-use crate::logical::catalog::{schema_mode, write_sets};
+use crate::logical::catalog::{leftovers, schema_mode, write_sets};
 use crate::logical::conflict::tombstones;
 use crate::logical::sequence;
+use crate::pg::error::or_raise;
 use crate::pg::relation::inheritors;
 use crate::pg::run_as::{self, ApplyUser, Operation};
 use crate::pg::scope::Scope;
@@ -67,7 +68,9 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
             }
         }
         for (scope, oids) in parts(wanted, lock) {
-            scope.run(|| command(&oids, restart_sequences, lock));
+            or_raise(leftovers::while_rebuilding(|| {
+                scope.run(|| command(&oids, restart_sequences, lock))
+            }));
         }
         if restart_sequences {
             sequence::after_restart();

@@ -12,7 +12,7 @@ use super::applying::Applying;
 use super::table::{KeyChange, per_tuple_context};
 use super::target::LookupKey;
 use super::{ApplyError, CommitInfo, ConflictResolver, lookup};
-use crate::logical::catalog::ddl_jobs;
+use crate::logical::catalog::leftovers;
 use crate::logical::conflict::commit_info;
 use crate::logical::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::conflict::row_versions::{self, KeyDigest};
@@ -249,7 +249,7 @@ impl Applying<'_> {
                 self.conflicts_in_index(index, info, own, &mut found);
                 let gives_way = !form.indisvalid
                     && found.len() > known
-                    && or_raise(ddl_jobs::give_way_to_row((*index).rd_id).map_err(Into::into));
+                    && or_raise(leftovers::give_way_to_row((*index).rd_id).map_err(Into::into));
                 // Each write of this transaction passes here, and the invalidation keeps later ones from reusing `info`.
                 (*info).ii_ReadyForInserts = !gives_way;
                 if gives_way {

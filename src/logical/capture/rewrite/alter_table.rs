@@ -17,7 +17,7 @@ use crate::logical::conflict::row_versions;
 use crate::pg::relation::inheritors;
 use crate::pg::subxact;
 use crate::pg::systable::scan;
-use crate::pg::utility::{AfterStep, Statement, members};
+use crate::pg::utility::{AfterStep, Statement, may_rewrite_table, members};
 
 /// An `ALTER TABLE` that is running.
 struct Alteration {
@@ -98,21 +98,6 @@ unsafe fn layouts(alter: &pg_sys::AlterTableStmt) -> Vec<Layout> {
             .map(|table| Layout::of(table))
             .collect()
     }
-}
-
-fn may_rewrite_table(command: pg_sys::AlterTableType::Type) -> bool {
-    use pg_sys::AlterTableType as Type;
-    // AT_SetExpression exists from PostgreSQL 17 on, between these two.
-    let sets_expression = (Type::AT_SetNotNull + 1..Type::AT_DropExpression).contains(&command);
-    sets_expression
-        || matches!(
-            command,
-            Type::AT_AddColumn
-                | Type::AT_AlterColumnType
-                | Type::AT_SetLogged
-                | Type::AT_SetUnLogged
-                | Type::AT_SetAccessMethod
-        )
 }
 
 /// The server has created a relation, which may be the new storage of a table.

@@ -11,7 +11,7 @@ use pg_ha_replication::ddl::tags::{self, Class};
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
 
-use super::deferred::Kind;
+use super::deferred::{self, Kind};
 use super::effects::Finished;
 use super::lock::{self, Turn};
 use super::prepare::{self, Prepared};
@@ -40,6 +40,11 @@ pub(crate) fn note(access: Access) {
         return rerun::note(access);
     }
     transaction::note(access);
+    if let Access::Dropped(pg_sys::RelationRelationId, index) = access
+        && let Some(step) = transaction::with_concurrent(|it| it.before_drop.take()).flatten()
+    {
+        or_raise(step(index));
+    }
 }
 
 /// The feature of the utility hook.
@@ -50,12 +55,6 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         && context::is_automatic_for_session()
     {
         or_raise(session::run_sql(&mark));
-    }
-    if let Some(reindex) = statement.node::<pg_sys::ReindexStmt>()
-        && context::is_users()
-        && context::is_automatic_for_session()
-    {
-        or_raise(unsupported::require_valid_index(reindex));
     }
     or_raise(before(statement)).map(|after| AfterStep::new(move || or_raise(after())))
 }
@@ -102,6 +101,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         return Ok(None);
     };
     let facts = &prepared.facts;
+    unsupported::require_no_leftover(statement, facts)?;
     if let Some(table) = facts.made_unlogged.filter(|_| prepared.is_current) {
         prepared.run.made_unlogged = server::relation_name(table);
         privileged(|| bookkeeping::stop_sending(table))?;
@@ -109,7 +109,6 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let converted = match (statement.node::<pg_sys::AlterTableStmt>(), facts.table) {
         // SAFETY: the statement is about to run.
         (Some(alter), Some(table)) => unsafe {
-            unsupported::require_valid_indexes(alter, table)?;
             expressions::require_no_parked_rows(alter, table)?;
             expressions::mutable_conversions(alter, table)
         },
@@ -121,7 +120,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     }
     if let Some(deferred) = &mut prepared.deferred {
         deferred.parsed_at(parsed_at);
-        deferred.begin();
+        deferred.begin(&prepared.entry, &prepared.run);
     }
     let moved = facts.detached.or(facts.attached);
     let was_strict = moved.and_then(|table| Some((table, write_sets::of(table)?)));
@@ -147,6 +146,13 @@ unsafe fn after(
     let frame = match prepared.is_concurrent() {
         true => {
             let concurrent = transaction::end_concurrent();
+            if prepared
+                .deferred
+                .as_ref()
+                .is_some_and(|it| matches!(it.kind, Kind::Drop { .. }))
+            {
+                return concurrent.logged.map_or(Ok(()), deferred::conclude_drop);
+            }
             concurrent
                 .locked
                 .into_iter()
@@ -179,9 +185,10 @@ unsafe fn after(
     }
     privileged(|| {
         locked.freeze_the_rest()?;
-        copied_indexes::remove_dropped(&facts.copied, &frame.observed.relations)?;
         // Statements within it are replayed after it, and may have changed its indexes.
-        if !facts.copied.is_empty() && frame.nested.is_empty() && schema_mode::is_automatic() {
+        let are_listed = !facts.copied.is_empty() && frame.nested.is_empty() && schema_mode::is_automatic();
+        copied_indexes::remove_unwanted(&facts.copied, &frame.observed.relations, are_listed)?;
+        if are_listed {
             run.copied_indexes = Some(copied_indexes::describe(&frame.observed.relations)?);
         }
         Ok(())

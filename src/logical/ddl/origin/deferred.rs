@@ -3,8 +3,11 @@
 //! Each passes through the lock before it runs, so it sees all earlier DDL; a query need not if another session of this
 //! node has the lock. Its own table locks then keep what it uses.
 //! Other groups build or drop a concurrent index as [`jobs`], for which the session waits.
+//!
+//! A concurrent drop is logged in its first transaction, which makes the index invalid. So no group keeps it if the drop fails.
 
 use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_qualified_identifier;
@@ -13,7 +16,7 @@ use super::effects::{self, concurrent_index};
 use super::freeze;
 use super::lock::{self, Turn};
 use super::{entries, rows};
-use crate::logical::catalog::ddl_log::{self, Action, Entry, Run, TableName};
+use crate::logical::catalog::ddl_log::{self, Action, Entry, Names, Run, TableName};
 use crate::logical::catalog::{ddl_jobs, ddl_locks};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::replay::jobs;
@@ -44,6 +47,7 @@ pub(super) enum Kind {
 }
 
 /// A deferred statement that is running.
+#[derive(Clone)]
 pub(super) struct Deferred {
     pub(super) kind: Kind,
     /// The DDL position at its start.
@@ -149,28 +153,49 @@ impl Deferred {
     }
 
     /// Right before the statement runs.
-    pub(super) fn begin(&self) {
-        let kind = self.kind;
-        if !kind.is_concurrent() {
-            return;
+    pub(super) fn begin(&self, entry: &Entry, run: &Run) {
+        match self.kind {
+            // In the first of its transactions. The server releases the table before the last one ends.
+            Kind::Build { .. } => xact::before_commit(|| {
+                let index =
+                    transaction::with_concurrent(|it| it.observed.relations.first().copied()).flatten();
+                let Some((index, table)) =
+                    index.and_then(|index| Some((index, index_build::table_of(index)?)))
+                else {
+                    return Ok(());
+                };
+                pg::lock::hold_against_ddl(table);
+                transaction::with_concurrent(|it| it.locked = Some(table));
+                match ddl_jobs::are_supported() {
+                    true => privileged(|| Ok(ddl_jobs::add_own(index, false)?)),
+                    false => Ok(()),
+                }
+            }),
+            Kind::Drop { index } => self.begin_drop(index, entry.clone(), run.clone()),
+            _ => {}
         }
-        // In the first of its transactions. The server releases the table before the last one ends.
+    }
+
+    /// The server wants the drop to be its transaction's first write. So the lock is taken before that, and the entry follows.
+    fn begin_drop(&self, index: Oid, mut entry: Entry, mut run: Run) {
+        let (this, first) = (self.clone(), entry.clone());
+        let lock = move |dropped: Oid| match dropped == index {
+            true => this.resume(&first, None).map(drop),
+            false => Err(concurrent_ddl("Another index has got its name.".to_owned())),
+        };
+        transaction::with_concurrent(|it| it.before_drop = Some(Box::new(lock)));
         xact::before_commit(move || {
-            let index = if let Kind::Drop { index } = kind {
-                Some(index)
-            } else {
-                transaction::with_concurrent(|it| it.observed.relations.first().copied()).flatten()
-            };
-            let Some((index, table)) = index.and_then(|index| Some((index, index_build::table_of(index)?)))
-            else {
-                return Ok(());
-            };
-            pg::lock::hold_against_ddl(table);
-            transaction::with_concurrent(|it| it.locked = Some(table));
-            match kind {
-                Kind::Build { is_unique: true } => privileged(|| Ok(ddl_jobs::add_own(index)?)),
-                _ => Ok(()),
-            }
+            privileged(|| {
+                let Some(found) = relation::by_oid(index)?.filter(|_| transaction::is_held()) else {
+                    return Ok(());
+                };
+                run.dropped_index = concurrent_index(&found)?;
+                (entry.command, entry.action) =
+                    (text::with_if_exists(&entry.command), Action::Run(Box::new(run)));
+                let id = entries::append(entry)?;
+                transaction::with_concurrent(|it| it.logged = Some(id));
+                Ok(ddl_jobs::add_own(index, true)?)
+            })
         });
     }
 
@@ -203,15 +228,26 @@ impl Deferred {
             );
         }
         session::accept_catalog_changes();
+        if let (Kind::Build { is_unique }, Some(index)) = (self.kind, created) {
+            privileged(|| {
+                if is_being_dropped(index)? {
+                    let message = "another group has taken the name of the index";
+                    return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message)
+                        .detail(
+                            "It has created or dropped a relation of that name while the index was built.",
+                        )
+                        .hint("See ha.ddl_history."));
+                }
+                match is_unique || !ddl_jobs::are_supported() {
+                    true => Ok(()),
+                    false => Ok(ddl_jobs::delete(index)?),
+                }
+            })?;
+        }
         let user = session::current_user();
         match privileged(|| self.conflict(entry, &user, created.unwrap_or_default()))? {
             None => Ok(true),
-            Some(detail) => Err(Report::new(
-                Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                "could not replicate the statement due to concurrent DDL",
-            )
-            .detail(detail)
-            .hint("Retry the statement.")),
+            Some(detail) => Err(concurrent_ddl(detail)),
         }
     }
 
@@ -280,7 +316,7 @@ impl Deferred {
 
     /// After the entry is logged: commits it, and waits for the other groups' jobs. If one fails, all lose the index.
     pub(super) fn conclude(&self, entry: &Entry) -> SqlResult<()> {
-        if !self.kind.is_concurrent() || !self.has_jobs {
+        if !matches!(self.kind, Kind::Build { .. }) || !self.has_jobs {
             return Ok(());
         }
         let id = ddl_log::position();
@@ -307,6 +343,36 @@ impl Deferred {
         }
         Err(failure.hint("The index was removed from all groups."))
     }
+}
+
+/// Waits until the other groups have dropped the index of an entry.
+pub(super) fn conclude_drop(id: i64) -> SqlResult<()> {
+    if let Some(failure) = await_jobs(id, false)? {
+        failure.hint("See ha.ddl_jobs there.").warn();
+    }
+    Ok(())
+}
+
+fn is_being_dropped(index: Oid) -> SqlResult<bool> {
+    Ok(ddl_jobs::of_index(index)?.is_some_and(|job| job.is_drop))
+}
+
+/// An index that this session has built, unless another statement has dropped or replaced it since.
+fn still_there(index: Oid) -> SqlResult<Option<relation::Relation>> {
+    Ok(if is_being_dropped(index)? {
+        None
+    } else {
+        relation::by_oid(index)?
+    })
+}
+
+fn concurrent_ddl(detail: String) -> Report {
+    Report::new(
+        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not replicate the statement due to concurrent DDL",
+    )
+    .detail(detail)
+    .hint("Retry the statement.")
 }
 
 fn name_is_taken(name: &str) -> Report {
@@ -422,12 +488,12 @@ fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlR
         ..Scope::default()
     };
     freeze::freeze(&scope.targets(statement::is_new)?, true, patience)?;
-    let Some(found) = relation::by_oid(index)? else {
+    let Some(found) = still_there(index)? else {
         return Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,
             "the index was dropped while other groups built it",
         )
-        .detail("Another statement has dropped it, or changed the type of its column.")
+        .detail("Another statement has dropped or rebuilt it, or changed the type of its column.")
         .hint("See ha.ddl_history."));
     };
     let mut replies = vec![(local_identity()?.group_name, privileged(|| jobs::status(id))?)];
@@ -451,6 +517,10 @@ fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlR
     let mut run = Run {
         needs_freeze: transaction::held().is_some_and(|held| held.needs_freeze),
         validated_index: concurrent_index(&found)?,
+        names: Some(Names {
+            relations: vec![effects::name_of(&found)],
+            ..Names::default()
+        }),
         ..context_of(first)
     };
     // For a node that has joined since the first entry, or knows no jobs.
@@ -460,7 +530,7 @@ fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlR
 
 /// Has all groups drop an index, and returns the entry's id. Under the DDL lock.
 fn remove(index: Oid, first: &Entry) -> SqlResult<Option<i64>> {
-    let Some(found) = relation::by_oid(index)? else {
+    let Some(found) = still_there(index)? else {
         return Ok(None);
     };
     let command = format!(

@@ -6,14 +6,14 @@ use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 
-use super::{expressions, extension, foreign, rows, unsupported};
+use super::{expressions, extension, foreign, rows};
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableName};
 use crate::logical::catalog::residency::{self, Change};
-use crate::logical::catalog::{membership, schema_mode};
+use crate::logical::catalog::{leftovers, membership, schema_mode};
 use crate::logical::ddl::frame::{Filled, Rows};
 use crate::logical::ddl::observed::{Object, Observed};
 use crate::logical::ddl::statement::Facts;
-use crate::logical::ddl::{bookkeeping, private, refusal, requirements, temporary, transaction};
+use crate::logical::ddl::{bookkeeping, names, private, refusal, requirements, temporary, transaction};
 use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
 use crate::pg::{search_path, server, session, spi};
@@ -92,6 +92,13 @@ pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentI
             table,
             name: index.name.clone(),
         }))
+}
+
+/// Whether a group may run a release that takes names only from a statement's text, and would choose others. The release of
+/// a group that is down may be unknown.
+fn may_ignore_names() -> SqlResult<bool> {
+    let earlier = requirements::providers_running(&["0.2.", "0.3.", "0.4.", "0.5."])?;
+    Ok(!earlier.is_empty() || !leftovers::all()?.is_empty())
 }
 
 /// Names the version that CREATE EXTENSION or ALTER EXTENSION UPDATE chose. Other nodes may have another default.
@@ -217,8 +224,6 @@ impl Finished<'_> {
                 run.concurrent_index =
                     concurrent_index(index)?.filter(|_| self.has_jobs || run.custom_settings.is_empty());
                 run.is_job = self.has_jobs;
-                // A failed build leaves an index on this node only, so other nodes could choose another name.
-                entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
             }
             ("CREATE INDEX", Some(index)) if run.meets_private_rows && index.kind == 'i' => {
                 run.private_index = concurrent_index(index)?.filter(|_| !self.facts.is_unique_index);
@@ -228,11 +233,23 @@ impl Finished<'_> {
                 crate::logical::ddl::settings::note_composed_text(run);
             }
             ("CREATE USER MAPPING" | "ALTER USER MAPPING", _) => foreign::hide_secrets(entry, run),
-            ("DROP INDEX", _) => entry.command = text::drop_index_if_exists(&entry.command),
+            ("DROP INDEX", _) => {
+                entry.command =
+                    text::with_if_exists(self.facts.drop_of_others.as_ref().unwrap_or(&entry.command));
+            }
+            _ if self.facts.alters_leftover => entry.command = text::with_if_exists(&entry.command),
             ("CREATE ROLE" | "ALTER ROLE", _) => {
                 entry.command = hide_password(&entry.command, &entry.tag, self.observed.role, run)?;
             }
             _ => {}
+        }
+        if schema_mode::is_automatic() {
+            run.names = Some(names::given(&entry.command, self.observed)?);
+        }
+        if let ("CREATE INDEX", Some(index)) = (entry.tag.as_str(), created.first())
+            && (self.builds_concurrently || run.names.is_some() && may_ignore_names()?)
+        {
+            entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
         }
         if let Some(extension) = &self.facts.unpinned_extension {
             entry.command = pin_version(&entry.command, &entry.tag, extension)?;
@@ -314,14 +331,6 @@ impl Finished<'_> {
         let has_done_nothing = CREATE_RELATIONS.contains(&tag.as_str()) && created.is_empty();
         if self.stays_local(&tag)? || has_done_nothing {
             return Ok(None);
-        }
-        if tag == "CREATE INDEX" || tag == "ALTER INDEX" {
-            let indexes = created
-                .first()
-                .map(|index| index.oid)
-                .into_iter()
-                .chain(facts.table);
-            unsupported::require_valid_partitions(indexes.collect())?;
         }
         self.check_extensions(&tag, run)?;
         if self.is_late {

@@ -14,6 +14,7 @@ pub(crate) mod freeze;
 pub(crate) mod lock;
 mod locked;
 mod prepare;
+pub(crate) mod rebuilds;
 mod reparse;
 mod repeated;
 mod rows;

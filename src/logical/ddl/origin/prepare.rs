@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 
 use super::deferred::{Deferred, Kind};
 use super::freeze;
-use super::{effects, entries, locked, repeated};
+use super::{entries, locked, repeated};
 use crate::logical::catalog::ddl_log::{Action, Entry, Run};
 use crate::logical::ddl::protocol::Requirement;
 use crate::logical::ddl::replay::jobs;
@@ -17,7 +17,7 @@ use crate::logical::ddl::targets::Target;
 use crate::logical::ddl::{private, privileged, refusal, requirements, roles, transaction};
 use crate::pg::error::SqlResult;
 use crate::pg::utility::Statement;
-use crate::pg::{relation, server, snapshot};
+use crate::pg::{server, snapshot};
 use crate::shmem;
 
 /// A statement that is ready to run.
@@ -120,11 +120,6 @@ impl Prepared {
         self.run.trusts_foreign_keys = self.run.is_validated;
         if kind == Kind::Validation {
             private::plan_validation(&self.facts, &mut self.run)?;
-        }
-        if let Kind::Drop { index } = kind
-            && let Some(index) = relation::by_oid(index)?
-        {
-            self.run.dropped_index = effects::concurrent_index(&index)?;
         }
         if kind.runs_query() {
             self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;

@@ -1,14 +1,14 @@
 //! Statements and clauses that other nodes could not replay with the same result.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys::{self, NodeTag, Oid};
+use pgrx::pg_sys::{self, NodeTag};
 
-use crate::logical::ddl::replay::jobs;
-use crate::logical::ddl::statement::{examine, is_invalid_index, is_left_over};
-use crate::logical::ddl::{privileged, refusal};
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::utility::{Statement, find_table, members, option};
-use crate::pg::{relation, spi};
+use crate::logical::catalog::leftovers;
+use crate::logical::ddl::refusal;
+use crate::logical::ddl::statement::{Facts, examine};
+use crate::pg::error::SqlResult;
+use crate::pg::utility::{Statement, is_on, members};
+use crate::pg::{datum, relation, server, session};
 
 /// Whether this is EXPLAIN ANALYZE of a statement that creates a table or a materialized view.
 pub(super) fn is_explained_creation(statement: &Statement) -> bool {
@@ -26,7 +26,7 @@ unsafe fn explains_creation(node: *mut pg_sys::Node) -> bool {
             return false;
         }
         let explain = &*node.cast::<pg_sys::ExplainStmt>();
-        if !option(explain.options, c"analyze").is_some_and(|analyze| pg_sys::defGetBoolean(analyze)) {
+        if !is_on(explain.options, c"analyze") {
             return false;
         }
         let inner = (*explain.query.cast::<pg_sys::Query>()).utilityStmt;
@@ -53,68 +53,30 @@ unsafe fn creates_relation(node: *mut pg_sys::Node) -> bool {
     }
 }
 
-fn invalid_index(index: Oid) -> Report {
-    refusal(
-        &format!("the use of invalid index \"{}\"", relation::label(index)),
-        "A concurrent build that has failed leaves its index on this node only.",
-        "Drop that index, and create it again.",
-    )
-}
-
-/// Fails for REINDEX of an invalid index, which would then be valid on this node and missing on the others.
-pub(super) fn require_valid_index(reindex: &pg_sys::ReindexStmt) -> SqlResult<()> {
-    // SAFETY: the statement is about to run, so there is a transaction; its relation is null or a name.
-    let (found, concurrently) = unsafe {
-        (
-            find_table(reindex.relation),
-            option(reindex.params, c"concurrently"),
-        )
+/// Fails if ALTER TABLE or ALTER INDEX would make a leftover a part of the replicated schema.
+pub(super) fn require_no_leftover(statement: &Statement, facts: &Facts) -> SqlResult<()> {
+    let identity = |command: &pg_sys::AlterTableCmd| {
+        let (schema, _) = server::relation_name(facts.table?)?;
+        // SAFETY: that is the definition of this kind of command. Its name is null or terminated.
+        let name = unsafe {
+            datum::identifier(
+                (*command.def.cast::<pg_sys::ReplicaIdentityStmt>())
+                    .name
+                    .as_ref()?,
+            )
+        };
+        session::find_relation(&schema, &name)
     };
-    match found {
-        Some(index) if is_invalid_index(index) && !has_failed_job(index)? => Err(invalid_index(index)),
-        // The concurrent form skips invalid indexes.
-        Some(table) if concurrently.is_none() => require_no_failed_unique_build(table),
-        _ => Ok(()),
+    let commands = statement.alter_commands();
+    let identities = commands.filter(|command| command.subtype == pg_sys::AlterTableType::AT_ReplicaIdentity);
+    for index in identities.filter_map(identity).chain(facts.attached) {
+        if leftovers::includes(index)? {
+            return Err(refusal(
+                &format!("the use of invalid index \"{}\"", relation::label(index)),
+                "A concurrent statement that failed has left it, and other groups may not have it.",
+                "Build it in all groups with REINDEX INDEX first.",
+            ));
+        }
     }
-}
-
-/// Fails if a change of type may rebuild an invalid unique index.
-pub(super) fn require_valid_indexes(alter: &pg_sys::AlterTableStmt, table: Oid) -> SqlResult<()> {
-    // SAFETY: the list holds the statement's commands.
-    let changes_type = unsafe {
-        members(alter.cmds).any(|command| {
-            (*command.cast::<pg_sys::AlterTableCmd>()).subtype == pg_sys::AlterTableType::AT_AlterColumnType
-        })
-    };
-    if changes_type {
-        require_no_failed_unique_build(table)
-    } else {
-        Ok(())
-    }
-}
-
-/// Once rebuilt, its index would park rows that the other nodes keep.
-fn require_no_failed_unique_build(table: Oid) -> SqlResult<()> {
-    let sql = "SELECT indexrelid FROM pg_index WHERE indrelid = $1 AND indisunique AND NOT indisvalid";
-    let invalid = privileged(|| Ok(spi::read(sql, &[table.into()], |row| row.get::<Oid>(1))?))?;
-    let left_over = invalid.into_iter().find(|index| is_left_over(*index));
-    left_over.map_or(Ok(()), |index| Err(invalid_index(index)))
-}
-
-/// Whether it is another group's index, whose build has failed here. A unique one would be valid on this node alone.
-fn has_failed_job(index: Oid) -> SqlResult<bool> {
-    privileged(|| {
-        let job = crate::logical::catalog::ddl_jobs::of_index(index)?;
-        Ok(job.is_some_and(|job| job.failure.is_some() && !job.is_drop) && !jobs::is_unique(index)?)
-    })
-}
-
-/// Fails if an invalid index has become a partition of one of these. Other nodes would have to build it.
-pub(super) fn require_valid_partitions(indexes: Vec<Oid>) -> SqlResult<()> {
-    let sql = "SELECT indexrelid FROM unnest($1) parent, pg_partition_tree(parent) JOIN pg_index ON indexrelid = relid \
-                WHERE level > 0 AND isleaf AND NOT indisvalid";
-    match spi::read_one(sql, &[indexes.into()], |row| row.get(1))? {
-        Some(index) => Err(invalid_index(index)),
-        None => Ok(()),
-    }
+    Ok(())
 }

@@ -14,7 +14,7 @@ use super::rerun::Rerun;
 use super::{freezer, index, jobs};
 use crate::logical::catalog::ddl_locks::REPLAY;
 use crate::logical::catalog::ddl_log::{self, Action, Entry, Run, State, TableName};
-use crate::logical::catalog::{ddl_jobs, residency, rewritten_rows, schema_mode, write_sets};
+use crate::logical::catalog::{ddl_jobs, leftovers, residency, rewritten_rows, schema_mode, write_sets};
 use crate::logical::ddl::bookkeeping::{self, find_table};
 use crate::logical::ddl::{
     context, local_identity, private, privileged, privileges, refusal, roles, sets, versions,
@@ -181,6 +181,7 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
             |row| row.get(1),
         )?;
         if run.is_job || size >= Some(CONCURRENT_BUILD_MIN_BYTES) {
+            report_removed(entry, &obstacles::free_names(entry, run, &[])?);
             return Ok(State::Building);
         }
     }
@@ -227,8 +228,9 @@ fn replay_as_job(entry: &Entry, run: &Run, role: Oid, automatic: bool) -> SqlRes
         .transpose()?
         .flatten()
     {
-        Some(job) => jobs::complete(&job).map(|()| true),
-        None => Ok(false),
+        // Otherwise it is a leftover of this group that has the same name.
+        Some(job) if job.entry.is_some() && !job.is_drop => jobs::complete(&job).map(|()| true),
+        _ => Ok(false),
     }
 }
 
@@ -268,7 +270,7 @@ fn without_unusable_results(entry: &Entry, run: &Run, is_frozen: bool) -> SqlRes
 fn run_and_empty(entry: &Entry, run: &Run) -> SqlResult<()> {
     let empty = || {
         let mut tables = run.results.emptied.iter();
-        tables.try_for_each(|table| find_table(table).map(storage::empty))
+        tables.try_for_each(empty_table)
     };
     let run_on_empty = || empty().and_then(|()| run_as_on_origin(entry, run));
     if run.results.emptied.is_empty()
@@ -287,6 +289,11 @@ fn run_and_empty(entry: &Entry, run: &Run) -> SqlResult<()> {
     }
 }
 
+fn empty_table(name: &TableName) -> SqlResult<()> {
+    let table = find_table(name)?;
+    leftovers::while_rebuilding(|| storage::empty(table))
+}
+
 /// Creates or empties a materialized view whose rows follow.
 fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
     if entry.tag != "REFRESH MATERIALIZED VIEW" {
@@ -294,7 +301,7 @@ fn prepare_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> {
     } else if text::has_word(&entry.command, "concurrently") {
         storage::delete_all(find_table(name)?);
     } else {
-        storage::empty(find_table(name)?);
+        empty_table(name)?;
     }
     let view = find_table(name)?;
     storage::set_populated(view);
@@ -388,10 +395,15 @@ fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
         let mut facts = in_session_of(entry, run, || rerun.facts())?;
         facts.scope.complete()?;
         jobs::complete_for(&entry.tag, &entry.command, &facts)?;
+        report_removed(entry, &obstacles::free_names(entry, run, &facts.subjects)?);
         let copied = facts.copied.iter().map(|table| (RelationRelationId, *table));
         obstacles = Obstacles::find(&[facts.subjects, facts.scope.objects, copied.collect()].concat())?;
     }
-    let removed = obstacles.overcome(execute)?;
+    report_removed(entry, &obstacles.overcome(execute)?);
+    Ok(())
+}
+
+fn report_removed(entry: &Entry, removed: &[String]) {
     if !removed.is_empty() {
         let message = format!(
             "{}, so that {} of node \"{}\" could run",
@@ -401,7 +413,6 @@ fn run_as_on_origin(entry: &Entry, run: &Run) -> SqlResult<()> {
         );
         warn(entry, message, State::Applied);
     }
-    Ok(())
 }
 
 fn finish_statement(run: &Run, role: Oid, automatic: bool) -> SqlResult<()> {

@@ -105,7 +105,7 @@ fn create_index(id: i64, entry: &Entry) -> SqlResult<()> {
                 .and_then(jobs::find)
                 .filter(|index| index_build::is_invalid(*index))
             {
-                ddl_jobs::add(index, false, id, &stored)?;
+                ddl_jobs::add(index, false, id, Some(&stored))?;
             }
             Ok(ddl_log::set_applied(id)?)
         })

@@ -14,6 +14,7 @@ use super::environment;
 use crate::logical::catalog::ddl_jobs::{self, Job};
 use crate::logical::catalog::ddl_locks::JOB;
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry};
+use crate::logical::catalog::leftovers::{self, is_unique};
 use crate::logical::catalog::residency::family;
 use crate::logical::ddl::observed::Object;
 use crate::logical::ddl::protocol::Reply;
@@ -45,11 +46,6 @@ fn quoted_name(index: Oid) -> String {
     quote_qualified_identifier(schema, name)
 }
 
-pub(crate) fn is_unique(index: Oid) -> SqlResult<bool> {
-    let sql = "SELECT FROM pg_catalog.pg_index WHERE indexrelid = $1 AND indisunique";
-    Ok(spi::read_one(sql, &[index.into()], |_| Ok(()))?.is_some())
-}
-
 /// Runs `work` under the settings of the session that has asked for the job.
 fn in_session_of<R>(job: &Job, work: impl FnOnce() -> R) -> R {
     let entry = job
@@ -65,8 +61,48 @@ fn in_session_of<R>(job: &Job, work: impl FnOnce() -> R) -> R {
 /// Stops queries from using an index, frees its name, and leaves the rest to the worker.
 pub(crate) fn drop_later(index: Oid, id: i64, entry: &Entry) -> SqlResult<()> {
     index_build::set_valid(index, false);
-    index_build::rename(index, &ddl_jobs::dropped_name(index));
-    Ok(ddl_jobs::add(index, true, id, &entry.to_json()?)?)
+    relation::rename(index, &ddl_jobs::dropped_name(index));
+    Ok(ddl_jobs::add(index, true, id, Some(&entry.to_json()?))?)
+}
+
+/// Frees the name of a leftover, and has the worker drop it. If a session is still building it, that statement fails.
+pub(crate) fn discard(index: Oid) -> SqlResult<()> {
+    if !ddl_jobs::are_supported() {
+        return copied_indexes::drop_index(index);
+    }
+    relation::rename(index, &ddl_jobs::dropped_name(index));
+    Ok(ddl_jobs::add(index, true, 0, None)?)
+}
+
+/// Drops the leftovers that the server could make partitions of an index. It does not ask whether they are valid.
+fn drop_adoptable(facts: &Facts) -> SqlResult<()> {
+    let mut parents = Vec::from_iter(facts.indexed_parent.clone());
+    if let Some(attached) = facts.attached.filter(|table| relation::kind(*table) == 'p') {
+        let sql = "SELECT indexrelid FROM pg_index WHERE indrelid = $1";
+        for index in spi::read(sql, &[facts.table.into()], |row| row.get(1))? {
+            parents.push((attached, first_column(index)?));
+        }
+    }
+    if parents.is_empty() || !leftovers::matter() {
+        return Ok(());
+    }
+    for index in leftovers::all()? {
+        let (table, column) = (
+            index_build::table_of(index).unwrap_or_default(),
+            first_column(index)?,
+        );
+        if parents
+            .iter()
+            .any(|(parent, first)| *first == column && family(*parent).contains(&table))
+        {
+            // Its build may still be running.
+            index_build::exclude_builds(table);
+            if leftovers::includes(index)? {
+                copied_indexes::drop_index(index)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Ends the job of an index that is needed now. If the worker is not done, this builds it and blocks the table's writers.
@@ -85,6 +121,7 @@ pub(super) fn complete(job: &Job) -> SqlResult<()> {
 /// job waits for it, so this is left to do only in a group that has fallen behind. `facts` has its whole scope. Needs a
 /// superuser.
 pub(crate) fn complete_for(tag: &str, command: &str, facts: &Facts) -> SqlResult<()> {
+    drop_adoptable(facts)?;
     let jobs = ddl_jobs::unfinished()?;
     if jobs.is_empty() {
         return Ok(());

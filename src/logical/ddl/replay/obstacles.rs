@@ -3,18 +3,70 @@
 //! so they are removed, as the queries that are in the way of a standby's recovery are.
 
 use pg_ha_replication::apply::quarantine::{self, ErrorClass};
+use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 
-use crate::logical::catalog::{ddl_jobs, residency};
+use super::jobs;
+use crate::logical::catalog::ddl_log::{Entry, Run};
+use crate::logical::catalog::{ddl_jobs, leftovers, residency};
 use crate::logical::ddl::observed::Object;
 use crate::logical::ddl::temporary;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
-use crate::pg::{relation, server, spi, storage, subxact};
+use crate::pg::{index_build, relation, server, session, spi, storage, subxact};
 
 /// Whether there could be any.
 pub(super) fn may_exist() -> SqlResult<bool> {
     let others = "SELECT FROM pg_class WHERE relpersistence = 'u' UNION ALL SELECT FROM pg_index WHERE NOT indisvalid LIMIT 1";
     Ok(temporary::any_exists()? || spi::read_one(others, &[], |_| Ok(()))?.is_some())
+}
+
+/// Discards the leftovers whose names a statement has given on its origin, and returns a line on each. IF NOT EXISTS would
+/// take one for the origin's relation, and the server would choose another name than there. `subjects`: for an entry without
+/// [`Run::names`], the relations that the statement is about.
+pub(super) fn free_names(entry: &Entry, run: &Run, subjects: &[Object]) -> SqlResult<Vec<String>> {
+    let indexes: Vec<Oid> = match (&run.names, &run.concurrent_index) {
+        (_, Some(index)) => jobs::find(index).into_iter().collect(),
+        (Some(names), _) => {
+            let names = names.relations.iter();
+            names
+                .filter_map(|(schema, name)| session::find_relation(schema, name))
+                .collect()
+        }
+        _ if leftovers::matter() => {
+            let mut all = leftovers::all()?;
+            all.retain(|index| may_need_name(entry, *index, subjects));
+            all
+        }
+        _ => Vec::new(),
+    };
+    let mut removed = Vec::new();
+    for index in indexes {
+        if leftovers::includes(index)? {
+            removed.push(format!("invalid index {} was dropped", relation::label(index)));
+            jobs::discard(index)?;
+        }
+    }
+    Ok(removed)
+}
+
+/// For the statement of a release before 0.6.0.
+fn may_need_name(entry: &Entry, index: Oid, subjects: &[Object]) -> bool {
+    let name = server::relation_name(index).unwrap_or_default().1;
+    let table = index_build::table_of(index).unwrap_or_default();
+    let is_indexed = || {
+        subjects
+            .iter()
+            .any(|(_, subject)| residency::family(*subject).contains(&table))
+    };
+    let is_unnamed = entry.tag == "CREATE INDEX" && text::name_index(&entry.command, "i") != entry.command;
+    match entry.tag.split(' ').next() {
+        _ if name == ddl_jobs::dropped_name(index) => false,
+        Some("CREATE") => {
+            text::has_word(&entry.command, &name) || is_unnamed && name.contains("_idx") && is_indexed()
+        }
+        Some("ALTER") => text::names_after(&entry.command, &["to", "constraint"]).contains(&name),
+        _ => false,
+    }
 }
 
 /// Those that depend on the objects of a statement.
@@ -55,11 +107,11 @@ impl Obstacles {
             |row| Ok((row.get(1)?, row.get(2)?)),
         )?);
         // The other groups have the index of a pending build.
-        let jobs = ddl_jobs::pending()?;
-        objects.retain(|object| {
-            jobs.iter()
-                .all(|job| job.is_drop || *object != (pg_sys::RelationRelationId, job.index))
-        });
+        for job in ddl_jobs::pending()? {
+            if !leftovers::includes(job.index)? {
+                objects.retain(|object| *object != (pg_sys::RelationRelationId, job.index));
+            }
+        }
         Ok(Obstacles { objects, unlogged })
     }
 
@@ -73,7 +125,7 @@ impl Obstacles {
             let outcome = subxact::run(|| {
                 let mut removed = if objects { self.drop_objects()? } else { Vec::new() };
                 if unlogged {
-                    removed.extend(self.empty_unlogged());
+                    removed.extend(leftovers::while_rebuilding(|| self.empty_unlogged())?);
                 }
                 statement().map(|()| removed)
             });

@@ -10,15 +10,15 @@ use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, AlterTableType as Command, ConstrType, NodeTag, ObjectType, Oid};
 
 use crate::logical::catalog::ddl_log::Run;
-use crate::logical::ddl::observed::Access;
+use crate::logical::ddl::observed::{Access, Object};
 use crate::logical::ddl::statement::{Facts, examine};
-use crate::logical::ddl::{copied_indexes, privileged};
+use crate::logical::ddl::{context, copied_indexes, names, privileged};
 use crate::node::events::{self, Severity};
-use crate::pg::error::SqlResult;
+use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::pinned_settings::with_standard_syntax;
 use crate::pg::scope::{self, Scope, user_path};
 use crate::pg::utility::{find_table, members, tag_of};
-use crate::pg::{datum, encoding, parameter, search_path, server, spi, xact};
+use crate::pg::{datum, encoding, parameter, search_path, server, spi, subxact, xact};
 
 /// What the running statement has done.
 #[derive(Default)]
@@ -27,6 +27,8 @@ struct Done {
     function: Option<Oid>,
     /// Its new relations.
     relations: Vec<Oid>,
+    /// Its new objects of all kinds.
+    created: Vec<Object>,
 }
 
 thread_local! {
@@ -35,6 +37,9 @@ thread_local! {
 
 /// A report of the object access hook during the run.
 pub(crate) fn note(access: Access) {
+    if let Access::Created(class, object, 0) = access {
+        DONE.with_borrow_mut(|done| done.created.push((class, object)));
+    }
     DONE.with_borrow_mut(|done| match access {
         Access::Created(pg_sys::ProcedureRelationId, function, _)
         | Access::Altered(pg_sys::ProcedureRelationId, function) => {
@@ -539,7 +544,37 @@ impl Rerun<'_> {
         match &self.run.copied_indexes {
             Some(wanted) => privileged(|| copied_indexes::make_equal(&done.relations, wanted, self.role)),
             None if copied.is_empty() => Ok(()),
-            None => privileged(|| copied_indexes::remove_dropped(&copied, &done.relations)),
+            None => privileged(|| copied_indexes::remove_unwanted(&copied, &done.relations, false)),
+        }?;
+        privileged(|| self.take_names(&done.created))
+    }
+
+    /// Gives the new objects the origin's names. If this node's own DDL has taken one, that fails a trial, but stops no stream.
+    fn take_names(&self, created: &[Object]) -> SqlResult<()> {
+        let differing = self
+            .run
+            .names
+            .as_ref()
+            .map(|names| names::differing(created, names));
+        let Some(differing) = differing.transpose()?.filter(|all| !all.is_empty()) else {
+            return Ok(());
+        };
+        match subxact::run(|| names::give(&differing))
+            .map_err(Report::from)
+            .flatten()
+        {
+            Err(error) if !context::is_trial() && sqlstate_text(error.code()).starts_with("42") => {
+                let message = format!(
+                    "could not give new objects the names that they have on their origin: {}",
+                    error.message()
+                );
+                xact::after_commit(move || {
+                    pgrx::warning!("{message}");
+                    events::record("ddl", Severity::Warning, &message, serde_json::json!({}));
+                });
+                Ok(())
+            }
+            outcome => outcome,
         }
     }
 

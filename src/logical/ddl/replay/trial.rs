@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::replay;
 use crate::logical::catalog::ddl_jobs::{self, Failure};
 use crate::logical::catalog::ddl_log::{Action, Entry};
+use crate::logical::catalog::leftovers;
 use crate::logical::ddl::{context, local_identity, private, privileged, versions};
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::{bgworker, lock_group, server, session, subxact};
@@ -200,7 +201,8 @@ fn try_entry(entry: &Entry, sets: &[String]) -> SqlResult<()> {
         return replay(entry, false).map(drop);
     };
     if let Some(index) = &run.concurrent_index
-        && session::find_relation(&index.table.0, &index.name).is_some()
+        && let Some(found) = session::find_relation(&index.table.0, &index.name)
+        && !leftovers::includes(found)?
         && !text::has_word(&entry.command, "exists")
     {
         let message = format!("relation \"{}\" already exists", index.name);

@@ -11,9 +11,11 @@ const POISON: &str = " \"\" /* refused */";
 const POISON_AT_COMMIT: &str = " \"\" /* refused */; ROLLBACK";
 
 /// Words by which a line shows pg_ha's own objects: the trigger of each replicated table, the extension's event
-/// triggers, and the DDL for the former as an event trigger sees it that is enabled for replicas.
+/// triggers, the DDL for the former as an event trigger sees it that is enabled for replicas, and an index that a job is
+/// about to drop.
 const OWN_OBJECTS: &[&str] = &[
     "ha_remember_delete",
+    "ha_dropped_",
     "event trigger ha_",
     "ddl_command_start CREATE TRIGGER",
     "ddl_command_start ALTER TRIGGER",
@@ -35,12 +37,21 @@ const OWN_CATALOGS: &[&str] = &[
     "waiting_row_entries",
 ];
 
-/// The difference that docs/reference/ddl.md states, as a plain server and a cluster print it: the constraint that DETACH
-/// PARTITION CONCURRENTLY adds.
-const STATED_DIFFERENCES: &[(&str, &str)] = &[(
-    "Check constraints:\n    \"part_rp_a_check\" CHECK (a IS NOT NULL AND a >= 0 AND a < 100)\n",
-    "",
-)];
+/// The differences that docs/reference/ddl.md states, as a plain server and a cluster print them: the constraint that DETACH
+/// PARTITION CONCURRENTLY adds, and the index of a REINDEX CONCURRENTLY of an invalid index.
+const STATED_DIFFERENCES: &[(&str, &str)] = &[
+    (
+        "Check constraints:\n    \"part_rp_a_check\" CHECK (a IS NOT NULL AND a >= 0 AND a < 100)\n",
+        "",
+    ),
+    (
+        "unique index \"concur_reindex_ind5_ccnew\"",
+        "unique index \"concur_reindex_ind5\"",
+    ),
+];
+
+/// Only the plain server has that index.
+const PLAIN_OBJECT: &str = "\"concur_reindex_ind5_ccnew\"";
 
 /// A statement that the cluster has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,6 +150,7 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
             {
                 continue;
             }
+            _ if line.contains(PLAIN_OBJECT) => continue,
             _ if ROWS_ON_OWN_OBJECTS.iter().any(|start| line.starts_with(start)) => continue,
             _ if line.ends_with("Lock") && OWN_CATALOGS.iter().any(|name| line.starts_with(name)) => continue,
             // The file `rules` shows an OID and a transaction id of the table that it could not turn into a view.
