@@ -17,8 +17,8 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, Rows};
 
 /// The most suspect rows, and bytes of them, that are read together.
-const BATCH_ROWS: usize = 5000;
-const BATCH_BYTES: usize = 8 << 20;
+pub(super) const BATCH_ROWS: usize = 5000;
+pub(super) const BATCH_BYTES: usize = 8 << 20;
 /// Each row has up to 1000 lines.
 const FETCH: &str = "FETCH 5 FROM listing";
 
@@ -79,6 +79,8 @@ pub(super) struct Comparison {
     /// A column list leaves out some columns.
     pub(super) is_partial: bool,
     pub(super) for_repair: bool,
+    /// There are no more differences. A repair gets one more batch then, which is empty.
+    pub(super) is_at_end: bool,
     /// After this many reads, a row that keeps changing is undecided.
     pub(super) max_reads: u32,
     /// What it has found so far.
@@ -154,6 +156,7 @@ impl Comparison {
             shapes,
             is_partial: !unsent.is_empty(),
             for_repair: false,
+            is_at_end: false,
             max_reads: MAX_READS,
             outcome: Outcome::default(),
             listings: None,
@@ -268,7 +271,8 @@ impl Comparison {
         }
         self.listings = Some(listings);
         if keys.is_empty() {
-            return Ok(None);
+            let was_at_end = std::mem::replace(&mut self.is_at_end, true);
+            return Ok((self.for_repair && !was_at_end).then(Vec::new));
         }
         let differences = self.confirm(cluster, keys)?;
         let confirmed = differences.iter().filter(|found| found.is_confirmed).count();

@@ -10,6 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod read_rows;
 pub(crate) mod repair;
 pub(crate) mod repair_rows;
+mod repair_writes;
 pub(crate) mod results;
 mod shape;
 mod small_tables;

@@ -1,22 +1,17 @@
 //! `ha.table_repair`: turns confirmed differences into changes on the node that loses.
-//!
-//! The target writes only rows that are as the comparison saw them. Before it commits, the source is read once more after
-//! a barrier. So every change that the repair does not know reaches the target later, and wins there.
 
 use std::collections::VecDeque;
 
-use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::compare;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::cluster::{Cluster, LOCAL, Reach};
-use super::comparison::{Comparison, Difference, Row};
+use super::comparison::{Comparison, Difference};
 use super::progress::Purpose;
-use super::repair_rows::Change;
+use super::repair_writes::{Outcome, Postponed, Writer};
 use super::{Run, readable_table, require_privileges};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::FirstValue;
 
 const CHANGED: &str = "skip: changed meanwhile";
 /// What the caller needs on each node, also for a dry run.
@@ -54,11 +49,10 @@ pub(crate) fn table_repair(
         comparisons.push_back(comparison);
     }
     let mut run = Run::new(cluster, comparisons);
-    let has_source = source.is_some();
+    let mut repair = Repair::new(source.is_some(), dry_run);
     Ok(std::iter::from_fn(move || {
-        let batch = run.next(|cluster, comparison, differences| {
-            repair(cluster, comparison, differences, has_source, dry_run)
-        });
+        let batch =
+            run.next(|cluster, comparison, differences| repair.batch(cluster, comparison, differences));
         batch.transpose()
     }))
 }
@@ -79,144 +73,86 @@ pub(super) fn reject_unsupported(comparison: &Comparison) -> SqlResult<()> {
         .hint("Copy it again with ha.sub_resync_table()."))
 }
 
-/// With a source, the rows of the comparison's first group win.
-pub(super) fn repair(
-    cluster: &mut Cluster,
-    comparison: &Comparison,
-    differences: Vec<Difference>,
+/// The repair of the differences that comparisons find, one comparison after the other.
+pub(super) struct Repair {
+    /// The rows of the comparison's first group win.
     has_source: bool,
     dry_run: bool,
-) -> SqlResult<Vec<RepairRow>> {
-    let mut done = Vec::new();
-    let mut won = [Vec::new(), Vec::new()];
-    let names = comparison.groups.map(|group| cluster.name(group).to_owned());
-    let row = |target: usize, difference: &Difference, action| RepairRow {
-        node_name: names[target].clone(),
-        key: difference.shown_key(),
-        action,
-    };
-    for difference in differences {
-        let versions = difference.rows.each_ref().map(|row| row.as_ref()?.version);
-        match if has_source {
-            Some(0)
-        } else {
-            compare::newer(versions)
-        } {
-            _ if !difference.is_confirmed => done.push(row(1, &difference, "skip: undecided")),
-            None => {
-                let lacking = usize::from(difference.rows[0].is_some());
-                done.push(row(lacking, &difference, "skip: needs a source"));
-            }
-            Some(winner) => won[winner].push(difference),
+    /// By the side that wins: the rows that wait for the end of the comparison.
+    postponed: [Vec<Postponed>; 2],
+}
+
+impl Repair {
+    pub(super) fn new(has_source: bool, dry_run: bool) -> Repair {
+        Repair {
+            has_source,
+            dry_run,
+            postponed: Default::default(),
         }
     }
-    for (source, differences) in won.into_iter().enumerate() {
-        let target = 1 - source;
-        let written = match dry_run {
-            true => vec![true; differences.len()],
-            false => write(cluster, comparison, source, &differences)?,
+
+    pub(super) fn batch(
+        &mut self,
+        cluster: &mut Cluster,
+        comparison: &Comparison,
+        differences: Vec<Difference>,
+    ) -> SqlResult<Vec<RepairRow>> {
+        let mut done = Vec::new();
+        let mut won = [Vec::new(), Vec::new()];
+        let names = comparison.groups.map(|group| cluster.name(group).to_owned());
+        let row = |target: usize, difference: &Difference, action| RepairRow {
+            node_name: names[target].clone(),
+            key: difference.shown_key(),
+            action,
         };
-        done.extend(differences.iter().zip(written).map(|(difference, is_written)| {
-            let action = match (&difference.rows[source], &difference.rows[target]) {
-                _ if !is_written => CHANGED,
-                (None, _) => "delete",
-                (_, None) => "insert",
-                _ => "update",
-            };
-            row(target, difference, action)
-        }));
-    }
-    Ok(done)
-}
-
-/// Writes the source's rows on the other side, and returns for each whether it did.
-fn write(
-    cluster: &mut Cluster,
-    comparison: &Comparison,
-    source: usize,
-    differences: &[Difference],
-) -> SqlResult<Vec<bool>> {
-    let mut written = vec![false; differences.len()];
-    let mut wanted: Vec<(usize, &Difference)> = differences.iter().enumerate().collect();
-    // Deletes go first, since they may free unique values.
-    wanted.sort_by_key(|(_, difference)| {
-        (
-            difference.rows[source].is_some(),
-            difference.rows[1 - source].is_none(),
-        )
-    });
-    let mut size = wanted.len();
-    while !wanted.is_empty() {
-        let batch: Vec<_> = wanted.drain(..size.min(wanted.len())).collect();
-        let rows: Vec<&Difference> = batch.iter().map(|(_, difference)| *difference).collect();
-        match attempt(cluster, comparison, source, &rows)? {
-            Attempt::Committed(flags) => {
-                for ((position, _), flag) in batch.into_iter().zip(flags.chars()) {
-                    written[position] = flag == 't';
+        for difference in differences {
+            let versions = difference.rows.each_ref().map(|row| row.as_ref()?.version);
+            match if self.has_source {
+                Some(0)
+            } else {
+                compare::newer(versions)
+            } {
+                _ if !difference.is_confirmed => done.push(row(1, &difference, "skip: undecided")),
+                None => {
+                    let lacking = usize::from(difference.rows[0].is_some());
+                    done.push(row(lacking, &difference, "skip: needs a source"));
                 }
-                size = size.saturating_add(size / 2 + 1);
-            }
-            Attempt::Outdated(unchanged) => {
-                let again = batch
-                    .into_iter()
-                    .zip(unchanged)
-                    .filter(|(_, is_unchanged)| *is_unchanged);
-                wanted.splice(..0, again.map(|(row, _)| row));
-                // A shorter transaction meets fewer concurrent writes.
-                size = rows.len().div_ceil(4);
+                Some(winner) => won[winner].push(difference),
             }
         }
-    }
-    Ok(written)
-}
-
-enum Attempt {
-    /// The answer of `ha.repair_rows`.
-    Committed(String),
-    /// Rolled back, because rows changed on the source. True for those that did not.
-    Outdated(Vec<bool>),
-}
-
-/// One transaction on the target. After an error the connection is closed, which rolls it back.
-fn attempt(
-    cluster: &mut Cluster,
-    comparison: &Comparison,
-    source: usize,
-    rows: &[&Difference],
-) -> SqlResult<Attempt> {
-    let change = |difference: &&Difference| {
-        let winner = difference.rows[source].as_ref();
-        Change {
-            key: difference.key.clone(),
-            replaces: difference.rows[1 - source]
-                .as_ref()
-                .map(|row| row.sighting.writer.clone()),
-            values: winner.and_then(|row| row.values.clone()),
-            version: winner.and_then(|row| row.version),
+        for (source, differences) in won.into_iter().enumerate() {
+            let (target, postponed) = (1 - source, &mut self.postponed[source]);
+            let mut report = |difference: &Difference, is_written: bool| {
+                let action = match (&difference.rows[source], &difference.rows[target]) {
+                    _ if !is_written => CHANGED,
+                    (None, _) => "delete",
+                    (_, None) => "insert",
+                    _ => "update",
+                };
+                done.push(row(target, difference, action));
+            };
+            let mut writer = Writer {
+                cluster,
+                comparison,
+                source,
+            };
+            let outcomes = match self.dry_run {
+                true => vec![Outcome::Written; differences.len()],
+                false => writer.write(&differences)?,
+            };
+            for (difference, outcome) in differences.into_iter().zip(outcomes) {
+                match outcome {
+                    Outcome::Conflicts => postponed.push(Postponed::new(difference, source)),
+                    _ => report(&difference, outcome == Outcome::Written),
+                }
+            }
+            if comparison.is_at_end {
+                let postponed = std::mem::take(postponed);
+                for (row, is_written) in postponed.iter().zip(writer.exchange(&postponed)?) {
+                    report(&row.difference, is_written);
+                }
+            }
         }
-    };
-    let changes = serde_json::to_string(&rows.iter().map(change).collect::<Vec<_>>()).unwrap_or_default();
-    let (target, table) = (
-        comparison.groups[1 - source],
-        quote_literal(&comparison.shapes[1 - source].name),
-    );
-    cluster.query(target, "BEGIN")?;
-    let call = format!("SELECT ha.repair_rows({table}, {})", quote_literal(&changes));
-    let flags = cluster.query(target, &call)?.value().unwrap_or_default();
-    cluster.barrier(&[comparison.groups[source]])?;
-    let keys: Vec<&str> = rows.iter().map(|difference| difference.key.as_str()).collect();
-    let is_same = |(difference, now): (&&Difference, Option<Row>)| {
-        difference.rows[source].as_ref().map(|row| &row.sighting) == now.as_ref().map(|row| &row.sighting)
-    };
-    let unchanged: Vec<bool> = rows
-        .iter()
-        .zip(comparison.read(cluster, source, &keys)?)
-        .map(is_same)
-        .collect();
-    if unchanged.contains(&false) {
-        cluster.query(target, "ROLLBACK")?;
-        return Ok(Attempt::Outdated(unchanged));
+        Ok(done)
     }
-    cluster.query(target, "COMMIT")?;
-    Ok(Attempt::Committed(flags))
 }

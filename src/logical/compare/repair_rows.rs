@@ -2,18 +2,19 @@
 //! table's owner, without ordinary triggers, with each row's true version, and for no subscriber.
 
 use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
 use serde::{Deserialize, Serialize};
 
 use super::read_rows::{as_owner, invalid, permitted_shape};
 use super::shape::{Column, Shape, value_from};
 use crate::guc;
-use crate::logical::catalog::trust;
+use crate::logical::catalog::{leftovers, trust};
 use crate::logical::conflict::tombstones;
 use crate::node::local::require_origin;
-use crate::pg::error::SqlResult;
+use crate::pg::error::{Report, SqlResult};
 use crate::pg::run_as::Operation;
-use crate::pg::{self, origin, server, spi};
+use crate::pg::{self, origin, server, spi, subxact};
 
 /// One row to repair. Key and values are JSON objects of texts.
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,9 +26,29 @@ pub(super) struct Change {
     pub(super) values: Option<String>,
     /// Commit time and origin.
     pub(super) version: Option<(i64, u16)>,
+    #[serde(default)]
+    pub(super) step: Step,
 }
 
-/// Makes the changes, and returns `t` or `f` for each: whether the row was as expected.
+/// Why a change is made.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Step {
+    #[default]
+    Write,
+    /// To learn whether it conflicts with another row. The transaction will be rolled back.
+    Probe,
+    /// The row is deleted to free its values, and this transaction will insert it again. It gets no tombstone.
+    Vacate,
+}
+
+/// Whether the error comes from a unique index or an exclusion constraint.
+pub(super) fn is_conflict(error: &Report) -> bool {
+    [Code::ERRCODE_UNIQUE_VIOLATION, Code::ERRCODE_EXCLUSION_VIOLATION].contains(&error.code())
+}
+
+/// Makes the changes, and returns `t` or `f` for each: whether the row was as expected. A probe that
+/// conflicts gives `c`.
 pub(crate) fn repair_rows(table: &str, changes: &str) -> SqlResult<String> {
     let changes: Vec<Change> = serde_json::from_str(changes).map_err(|error| invalid(error.to_string()))?;
     // A connecting role may repair what it may write itself, and if it is trusted, what other nodes write anyway.
@@ -41,6 +62,7 @@ pub(crate) fn repair_rows(table: &str, changes: &str) -> SqlResult<String> {
             "Table {table} has no key, or has merge columns."
         )));
     }
+    leftovers::stop_checking(shape.oid.into())?;
     let [insert, update, delete] = statements(&shape);
     // Not the commit time: an insert that the source commits after its last read, and before this commit, must win.
     let skew = i64::try_from(guc::max_clock_skew().as_micros()).unwrap_or(0);
@@ -63,8 +85,18 @@ pub(crate) fn repair_rows(table: &str, changes: &str) -> SqlResult<String> {
                 Ok((row.get::<Oid>(1)?, row.get::<Vec<u8>>(2)?))
             })
         };
-        let written = origin::unsent(|| as_owner(&shape, operation, write))?;
-        for (table, digest) in &written {
+        let write = || origin::unsent(|| as_owner(&shape, operation, write));
+        let written = match change.step {
+            Step::Probe => match subxact::run(write).map_err(Report::from).flatten() {
+                Err(error) if is_conflict(&error) => {
+                    flags.push('c');
+                    continue;
+                }
+                outcome => outcome?,
+            },
+            Step::Write | Step::Vacate => write()?,
+        };
+        for (table, digest) in written.iter().filter(|_| change.step == Step::Write) {
             let root = Oid::from(shape.root);
             if change.values.is_none() {
                 tombstones::record_tombstone(root, digest, 0, Some(deleted_at));

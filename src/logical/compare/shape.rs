@@ -59,6 +59,9 @@ pub(super) struct Shape {
     #[serde(default)]
     pub(super) is_withheld: bool,
     pub(super) has_merge_rules: bool,
+    /// The node knows the steps by which a repair lets rows exchange values. Missing before release 0.6.0.
+    #[serde(default)]
+    pub(super) has_repair_steps: bool,
     /// Ordered by name, since the nodes may have them in different orders.
     pub(super) columns: Vec<Column>,
     /// In the order of the index; empty if there is none.
@@ -125,6 +128,7 @@ impl Shape {
                                                                  WHERE m.relation = c.oid AND NOT m.include_partitions), \
                 'has_row_filter', EXISTS (SELECT FROM ha.replication_set_tables m \
                                            WHERE m.relation = ANY (f.family) AND m.row_filter IS NOT NULL), \
+                'has_repair_steps', true, \
                 'has_merge_rules', EXISTS (SELECT FROM ha.column_merge_rules m WHERE m.relation = ANY (f.family)), \
                 'columns', to_jsonb(ARRAY( \
                     SELECT jsonb_build_object('name', a.attname, 'type', format_type(a.atttypid, a.atttypmod), \

@@ -6,7 +6,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use super::cluster::{Cluster, Reach};
 use super::comparison::Comparison;
 use super::progress::Purpose;
-use super::repair::{reject_unsupported, repair};
+use super::repair::{Repair, reject_unsupported};
 use crate::pg::error::{Report, SqlResult};
 
 /// Beyond this many differences, a copy is taken to be faster.
@@ -74,13 +74,13 @@ fn make_equal(cluster: &mut Cluster, groups: [usize; 2], table: &str) -> SqlResu
             return Ok(None);
         }
         comparison.for_repair = true;
-        let mut found = 0;
+        let (mut repair, mut found) = (Repair::new(true, false), 0);
         while let Some(differences) = comparison.next_batch(cluster)? {
             found += differences.len();
             if found > MAX_ROWS {
                 return Ok(None);
             }
-            let done = repair(cluster, &comparison, differences, true, false)?;
+            let done = repair.batch(cluster, &comparison, differences)?;
             repaired += done.iter().filter(|row| !row.action.starts_with("skip")).count();
         }
         if found == 0 {
