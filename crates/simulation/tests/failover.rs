@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, partial, run, sites, takeover};
+use pg_ha_simulation::failover::{Breakage, Summary, gaps, partial, run, sites, takeover};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -95,11 +95,13 @@ fn takeovers_keep_or_list_every_commit() {
     for (seed, outcome) in failed.iter().take(3) {
         println!("PG_HA_SEED={seed}: {}", outcome.as_ref().unwrap_err());
     }
-    let promotions: usize = outcomes
-        .iter()
-        .filter_map(|(_, outcome)| outcome.as_ref().ok())
-        .sum();
-    println!("{} histories, {promotions} forced promotions", outcomes.len());
+    let passed = || outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok());
+    let promotions: usize = passed().map(|(promotions, _)| promotions).sum();
+    let trace = passed().map(|(_, trace)| *trace).fold(0, u64::wrapping_add);
+    println!(
+        "{} histories, {promotions} forced promotions, trace {trace}",
+        outcomes.len()
+    );
     let seeds: Vec<u64> = failed.iter().map(|(seed, _)| *seed).collect();
     assert!(seeds.is_empty(), "these seeds fail: {seeds:?}");
 }
@@ -169,8 +171,13 @@ fn groups_go_on_through_partial_faults() {
         .filter(|(_, outcome)| outcome.allows_writes)
         .count();
     println!(
-        "{} lasting faults, of which {writable} allow writes",
-        outcomes.len()
+        "{} lasting faults, of which {writable} allow writes; gaps: {}; trace {}",
+        outcomes.len(),
+        quantiles(outcomes.iter().filter_map(|(_, outcome)| outcome.gap).collect()),
+        outcomes
+            .iter()
+            .map(|(_, outcome)| outcome.trace)
+            .fold(0, u64::wrapping_add)
     );
     let lines: Vec<String> = failed
         .iter()
@@ -185,6 +192,32 @@ fn groups_go_on_through_partial_faults() {
         outcomes.len() < 100 || 2 * writable > outcomes.len(),
         "most faults must allow writes"
     );
+}
+
+fn quantiles(mut gaps: Vec<u64>) -> String {
+    gaps.sort_unstable();
+    let at = |percent: usize| {
+        gaps.get(gaps.len().saturating_sub(1) * percent / 100)
+            .copied()
+            .unwrap_or_default()
+    };
+    format!("median {} ms, 90% {} ms, longest {} ms", at(50), at(90), at(100))
+}
+
+/// Simulated time does not depend on the machine, so the limits can be close.
+#[test]
+fn a_change_of_primary_pauses_writes_briefly() {
+    use gaps::Cause;
+    for (cause, limit) in [
+        (Cause::Crash, 2_500),
+        (Cause::Partition, 4_000),
+        (Cause::Switchover, 2_000),
+    ] {
+        let outcomes = on_all_processors(seeds("PG_HA_GAPS", 100), |seed| gaps::run(seed, cause));
+        let gaps: Vec<u64> = outcomes.into_iter().map(|(_, gap)| gap.unwrap()).collect();
+        println!("{cause:?}: {}", quantiles(gaps.clone()));
+        assert!(gaps.iter().all(|gap| *gap <= limit), "{cause:?}");
+    }
 }
 
 /// Histories in which nothing happens prove nothing.

@@ -1,6 +1,7 @@
 //! Invariants that must hold at every step, checked with global knowledge.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use pg_ha_consensus::Record;
 use pg_ha_model::group::{GroupState, MemberId, MemberKind, PrimaryState, SyncRule};
@@ -35,11 +36,28 @@ pub(super) struct Checks {
     /// Planned changes whose last record was on a standby.
     pub(super) clean: usize,
     pub(super) violation: Option<String>,
+    /// A digest of all that the members did, and when.
+    pub(super) trace: u64,
 }
 
 impl Checks {
     pub(super) fn violated(&mut self, what: String) {
         self.violation.get_or_insert(what);
+    }
+
+    /// Adds a member's action to the trace.
+    pub(super) fn trace(&mut self, now: u64, node: NodeId, action: &[u8]) {
+        let mut hasher = DefaultHasher::new();
+        (self.trace, now, node, action).hash(&mut hasher);
+        self.trace = hasher.finish();
+    }
+
+    /// The longest time between `from` and `now` without a commit that `counts`.
+    pub(super) fn longest_gap(&self, from: u64, now: u64, counts: impl Fn(&Ack) -> bool) -> u64 {
+        let acks = self.acks.iter().filter(|ack| ack.at > from && counts(ack));
+        let times = acks.map(|ack| ack.at).chain([now]);
+        let gaps = times.scan(from, |last, at| Some(at - std::mem::replace(last, at)));
+        gaps.max().unwrap_or_default()
     }
 
     /// Records that a commit was acknowledged to its client.

@@ -22,6 +22,7 @@ mod breakage;
 mod check;
 mod disk;
 mod faults;
+pub mod gaps;
 mod impairments;
 mod network;
 mod node;
@@ -88,6 +89,8 @@ pub struct Summary {
     pub abandoned_switches: usize,
     /// Milliseconds from the end of the faults until everything was as it should.
     pub recovery: u64,
+    /// A digest of all that the members did, and when. A change that keeps the behaviour keeps it.
+    pub trace: u64,
 }
 
 impl Summary {
@@ -108,6 +111,7 @@ impl Summary {
         self.switches += other.switches;
         self.abandoned_switches += other.abandoned_switches;
         self.recovery = self.recovery.max(other.recovery);
+        self.trace = self.trace.wrapping_add(other.trace);
     }
 }
 
@@ -146,7 +150,10 @@ fn play(mut world: World) -> Result<Summary, String> {
         }),
     };
     match ended {
-        Ok(()) => Ok(world.summary),
+        Ok(()) => Ok(Summary {
+            trace: world.checks.trace,
+            ..world.summary
+        }),
         Err(what) => Err(format!("{what}\nat {} ms in {description}", world.now)),
     }
 }

@@ -506,6 +506,11 @@ impl Node {
     }
 
     fn act(&mut self, action: Action, env: &mut Environment<'_>) {
+        let traced = match &action {
+            Action::Send { message, .. } => message.encode(),
+            other => format!("{other:?}").into_bytes(),
+        };
+        env.checks.trace(env.now, self.id, &traced);
         match action {
             Action::Send { to, mut message } => {
                 if let Message::Status(status) = &mut message {

@@ -91,8 +91,8 @@ struct History {
     silent_from: u64,
 }
 
-/// Runs the history of a seed, and returns the number of forced promotions. An error describes the violation.
-pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<usize, String> {
+/// Runs the history of a seed, and returns the number of forced promotions and the trace. An error describes the violation.
+pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<(usize, u64), String> {
     let mut history = History::draw(Random::new(seed), flaw);
     history.play().map_err(|what| {
         let worlds: Vec<String> = history.worlds.iter().map(World::describe).collect();
@@ -105,7 +105,8 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<usize, String> {
             worlds.join("\n\n")
         )
     })?;
-    Ok(history.worlds.len() - 1)
+    let traces = history.worlds.iter().map(|world| world.checks.trace);
+    Ok((history.worlds.len() - 1, traces.fold(0, u64::wrapping_add)))
 }
 
 impl History {

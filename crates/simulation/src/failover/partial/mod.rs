@@ -46,6 +46,10 @@ pub struct Outcome {
     pub allows_writes: bool,
     /// The checks that have failed.
     pub violations: Vec<String>,
+    /// The longest time without a commit, if writes had to go on.
+    pub gap: Option<u64>,
+    /// See [`super::Summary::trace`].
+    pub trace: u64,
 }
 
 /// Runs the history of a seed.
@@ -60,11 +64,14 @@ pub fn run(seed: u64) -> Outcome {
             case,
             allows_writes: false,
             violations: Vec::new(),
+            gap: None,
+            trace: 0,
         },
     };
     if let Err(unsafety) = history.play() {
         history.outcome.violations.push(unsafety);
     }
+    history.outcome.trace = history.world.checks.trace;
     history.outcome
 }
 
@@ -181,14 +188,9 @@ impl History {
                 .get(&id)
                 .is_some_and(|node| !node.fails(&blocked))
         };
-        let acks = self.world.checks.acks.iter();
-        let times = acks
-            .filter(|ack| ack.at > from && is_reachable(ack.node))
-            .map(|ack| ack.at);
-        let gaps = times
-            .chain([self.world.now])
-            .scan(from, |last, at| Some(at - std::mem::replace(last, at)));
-        gaps.max().unwrap_or_default()
+        self.world
+            .checks
+            .longest_gap(from, self.world.now, |ack| is_reachable(ack.node))
     }
 
     fn check_writes(&mut self) {
@@ -196,6 +198,7 @@ impl History {
             return;
         }
         let (gap, planned_gap) = (self.longest_gap(FAULT_AT), self.longest_gap(self.activity_at()));
+        self.outcome.gap = Some(gap);
         let case = &self.outcome.case;
         let is_known = case.activity_after >= NOTICED && case.activity != Activity::Nothing;
         // A primary that cannot serve is being replaced at that time, and a slow disk delays every step.
