@@ -9,7 +9,7 @@ use crate::blocked_port::Ports;
 use crate::impairment::Impairments;
 use crate::lease::with_margin;
 use crate::message::{PositionReport, Status};
-use crate::progress::Progress;
+use crate::progress::{Progress, describe_stall};
 use crate::rejoin::is_in_history;
 use crate::state_table::Condition;
 use crate::sync_set;
@@ -139,6 +139,50 @@ impl FailoverView<'_> {
         self.peers
             .get(&node)
             .is_some_and(|peer| self.now.since(peer.at) < lease)
+    }
+
+    pub(crate) fn cannot_serve(&self, node: NodeId) -> bool {
+        self.impairments
+            .get(&node)
+            .is_some_and(|found| found.cannot_serve)
+    }
+
+    pub(crate) fn has_stalled_process(&self, node: NodeId) -> bool {
+        self.impairments.get(&node).is_some_and(|found| found.stalled)
+    }
+
+    /// Whether it is of no use to wait for this member.
+    pub(crate) fn is_out_of_order(&self, node: NodeId) -> bool {
+        self.cannot_serve(node) || self.has_stalled_process(node)
+    }
+
+    /// Why a member that answers may fail to take over: its own finding, or its stalled stream.
+    pub(crate) fn handicap(&self, node: NodeId) -> Option<String> {
+        let own = self.impairments.get(&node).map(|found| found.reason.clone());
+        own.or_else(|| self.progress.get(&node)?.stall().map(describe_stall))
+    }
+
+    /// Whether some standby is not stalled. If all are, the fault may be the primary's, and any of them could take over.
+    pub(crate) fn any_advances(&self) -> bool {
+        let mut standbys = self.progress.iter().filter(|(node, _)| self.is_fresh(**node));
+        standbys.any(|(_, progress)| progress.stall().is_none())
+    }
+
+    /// Checks that a majority can record a failover without the primary.
+    pub(crate) fn can_record_failover(&self, primary: Option<NodeId>) -> Result<(), String> {
+        let (unable, able): (Vec<NodeId>, Vec<NodeId>) = self
+            .state
+            .voters()
+            .map(|member| member.id.node)
+            .filter(|node| Some(*node) != primary && self.is_fresh(*node))
+            .partition(|node| self.impairments.get(node).is_some_and(|found| found.cannot_vote));
+        if unable.is_empty() || able.len() >= self.state.majority() {
+            return Ok(());
+        }
+        Err(format!(
+            "no majority can vote without the primary: the state directory of {} is not writable",
+            member_names(self.state, &unable)
+        ))
     }
 
     /// After a short lease, a primary that was deposed for its silence still counts as fresh.

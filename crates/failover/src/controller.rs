@@ -1,12 +1,15 @@
 //! The controller's policy: the step from an input to actions. An input changes the member's view, and then each task
 //! takes its turn.
 
+pub(crate) mod observe;
+
 use pg_ha_model::group::{Command, GroupState, PrimaryState};
-use pg_ha_model::{Millis, NodeId};
+use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::event::{Action, FenceReason, Input, Order};
-use crate::force_promote::Loss;
-use crate::health::PrimaryHealth;
+use crate::force_promote::{Loss, log_missing_majority, loss};
+use crate::handover::awaits_successor;
+use crate::health::{HealthMonitor, PrimaryHealth};
 use crate::heartbeat::Heartbeat;
 use crate::leader::Leader;
 use crate::message::{Message, Upstream};
@@ -15,11 +18,19 @@ use crate::primary::Primary;
 use crate::regions::confirm_voters;
 use crate::regions::switch::Widening;
 use crate::rejoin::choose_method;
+use crate::relay::Cascade;
 use crate::renewal::Leases;
+use crate::returning::Returning;
+use crate::slots::Holdback;
 use crate::stale_data::DataCheck;
 use crate::state_table::TargetAction;
 use crate::switchover::preparation::Preparation;
-use crate::view::MemberView;
+use crate::takeover::{Takeover, TakeoverPlan, TakeoverProgress};
+use crate::view::{MemberView, StartWait};
+use observe::{
+    impair_blocked_members, note_port_probes, note_primary_end, note_probe, note_status,
+    observe_announcement, observe_progress, prune_stateless, set_state,
+};
 
 /// The policy of one member.
 #[derive(Debug)]
@@ -30,6 +41,9 @@ pub struct Controller {
     data_check: DataCheck,
     pub(crate) primary: Primary,
     leader: Leader,
+    takeover: Takeover,
+    returning: Returning,
+    cascade: Cascade,
     heartbeat: Heartbeat,
     preparation: Option<Preparation>,
     /// A switchover is ready to close the fence, and whether the routers allow that.
@@ -47,6 +61,9 @@ impl Controller {
             data_check: DataCheck::Unchecked,
             primary: Primary::default(),
             leader: Leader::default(),
+            takeover: Takeover::default(),
+            returning: Returning::default(),
+            cascade: Cascade::default(),
             heartbeat: Heartbeat::default(),
             preparation: None,
             wants_drain: false,
@@ -73,22 +90,23 @@ impl Controller {
             Input::Server(server) => {
                 self.primary.before_server(view, &server);
                 view.server = *server;
-                view.observe_progress();
-                view.observe_announcement();
-                view.observe_relays();
+                observe_progress(view);
+                observe_announcement(view);
+                self.cascade.observe(view);
                 self.data_check.step(view, &mut self.outbox);
             }
             Input::Message { from, message } => self.message(from, message),
-            Input::Probed { node, probe } => view.note_probe(node, probe),
+            Input::Probed { node, probe } => note_probe(view, node, probe),
             Input::Impaired(impairments) => {
                 view.impairments = impairments;
-                view.impair_blocked_members();
+                impair_blocked_members(view);
             }
-            Input::PortProbes(probes) => view.note_port_probes(probes),
+            Input::PortProbes(probes) => note_port_probes(view, probes),
             Input::RoutersDrained(drained) => self.routers_drained = drained,
             Input::Wall(wall) => view.wall = wall,
             Input::LearnerCaughtUp(node) => self.leader.votes.learner_caught_up(node),
         }
+        self.view.route = self.cascade.route(&self.view);
         let target = self.target();
         self.steer_server(target);
         self.run_tasks(target);
@@ -118,13 +136,49 @@ impl Controller {
 
     /// The possible loss if this member became primary without the others. `unapplied` has the state after each entry
     /// of its log that it has not applied.
-    pub fn loss(&self, unapplied: &[pg_ha_model::group::GroupState]) -> Loss {
-        self.view.loss(self.has_stale_data(), unapplied)
+    pub fn loss(&self, unapplied: &[GroupState]) -> Loss {
+        loss(&self.view, self.has_stale_data(), unapplied)
     }
 
     /// Whether the routers must begin no more transactions here, because a switchover is about to stop the server.
     pub fn wants_drain(&self) -> bool {
         self.wants_drain
+    }
+
+    /// The holdbacks that keep logical consumers from getting ahead of the remote regions.
+    pub fn relay_holdbacks(&self) -> Vec<Holdback> {
+        self.cascade.holdbacks(&self.view)
+    }
+
+    /// The dry run of a takeover by this member.
+    pub fn takeover_plan(&self) -> TakeoverPlan {
+        self.takeover.plan(&self.view)
+    }
+
+    /// Begins this member's claim to a takeover, unless there is one.
+    pub fn begin_takeover(&mut self) {
+        self.takeover.begin(&self.view);
+    }
+
+    /// How far the claim has come. None without a claim.
+    pub fn takeover_progress(&self) -> Option<TakeoverProgress> {
+        self.takeover.progress(&self.view)
+    }
+
+    /// Withdraws the claim.
+    pub fn end_takeover(&mut self) {
+        self.takeover.end();
+    }
+
+    /// Notes that this member has just started its generation, so that no other can have replaced it yet.
+    pub fn skip_start_delay(&mut self) {
+        self.returning.wait = StartWait::Ended;
+        self.view.start_wait = self.returning.wait;
+    }
+
+    /// Notes that a member of a later generation has just been heard.
+    pub fn hear_later_generation(&mut self, now: Millis) {
+        self.view.later_generation_at = Some(now);
     }
 
     fn group(&mut self, state: GroupState, leading: bool) {
@@ -137,14 +191,15 @@ impl Controller {
         if state.switchover.is_none() {
             self.preparation = None;
         }
-        if self.view.set_state(state) {
+        if set_state(&mut self.view, state) {
             self.leader.unseen_since = None;
         }
     }
 
     fn message(&mut self, from: NodeId, message: Message) {
         let view = &mut self.view;
-        view.note_sign_of_life(from, &message);
+        self.returning.hear(view, from, &message);
+        view.start_wait = self.returning.wait;
         let state = view.state.as_ref();
         let epoch_of_sender = state
             .filter(|state| state.primary() == Some(from))
@@ -161,7 +216,7 @@ impl Controller {
                 end,
             } => {
                 if epoch_of_sender == Some(epoch) && is_confirmed {
-                    view.note_primary_end(end);
+                    note_primary_end(view, end);
                 }
                 if epoch_of_sender == Some(epoch) && holding {
                     if view.primary_health() == PrimaryHealth::Gone {
@@ -184,7 +239,7 @@ impl Controller {
                 instance,
                 sequence,
             } => self.leases.granted(view, from, epoch, instance, sequence),
-            Message::Takeover(message) => view.receive_takeover(from, message, &mut self.outbox),
+            Message::Takeover(message) => self.takeover.receive(view, from, message, &mut self.outbox),
             Message::Status(status) => {
                 // A member that sends its status has state: it may have been invited just now.
                 view.stateless.retain(|id, _| id.node != from);
@@ -192,9 +247,9 @@ impl Controller {
                     && is_confirmed
                     && let Some(end) = status.end
                 {
-                    view.note_primary_end(end);
+                    note_primary_end(view, end);
                 }
-                view.note_status(from, *status);
+                note_status(view, from, *status);
             }
         }
     }
@@ -203,8 +258,8 @@ impl Controller {
     fn target(&mut self) -> TargetAction {
         self.wants_drain = false;
         match self
-            .view
-            .takeover_target()
+            .takeover
+            .target(&self.view)
             .unwrap_or_else(|| self.view.target_action())
         {
             TargetAction::Lead | TargetAction::Switchover if self.has_stale_data() => TargetAction::Demote,
@@ -238,11 +293,11 @@ impl Controller {
                     outbox.order(view, Order::Detach);
                 }
             }
-            TargetAction::Demote if view.awaits_successor() => {}
+            TargetAction::Demote if awaits_successor(view) => {}
             TargetAction::Demote => outbox.order(view, Order::Demote),
             TargetAction::Promote => self.promote(),
             TargetAction::Follow => {
-                if let Some(node) = view.takeover_source().or_else(|| view.named_upstream())
+                if let Some(node) = self.takeover.source(view).or_else(|| view.named_upstream())
                     && view.server.upstream != Upstream::Node(node)
                 {
                     outbox.order(view, Order::Follow(node));
@@ -261,14 +316,19 @@ impl Controller {
         let Controller {
             view, outbox, leases, ..
         } = self;
-        view.step_takeover(outbox);
-        view.step_returning(outbox);
+        self.takeover.step(view, outbox);
+        self.returning.step(view, outbox);
+        view.start_wait = self.returning.wait;
+        if view.start_wait == StartWait::TimedOut {
+            // The primary could not have had a lease until now.
+            view.watch = HealthMonitor::new(view.now);
+        }
         let permitted = match self.primary.permitted(view, target, leases, self.data_check) {
             // The only voter needs no lease.
             Ok((_, Millis(u64::MAX))) if view.awaits_other_region() => Err(FenceReason::Starting),
             permitted => permitted,
         };
-        view.fence.set(permitted, outbox);
+        set_fence(view, permitted, outbox);
         if !matches!(target, TargetAction::SeekConfirmation | TargetAction::Lead) {
             leases.release();
         } else if leases.renew(view, outbox) {
@@ -277,17 +337,19 @@ impl Controller {
         self.primary.step(view, target, self.data_check, outbox);
         confirm_voters(view, outbox);
         if view.leading && !view.removed {
-            view.prune_stateless();
+            prune_stateless(view);
             self.leader.step(view, outbox);
-            view.name_relays(outbox);
+            self.cascade.step(view, outbox);
         }
-        view.log_missing_majority(outbox);
+        log_missing_majority(view, outbox);
         // This member's own status counts like any other.
         if let Some(status) = self
             .heartbeat
             .step(view, target, leases.granted_for(view.now), outbox)
         {
-            view.note_status(view.me, status);
+            let me = view.me;
+            note_status(view, me, status);
+            view.route = self.cascade.route(view);
         }
     }
 
@@ -330,6 +392,23 @@ impl Controller {
             && view.server.upstream != Upstream::Node(source)
         {
             outbox.order(view, Order::Follow(source));
+        }
+    }
+}
+
+/// Opens or closes the fence, unless it is so already.
+fn set_fence(view: &mut MemberView, permitted: Result<(Epoch, Millis), FenceReason>, outbox: &mut Outbox) {
+    let fence = &mut view.fence;
+    if (fence.opened, fence.reason) == (permitted.ok(), permitted.err()) {
+        return;
+    }
+    (fence.opened, fence.reason) = (permitted.ok(), permitted.err());
+    match permitted {
+        Ok((epoch, until)) => outbox.push(Action::Open { epoch, until }),
+        Err(reason) => {
+            let ticket = outbox.next_ticket();
+            fence.ticket = ticket;
+            outbox.push(Action::Fence { ticket, reason });
         }
     }
 }

@@ -123,6 +123,9 @@ impl HealthMonitor {
     }
 }
 
+/// After this many heartbeats, every live member has sent its status.
+pub(crate) const STATUS_HEARTBEATS: u64 = 4;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! Heartbeats: builds this member's status and sends it to its peers.
 
-use pg_ha_model::Millis;
-use pg_ha_model::group::WalEnd;
+use pg_ha_model::group::{GroupState, WalEnd};
+use pg_ha_model::{Millis, NodeId};
 
 use crate::event::Action;
 use crate::message::{Message, PositionReport, ServerRole, Status, Upstream};
@@ -99,7 +99,7 @@ impl Heartbeat {
                 .members
                 .keys()
                 .copied()
-                .filter(|node| *node != view.me && view.sends_status_to(state, *node))
+                .filter(|node| *node != view.me && sends_status_to(view, state, *node))
             {
                 let message = Message::Status(Box::new(status.clone()));
                 outbox.push(Action::Send { to, message });
@@ -131,4 +131,10 @@ impl Status {
 fn newest(timelines: &[WalEnd]) -> Vec<WalEnd> {
     let excess = timelines.len().saturating_sub(100);
     timelines.get(excess..).unwrap_or_default().to_vec()
+}
+
+/// Whether a member gets this one's status. A stale member keeps it from other regions, where it would pass for news
+/// that no takeover has happened.
+fn sends_status_to(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
+    !(view.removed && view.takes_over_by_region()) || state.region_of(node) == state.region_of(view.me)
 }

@@ -5,14 +5,17 @@ use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::candidate::Obstacle;
 use crate::event::Action;
-use crate::health::PrimaryHealth;
+use crate::handover::{damped_until, reason_to_depose, should_give_up_choice};
+use crate::health::{PrimaryHealth, STATUS_HEARTBEATS};
+use crate::lost_state::member_to_renew;
 use crate::message::Status;
 use crate::outbox::Outbox;
 use crate::regions::Votes;
 use crate::regions::switch::{Widening, begin_switchover};
+use crate::restart::expects_primary;
 use crate::state_table::Condition;
 use crate::switchover::{
-    CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart, shutdown_timeout,
+    CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart, check_start, shutdown_timeout,
 };
 use crate::view::MemberView;
 
@@ -20,13 +23,6 @@ use crate::view::MemberView;
 const CHOICE_LEASES: u64 = 15;
 /// The same if it or its source has failed, and the group can do without that member.
 const IMPAIRED_CHOICE_LEASES: u64 = 2;
-/// After this many heartbeats, every live member has sent its status.
-pub(crate) const STATUS_HEARTBEATS: u64 = 4;
-/// This many changes of primary within the window go without delay.
-const UNDAMPED_CHANGES: usize = 3;
-/// The window, and the longest delay.
-const DAMPING_WINDOW: Millis = Millis(300_000);
-const DAMPING_DELAY_MAX: Millis = Millis(60_000);
 
 /// What the leader remembers between its steps.
 #[derive(Debug, Default)]
@@ -56,7 +52,7 @@ impl Leader {
             PrimaryState::Vacant { .. } => Self::choose_primary(view, state, outbox),
             PrimaryState::Chosen { node, .. } => self.watch_chosen(view, state, *node, outbox),
         }
-        if let Some(id) = view.member_to_renew(state) {
+        if let Some(id) = member_to_renew(view, state) {
             outbox.propose(view, Command::RenewMember(id));
         }
         self.votes.step(view, state, outbox);
@@ -69,8 +65,8 @@ impl Leader {
             outbox.propose(view, Command::SetSchedule(None));
         } else if let Some(schedule) = state.schedule.filter(|_| due) {
             let waited = Millis(view.wall.0.saturating_sub(schedule.at.0).max(0).unsigned_abs() / 1000);
-            let start = view.failover_view().map_or(SwitchoverStart::Later, |view| {
-                view.start(schedule.target, waited, SLOT_COPIES_TIMEOUT)
+            let start = view.failover_view().map_or(SwitchoverStart::Later, |failover| {
+                check_start(&failover, schedule.target, waited, SLOT_COPIES_TIMEOUT)
             });
             match start {
                 // No early return: the primary must be monitored even if this is rejected.
@@ -82,10 +78,10 @@ impl Leader {
                 }
             }
         }
-        if view.expects_primary(primary) {
+        if expects_primary(view, primary) {
             return;
         }
-        if !view.majority_suspects(state, primary) {
+        if !majority_suspects(view, state, primary) {
             self.transfer_if_partitioned(view, state, primary, outbox);
             return;
         }
@@ -93,7 +89,7 @@ impl Leader {
             outbox.log_once("automatic failover is paused: the primary is unavailable".to_owned());
             return;
         }
-        if view.now < view.damped_until(state) {
+        if view.now < damped_until(view, state) {
             outbox.log_once(
                 "the primary is unavailable; failover is delayed after several recent changes of primary"
                     .to_owned(),
@@ -107,7 +103,7 @@ impl Leader {
                 Command::Depose {
                     epoch: state.epoch,
                     wanted: None,
-                    reason: view.reason_to_depose(primary),
+                    reason: reason_to_depose(view, primary),
                 },
             ),
             Some(Err(why)) => outbox.log_once(format!("no automatic failover: {why}")),
@@ -204,7 +200,12 @@ impl Leader {
                 )
         });
         // The target may have failed while the primary ran its checkpoint.
-        let start = failover.start(switchover.target, view.now.since(since), SLOT_COPIES_TIMEOUT);
+        let start = check_start(
+            &failover,
+            switchover.target,
+            view.now.since(since),
+            SLOT_COPIES_TIMEOUT,
+        );
         if let (false, SwitchoverStart::NoTarget(why)) = (fenced, start) {
             outbox.log_once(format!("canceling the switchover: {why}"));
             outbox.propose(view, Command::CancelSwitchover { epoch: state.epoch });
@@ -212,7 +213,7 @@ impl Leader {
         }
         let reason = "planned change of primary".to_owned();
         // The primary failed before it closed its fence, so there is nothing to wait for.
-        let dead = !fenced && view.majority_suspects(state, primary);
+        let dead = !fenced && majority_suspects(view, state, primary);
         if drained || stopped || dead {
             outbox.propose(
                 view,
@@ -296,7 +297,7 @@ impl Leader {
 
     /// A chosen node that does not become primary is given up; it has acknowledged nothing.
     fn watch_chosen(&mut self, view: &MemberView, state: &GroupState, node: NodeId, outbox: &mut Outbox) {
-        if view.lacks_standbys(state, node) {
+        if lacks_standbys(view, state, node) {
             // The timeout starts when the standbys are present.
             self.since = view.now;
             return;
@@ -305,7 +306,7 @@ impl Leader {
         let last_progress = self.last_progress(view, state, node);
         let waited = view.now.since(view.since.max(self.since).max(last_progress));
         let leases = match node == view.me || view.status(node, lease).is_some() {
-            true if view.should_give_up_choice() => IMPAIRED_CHOICE_LEASES,
+            true if should_give_up_choice(view) => IMPAIRED_CHOICE_LEASES,
             true => CHOICE_LEASES,
             false => 1,
         };
@@ -326,58 +327,30 @@ impl Leader {
     }
 }
 
-impl MemberView {
-    pub(crate) fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
-        self.peers
-            .get(&node)
-            .filter(|peer| self.now.since(peer.at) < within)
-            .map(|peer| &peer.status)
-    }
+/// Whether a majority of the voters sees that the primary does not write.
+fn majority_suspects(view: &MemberView, state: &GroupState, primary: NodeId) -> bool {
+    let missing = state
+        .voters()
+        .filter(|member| member.id.node != primary)
+        .filter_map(|member| view.status(member.id.node, state.settings.lease_duration))
+        .filter(|status| status.epoch == state.epoch && status.primary_health == PrimaryHealth::Gone)
+        .count();
+    // The primary's own vote is not asked for, but it counts as one that sees it.
+    missing >= state.majority()
+}
 
-    /// Whether a majority of the voters sees that the primary does not write.
-    fn majority_suspects(&self, state: &GroupState, primary: NodeId) -> bool {
-        let missing = state
-            .voters()
-            .filter(|member| member.id.node != primary)
-            .filter_map(|member| self.status(member.id.node, state.settings.lease_duration))
-            .filter(|status| status.epoch == state.epoch && status.primary_health == PrimaryHealth::Gone)
-            .count();
-        // The primary's own vote is not asked for, but it counts as one that sees it.
-        missing >= state.majority()
-    }
-
-    /// Damping: after several changes of primary the next one waits, each time twice as long.
-    pub(crate) fn damped_until(&self, state: &GroupState) -> Millis {
-        let recent: Vec<Millis> = self
-            .deposed
-            .iter()
-            .copied()
-            .filter(|at| self.now.since(*at) < DAMPING_WINDOW)
-            .collect();
-        let (Some(last), Some(excess)) = (recent.last(), recent.len().checked_sub(UNDAMPED_CHANGES)) else {
-            return Millis(0);
-        };
-        let doubled = state
-            .settings
-            .lease_duration
-            .0
-            .saturating_mul(1 << excess.min(16));
-        last.saturating_add(Millis(doubled).min(DAMPING_DELAY_MAX))
-    }
-
-    /// Whether a chosen node is promoted and only waits for absent standbys. No other candidate would do better, and
-    /// each new attempt would restart this node and interrupt the standbys that are rejoining.
-    fn lacks_standbys(&self, state: &GroupState, node: NodeId) -> bool {
-        let lease = state.settings.lease_duration;
-        let is = |node: NodeId, condition: Condition| {
-            self.status(node, lease)
-                .is_some_and(|status| status.epoch == state.epoch && status.condition == condition)
-        };
-        let PrimaryState::Chosen { rule, .. } = &state.primary_state else {
-            return false;
-        };
-        is(node, Condition::Primary) && !rule.satisfied_by(|standby| is(standby, Condition::Attached))
-    }
+/// Whether a chosen node is promoted and only waits for absent standbys. No other candidate would do better, and
+/// each new attempt would restart this node and interrupt the standbys that are rejoining.
+fn lacks_standbys(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
+    let lease = state.settings.lease_duration;
+    let is = |node: NodeId, condition: Condition| {
+        view.status(node, lease)
+            .is_some_and(|status| status.epoch == state.epoch && status.condition == condition)
+    };
+    let PrimaryState::Chosen { rule, .. } = &state.primary_state else {
+        return false;
+    };
+    is(node, Condition::Primary) && !rule.satisfied_by(|standby| is(standby, Condition::Attached))
 }
 
 #[cfg(test)]

@@ -133,6 +133,11 @@ pub fn grants(state: &GroupState, epoch: Epoch, node: NodeId, voter: NodeId) -> 
         && state.voters().any(|member| member.id.node == voter)
 }
 
+/// Whether no other member votes, so that this one needs no lease.
+pub(crate) fn is_sole_voter(state: &GroupState, node: NodeId) -> bool {
+    state.voters().all(|member| member.id.node == node)
+}
+
 #[cfg(test)]
 mod tests {
     use pg_ha_model::Timeline;

@@ -13,41 +13,39 @@ use crate::view::MemberView;
 /// The longest interval between two regions. A member that is silent for three seconds is shown as unreachable.
 const MAX_DISTANT_INTERVAL: Millis = Millis(1_000);
 
-impl MemberView {
-    /// Whether a primary writes, this member does its part, and nobody plans a change.
-    pub fn is_steady(&self) -> bool {
-        let Some(state) = &self.state else { return false };
-        let works = match self.condition() {
-            Condition::Primary | Condition::NoData => true,
-            Condition::Attached => self.server.streams,
-            _ => false,
-        };
-        works
-            && state.confirmed().is_some()
-            && state.switchover.is_none()
-            && state.switch_target().is_none()
-            && self.restart.is_none()
-            && self.primary_health() == PrimaryHealth::Writing
-    }
+/// Whether a primary writes, this member does its part, and nobody plans a change.
+pub fn is_steady(view: &MemberView) -> bool {
+    let Some(state) = &view.state else { return false };
+    let works = match view.condition() {
+        Condition::Primary | Condition::NoData => true,
+        Condition::Attached => view.server.streams,
+        _ => false,
+    };
+    works
+        && state.confirmed().is_some()
+        && state.switchover.is_none()
+        && state.switch_target().is_none()
+        && view.restart.is_none()
+        && view.primary_health() == PrimaryHealth::Writing
+}
 
-    /// The longest time between two requests to a peer in a steady group. It is longer than a heartbeat between two
-    /// regions if one of the two members has no vote, since no failover depends on what they know of each other.
-    pub fn request_interval(&self, peer: NodeId) -> Millis {
-        let heartbeat = self.heartbeat();
-        let Some(state) = &self.state else {
-            return heartbeat;
-        };
-        let is_remote_learner = |node: NodeId| {
-            let member = state.members.get(&node);
-            state.is_remote(node) && member.is_some_and(|member| member.raft_role == RaftRole::Learner)
-        };
-        let is_distant = state.region_of(self.me) != state.region_of(peer)
-            && (is_remote_learner(self.me) || is_remote_learner(peer));
-        match is_distant {
-            // A status counts for one lease.
-            true => heartbeat.max(MAX_DISTANT_INTERVAL.min(Millis(state.settings.lease_duration.0 / 2))),
-            false => heartbeat,
-        }
+/// The longest time between two requests to a peer in a steady group. It is longer than a heartbeat between two
+/// regions if one of the two members has no vote, since no failover depends on what they know of each other.
+pub fn request_interval(view: &MemberView, peer: NodeId) -> Millis {
+    let heartbeat = view.heartbeat();
+    let Some(state) = &view.state else {
+        return heartbeat;
+    };
+    let is_remote_learner = |node: NodeId| {
+        let member = state.members.get(&node);
+        state.is_remote(node) && member.is_some_and(|member| member.raft_role == RaftRole::Learner)
+    };
+    let is_distant = state.region_of(view.me) != state.region_of(peer)
+        && (is_remote_learner(view.me) || is_remote_learner(peer));
+    match is_distant {
+        // A status counts for one lease.
+        true => heartbeat.max(MAX_DISTANT_INTERVAL.min(Millis(state.settings.lease_duration.0 / 2))),
+        false => heartbeat,
     }
 }
 
@@ -89,10 +87,10 @@ mod tests {
 
     #[test]
     fn only_a_remote_learner_is_asked_less_often_and_only_across_the_link() {
-        let interval = |me, peer| view_of(me, |_| {}).request_interval(node(peer)).0;
+        let interval = |me, peer| request_interval(&view_of(me, |_| {}), node(peer)).0;
         assert_eq!([interval(2, 4), interval(4, 2)], [1000, 1000]);
         assert_eq!([interval(2, 3), interval(4, 5)], [200, 200]);
-        let after = |change: fn(&mut GroupState)| view_of(2, change).request_interval(node(4)).0;
+        let after = |change: fn(&mut GroupState)| request_interval(&view_of(2, change), node(4)).0;
         assert_eq!(after(|state| state.settings.lease_duration = Millis(800)), 400);
         assert_eq!(
             after(|state| state.settings.lease_duration = Millis(30_000)),
@@ -112,16 +110,16 @@ mod tests {
 
     #[test]
     fn a_fault_or_a_planned_change_ends_the_steady_state() {
-        assert!(view_of(2, |_| {}).is_steady());
+        assert!(is_steady(&view_of(2, |_| {})));
         let switching = view_of(2, |state| {
             state.entries.replace(SWITCH_TARGET, None, Some("4")).unwrap();
         });
-        assert!(!switching.is_steady());
+        assert!(!is_steady(&switching));
         let mut without_stream = view_of(2, |_| {});
         without_stream.server.streams = false;
-        assert!(!without_stream.is_steady());
+        assert!(!is_steady(&without_stream));
         let mut without_lease_requests = view_of(2, |_| {});
         without_lease_requests.now = Millis(500);
-        assert!(!without_lease_requests.is_steady());
+        assert!(!is_steady(&without_lease_requests));
     }
 }

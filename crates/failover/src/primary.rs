@@ -6,9 +6,13 @@ use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncPolicy, SyncRule
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::event::{FenceReason, Order};
+use crate::handover::{reason_to_hand_over, should_give_up_choice};
+use crate::lease::is_sole_voter;
+use crate::lost_state::without_stateless;
 use crate::message::{ServerRole, ServerStatus};
 use crate::outbox::Outbox;
 use crate::renewal::Leases;
+use crate::restart::expected_standbys;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
 use crate::sync_set::{SyncStep, desired, is_well_placed, step, strict_enough};
@@ -167,7 +171,7 @@ impl Primary {
         let wants_stream =
             peer.is_some_and(|peer| is_news(peer.at) && peer.status.condition == Condition::Attached);
         let timeout = match wants_stream && view.is_up(node) {
-            true if view.is_port_closed_to(node) => LAST_STANDBY_TIMEOUT,
+            true if view.ports.has_failed(node, view.me) => LAST_STANDBY_TIMEOUT,
             true => state.settings.lease_duration,
             false => Millis(view.heartbeat().0 * 2),
         };
@@ -182,7 +186,7 @@ impl Primary {
 
     /// Which standbys commits should wait for.
     fn wanted(&self, view: &MemberView, state: &GroupState, in_force: Option<&SyncRule>) -> SyncRule {
-        let able = view.without_stateless(state);
+        let able = without_stateless(view, state);
         let suffice = |standbys: &BTreeSet<NodeId>| {
             let named = desired(&able, view.me, standbys).standbys.into_iter();
             let counts = |node: &NodeId| standbys.contains(node) && is_well_placed(state, view.me, *node);
@@ -198,7 +202,7 @@ impl Primary {
             // Commits would wait for the first standby, however far the second is ahead.
             present = prompt;
         }
-        present.extend(view.expected_standbys(state, &present));
+        present.extend(expected_standbys(view, state, &present));
         desired(&able, view.me, &present)
     }
 
@@ -206,7 +210,7 @@ impl Primary {
         let Some(state) = &view.state else { return };
         let in_force = self.active_rule.as_ref().map(|(rule, _)| rule);
         let wanted = self.wanted(view, state, in_force);
-        if wanted.required == 0 && view.reason_to_hand_over().is_some() {
+        if wanted.required == 0 && reason_to_hand_over(view).is_some() {
             // Without standbys in the rule, no other member could take over.
             return;
         }
@@ -278,7 +282,7 @@ impl Primary {
         let grace = Millis(state.settings.lease_duration.0 / 2);
         let wanted = self.wanted(view, state, in_force);
         // Once it is confirmed without standbys, no other member could take over.
-        let is_useless = wanted.required == 0 && view.should_give_up_choice();
+        let is_useless = wanted.required == 0 && should_give_up_choice(view);
         if wanted != rule && !is_useless && view.now.since(view.since) > grace {
             outbox.propose(view, Command::AmendChoice { epoch, rule: wanted });
         }
@@ -304,15 +308,12 @@ fn flushed(view: &MemberView, node: NodeId) -> Lsn {
     standby.map_or(Lsn(0), |standby| standby.flushed)
 }
 
-pub(crate) fn is_sole_voter(state: &GroupState, node: NodeId) -> bool {
-    state.voters().all(|member| member.id.node == node)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Controller;
     use crate::candidate::tests::{member, node, with_view};
+    use crate::controller::observe::observe_progress;
     use crate::event::Input;
     use crate::impairment::Impairment;
     use crate::message::Standby;
@@ -446,9 +447,9 @@ mod tests {
                 let standbys = [node(2), node(3)];
                 let flushed = Lsn(500);
                 own.server.standbys = standbys.map(|node| Standby { node, flushed }).into();
-                own.observe_progress();
+                observe_progress(&mut own);
                 own.now = Millis(seconds * 1000);
-                own.observe_progress();
+                observe_progress(&mut own);
                 primary.streaming.extend(standbys.map(|node| (node, own.now)));
                 let rule = SyncRule::of(SyncPolicy::Quorum, node(1), &standbys, 1);
                 primary.wanted(&own, view.state, Some(&rule)).required

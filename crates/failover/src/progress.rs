@@ -4,11 +4,7 @@
 //! the position moves. Its *lag* is the time that it needs to reach a position of the primary. The sync set, planned
 //! operations and the status all use this one judgement.
 
-use pg_ha_model::group::MemberKind;
-use pg_ha_model::{Lsn, Millis, NodeId};
-
-use crate::state_table::Condition;
-use crate::view::MemberView;
+use pg_ha_model::{Lsn, Millis};
 
 /// A position that has work to do counts as stalled when it has not moved for this long. A lag this long counts too.
 pub const STALL_TIME: Millis = Millis(3_000);
@@ -84,7 +80,21 @@ impl Progress {
         Some(self.flush.time).filter(|lag| *lag >= STALL_TIME)
     }
 
-    fn observe_flush(&mut self, at: Millis, flushed: Lsn, end: Lsn) {
+    /// Whether it lags, or has not kept up for long since it did.
+    pub(crate) fn is_far_behind(&self) -> bool {
+        self.behind_at.is_some()
+    }
+
+    /// Whether it replays the primary's WAL within moments.
+    pub(crate) fn replays_promptly(&self) -> bool {
+        self.replay.time < STALL_TIME
+    }
+
+    pub(crate) fn observe_replay(&mut self, at: Millis, replayed: Lsn, end: Lsn) {
+        self.replay.observe(at, replayed, end);
+    }
+
+    pub(crate) fn observe_flush(&mut self, at: Millis, flushed: Lsn, end: Lsn) {
         self.standstill.observe(at, flushed, flushed < end);
         self.flush.observe(at, flushed, end);
         self.is_proven |= flushed >= end || flushed > *self.first.get_or_insert(flushed);
@@ -93,78 +103,6 @@ impl Progress {
             self.behind_at = Some(at);
         }
         self.behind_at.take_if(|last| at.since(*last) >= RECOVERY_TIME);
-    }
-}
-
-impl MemberView {
-    /// Compares each standby with the primary. The primary uses what its walsenders know, because that is what commits
-    /// wait for. Otherwise a standby's own status counts.
-    pub(crate) fn observe_progress(&mut self) {
-        let mut known = std::mem::take(&mut self.progress);
-        let (Some(state), Some(end)) = (&self.state, self.end_of_working_primary()) else {
-            return;
-        };
-        let standbys = state
-            .members
-            .values()
-            .filter(|member| member.kind == MemberKind::Data && state.primary() != Some(member.id.node));
-        for node in standbys.map(|member| member.id.node) {
-            let mut progress = known.remove(&node).unwrap_or_default();
-            let peer = self.peers.get(&node);
-            let sender = self.server.standbys.iter().find(|standby| standby.node == node);
-            let reported = peer.and_then(|peer| Some((peer.at, peer.status.end?.lsn)));
-            let Some((at, flushed)) = sender.map(|sender| (self.now, sender.flushed)).or(reported) else {
-                continue;
-            };
-            progress.observe_flush(at, flushed, end);
-            if let Some(peer) = peer {
-                progress.replay.observe(peer.at, peer.status.replayed, end);
-            }
-            self.progress.insert(node, progress);
-        }
-    }
-
-    fn end_of_working_primary(&self) -> Option<Lsn> {
-        let primary = self.primary()?;
-        if primary == self.me {
-            return (self.condition() == Condition::Primary).then_some(self.server.end.lsn);
-        }
-        let status = &self.peers.get(&primary)?.status;
-        let works = status.condition == Condition::Primary && self.is_up(primary);
-        Some(status.end.filter(|_| works)?.lsn)
-    }
-
-    /// For how long a standby has been stalled, if it is.
-    pub fn stall(&self, node: NodeId) -> Option<Millis> {
-        self.progress.get(&node)?.stall()
-    }
-
-    /// On a primary: whether commits cannot complete, because standbys that they wait for are stalled.
-    pub fn are_commits_stalled(&self) -> bool {
-        let mut rules = self.server.names.iter();
-        rules.any(|rule| !rule.satisfied_by(|node| self.stall(node).is_none()))
-    }
-
-    /// Whether a commit, or a shutdown, would now wait seconds for this standby.
-    pub fn lags(&self, node: NodeId) -> bool {
-        self.progress
-            .get(&node)
-            .is_some_and(|progress| progress.long_lag().is_some())
-    }
-
-    /// Whether a standby lags, or has not kept up for long since it did.
-    pub(crate) fn is_far_behind(&self, node: NodeId) -> bool {
-        self.progress
-            .get(&node)
-            .is_some_and(|progress| progress.behind_at.is_some())
-    }
-
-    /// Whether a standby has replayed up to here, and would replay the rest in a moment.
-    pub(crate) fn has_replayed(&self, node: NodeId, position: Lsn) -> bool {
-        let both = self.peers.get(&node).zip(self.progress.get(&node));
-        both.is_some_and(|(peer, progress)| {
-            peer.status.replayed >= position && progress.replay.time < STALL_TIME
-        })
     }
 }
 

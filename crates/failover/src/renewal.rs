@@ -5,10 +5,10 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::adaptive_lease::RenewalTimes;
 use crate::event::Action;
-use crate::lease::{Grantor, Holder, grants};
+use crate::handover::reason_to_hand_over;
+use crate::lease::{Grantor, Holder, grants, is_sole_voter};
 use crate::message::Message;
 use crate::outbox::Outbox;
-use crate::primary::is_sole_voter;
 use crate::view::MemberView;
 
 /// The lease that this member holds, and those that it has granted.
@@ -82,7 +82,7 @@ impl Leases {
         if !due || !view.server.working || is_needless {
             return false;
         }
-        if let Some(reason) = view.reason_to_hand_over() {
+        if let Some(reason) = reason_to_hand_over(view) {
             outbox.log_once(format!("this primary hands over because {reason}"));
             return false;
         }

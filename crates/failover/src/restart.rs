@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
-use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp};
+use pg_ha_model::{Millis, NodeId};
 
 use crate::candidate::member_names;
 use crate::health::PrimaryHealth;
 use crate::state_table::Condition;
 use crate::sync_set::{belongs_in, desired};
-use crate::view::MemberView;
+use crate::view::{MemberView, SeenStep};
 
 /// How long a member may wait for its turn, and drain. Both include a checkpoint or open transactions.
 const WAIT_TIMEOUT: Millis = Millis(180_000);
@@ -95,298 +95,256 @@ pub enum RestartAction {
     Update(RestartPlan),
 }
 
-/// The current step as this member has seen it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SeenStep {
-    /// The plan, the number of finished steps, and the state.
-    key: (PgTimestamp, usize, StepState),
-    node: NodeId,
-    reinit: bool,
-    since: Millis,
-    /// The end of the primary's WAL at that time.
-    primary_end: Lsn,
+/// The member that is stopping or starting as planned.
+fn restarting(view: &MemberView) -> Option<SeenStep> {
+    view.restart
+        .filter(|seen| seen.key.2 == StepState::Restarting && !seen.reinit)
 }
 
-impl MemberView {
-    /// Notes when the current step of the plan changes.
-    pub(crate) fn watch_restart(&mut self, state: &GroupState) {
-        self.restart = state.restart_plan().and_then(|plan| {
-            let step = plan.current()?;
-            let done = plan.steps.iter().filter(|step| step.state == StepState::Done);
-            let key = (plan.requested_at, done.count(), step.state);
-            Some(self.restart.filter(|seen| seen.key == key).unwrap_or(SeenStep {
-                key,
-                node: step.node,
-                reinit: plan.reinit,
-                since: self.now,
-                primary_end: self.primary_end.lsn,
-            }))
-        });
-    }
+/// Whether the primary is away for a planned restart, and is still expected back.
+pub(crate) fn expects_primary(view: &MemberView, primary: NodeId) -> bool {
+    restarting(view).is_some_and(|seen| {
+        let heard = view.peers.get(&primary).map_or(Millis(0), |peer| peer.at);
+        let alive = seen.since.max(heard).max(view.primary_starting);
+        seen.node == primary
+            && view
+                .failover_view()
+                .is_some_and(|failover| !failover.is_out_of_order(primary))
+            && view.now.since(seen.since) < PRIMARY_GRACE
+            && view.now.since(alive) < ABSENCE_GRACE
+    })
+}
 
-    /// The member that is stopping or starting as planned.
-    fn restarting(&self) -> Option<SeenStep> {
-        self.restart
-            .filter(|seen| seen.key.2 == StepState::Restarting && !seen.reinit)
+/// The standbys that stay in the sync set although they are not `present`, because a planned restart interrupts their
+/// streams. Commits wait for them rather than continue on fewer copies.
+pub(crate) fn expected_standbys(
+    view: &MemberView,
+    state: &GroupState,
+    present: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let seen = restarting(view).filter(|seen| view.now.since(seen.since) < ABSENCE_GRACE);
+    let (Some(seen), Some(rule)) = (seen, state.coverage.last()) else {
+        return Vec::new();
+    };
+    let mut expected = rule.standbys.clone();
+    if seen.node != view.me {
+        let is_replaced = rule.satisfied_by(|node| node != seen.node && present.contains(&node));
+        expected.retain(|node| *node == seen.node && !is_replaced);
     }
+    expected
+}
 
-    /// Whether the primary is away for a planned restart, and is still expected back.
-    pub(crate) fn expects_primary(&self, primary: NodeId) -> bool {
-        self.restarting().is_some_and(|seen| {
-            let heard = self.peers.get(&primary).map_or(Millis(0), |peer| peer.at);
-            let alive = seen.since.max(heard).max(self.primary_starting);
-            seen.node == primary
-                && self
-                    .failover_view()
-                    .is_some_and(|view| !view.is_out_of_order(primary))
-                && self.now.since(seen.since) < PRIMARY_GRACE
-                && self.now.since(alive) < ABSENCE_GRACE
-        })
+/// Checks that the group can do without a member while it restarts, or takes a new base backup.
+pub fn can_spare(view: &MemberView, node: NodeId, reinit: bool) -> Result<(), String> {
+    let state = view.state.as_ref().ok_or("this server is not a member")?;
+    let primary = state
+        .confirmed()
+        .filter(|_| state.switchover.is_none() && state.switch_target().is_none());
+    let primary = primary.ok_or("the group is changing its primary")?;
+    let mut voters: Vec<NodeId> = state.voters().map(|member| member.id.node).collect();
+    let mut absent: Vec<NodeId> = voters
+        .iter()
+        .copied()
+        .filter(|other| !view.is_up(*other))
+        .collect();
+    if !view.is_up(node) {
+        absent = vec![node];
     }
-
-    /// The standbys that stay in the sync set although they are not `present`, because a planned restart interrupts their
-    /// streams. Commits wait for them rather than continue on fewer copies.
-    pub(crate) fn expected_standbys(&self, state: &GroupState, present: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let seen = self
-            .restarting()
-            .filter(|seen| self.now.since(seen.since) < ABSENCE_GRACE);
-        let (Some(seen), Some(rule)) = (seen, state.coverage.last()) else {
-            return Vec::new();
-        };
-        let mut expected = rule.standbys.clone();
-        if seen.node != self.me {
-            let is_replaced = rule.satisfied_by(|node| node != seen.node && present.contains(&node));
-            expected.retain(|node| *node == seen.node && !is_replaced);
-        }
-        expected
+    voters.retain(|other| *other != node && view.is_up(*other));
+    // Two voters have no majority without either, and must be able to restart all the same.
+    let lacks_majority = voters.len() < state.majority() && (reinit || !absent.is_empty());
+    if absent.contains(&node) || absent.contains(&primary) || lacks_majority && !absent.is_empty() {
+        return Err(format!(
+            "there is no response from {}",
+            member_names(state, &absent)
+        ));
     }
-
-    /// Whether a member has sent its status recently, and its server is neither about to stop nor being rebuilt.
-    pub fn is_up(&self, node: NodeId) -> bool {
-        let running = self.peers.get(&node).is_some_and(|peer| {
-            !peer.refused && !matches!(peer.status.condition, Condition::Stopping | Condition::Rejoining)
-        });
-        running && self.failover_view().is_some_and(|view| view.is_fresh(node))
+    if lacks_majority {
+        return Err(
+            "a group of two voters has no majority while one of them restarts for a base backup".to_owned(),
+        );
     }
-
-    /// Checks that the group can do without a member while it restarts, or takes a new base backup.
-    pub fn can_spare(&self, node: NodeId, reinit: bool) -> Result<(), String> {
-        let state = self.state.as_ref().ok_or("this server is not a member")?;
-        let primary = state
-            .confirmed()
-            .filter(|_| state.switchover.is_none() && state.switch_target().is_none());
-        let primary = primary.ok_or("the group is changing its primary")?;
-        let mut voters: Vec<NodeId> = state.voters().map(|member| member.id.node).collect();
-        let mut absent: Vec<NodeId> = voters
-            .iter()
-            .copied()
-            .filter(|other| !self.is_up(*other))
-            .collect();
-        if !self.is_up(node) {
-            absent = vec![node];
-        }
-        voters.retain(|other| *other != node && self.is_up(*other));
-        // Two voters have no majority without either, and must be able to restart all the same.
-        let lacks_majority = voters.len() < state.majority() && (reinit || !absent.is_empty());
-        if absent.contains(&node) || absent.contains(&primary) || lacks_majority && !absent.is_empty() {
+    if node == primary {
+        can_spare_primary(view, state, primary)?;
+    }
+    let all = state
+        .members
+        .keys()
+        .copied()
+        .filter(|other| *other != node)
+        .collect();
+    let mut others = desired(state, primary, &all).standbys;
+    others.retain(|other| *other != node);
+    let streams = |other: &NodeId| {
+        let has_stream = view.peers.get(other).is_some_and(|peer| peer.status.streams);
+        view.is_up(*other) && has_stream && view.stall(*other).is_none()
+    };
+    let (streaming, idle): (Vec<NodeId>, Vec<NodeId>) = others.into_iter().partition(streams);
+    let is_named = state.coverage.iter().any(|rule| rule.standbys.contains(&node));
+    if is_named && streaming.len() < state.settings.sync_count as usize {
+        if !idle.is_empty() {
             return Err(format!(
-                "there is no response from {}",
-                member_names(state, &absent)
+                "commits need it as long as {} does not stream",
+                member_names(state, &idle)
             ));
         }
-        if lacks_majority {
-            return Err(
-                "a group of two voters has no majority while one of them restarts for a base backup"
-                    .to_owned(),
-            );
+        if reinit && state.settings.sync_strict {
+            return Err("under sync_strict, commits would wait until its base backup is complete".to_owned());
         }
-        if node == primary {
-            self.can_spare_primary(state, primary)?;
+    }
+    Ok(())
+}
+
+/// Checks that the primary would stop, and would then get back the standbys that commits wait for.
+fn can_spare_primary(view: &MemberView, state: &GroupState, primary: NodeId) -> Result<(), String> {
+    let Some(failover) = view.failover_view() else {
+        return Ok(());
+    };
+    let reason = |node: NodeId| failover.handicap(node).unwrap_or_default();
+    if failover.has_stalled_process(primary) {
+        return Err(format!(
+            "the primary's shutdown would not finish, because {}",
+            reason(primary)
+        ));
+    }
+    let is_stalled = |node: NodeId| failover.has_stalled_process(node) || view.stall(node).is_some();
+    let rule = state
+        .coverage
+        .last()
+        .filter(|rule| !rule.satisfied_by(|node| !is_stalled(node)));
+    match rule.and_then(|rule| rule.standbys.iter().find(|node| is_stalled(**node))) {
+        Some(node) => Err(format!(
+            "commits would wait for {}, but {}",
+            member_names(state, &[*node]),
+            reason(*node)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Checks that this member can stop now.
+fn can_stop(view: &MemberView, state: &GroupState, plan: &RestartPlan, seen: SeenStep) -> Result<(), String> {
+    can_spare(view, view.me, plan.reinit)?;
+    if state.coverage.len() > 1 {
+        return Err("the sync set is changing".to_owned());
+    }
+    // Recovery requires the primary's old limits until it has replayed their change.
+    let follows_primary = plan
+        .steps
+        .iter()
+        .any(|step| Some(step.node) == state.primary() && step.state == StepState::Done);
+    let is_standby = view.condition() == Condition::Attached && !state.is_delayed(view.me);
+    if seen.key.2 == StepState::Waiting
+        && follows_primary
+        && is_standby
+        && view.server.replayed < seen.primary_end
+    {
+        return Err("it has not replayed the primary's restart yet".to_owned());
+    }
+    Ok(())
+}
+
+/// Whether the other voters have noticed that this primary writes again. The leader stops waiting for it when its
+/// step is done, and would replace it on reports from the time of the restart.
+fn is_seen_writing(view: &MemberView, state: &GroupState) -> bool {
+    let reports: Vec<PrimaryHealth> = state
+        .voters()
+        .filter(|member| member.id.node != view.me && view.is_up(member.id.node))
+        .filter_map(|member| view.peers.get(&member.id.node))
+        .map(|peer| peer.status.primary_health)
+        .collect();
+    reports.len() + 1 >= state.majority() && reports.iter().all(|health| *health == PrimaryHealth::Writing)
+}
+
+/// Whether this member does its part again after a restart.
+fn is_back(view: &MemberView, state: &GroupState) -> bool {
+    let (Some(primary), Some(rule)) = (state.confirmed(), state.coverage.last()) else {
+        return false;
+    };
+    if primary == view.me {
+        let streams = |node: &NodeId| view.server.standbys.iter().any(|standby| standby.node == *node);
+        return view.fence.opened.is_some()
+            && rule.standbys.iter().all(streams)
+            && is_seen_writing(view, state);
+    }
+    let is_witness = state
+        .members
+        .get(&view.me)
+        .is_some_and(|member| member.kind == MemberKind::Witness);
+    let is_able = belongs_in(state, rule, view.me);
+    let follows = view.condition() == Condition::Attached && view.server.streams && !view.server.incomplete;
+    // A delayed standby streams only when it has replayed the WAL that it has.
+    let works =
+        is_witness || state.is_delayed(view.me) || follows && (!is_able || rule.standbys.contains(&view.me));
+    works
+        && (view.primary_health() == PrimaryHealth::Writing || state.voters().count() == 1)
+        && view.is_up(primary)
+}
+
+/// The plan after this member has started with its old data instead of a new base backup. If the primary was lost
+/// meanwhile, the failover may have needed this member's WAL, and the step is repeated under the new primary.
+fn after_failed_clone(view: &MemberView, state: &GroupState, plan: &RestartPlan) -> Option<RestartPlan> {
+    let primary = state.confirmed()?;
+    if primary == view.me {
+        return Some(plan.with(StepState::Failed, "it has become the primary, with its old data"));
+    }
+    if state.epoch.number != plan.epoch {
+        return Some(RestartPlan {
+            epoch: state.epoch.number,
+            ..plan.with(StepState::Waiting, "")
+        });
+    }
+    let detail = "the base backup failed, and the old data is unchanged; see its ha.events";
+    let primary_works = view.is_up(primary) && view.primary_health() == PrimaryHealth::Writing;
+    primary_works.then(|| plan.with(StepState::Failed, detail))
+}
+
+/// This member's next action for the plan.
+pub fn restart_action(view: &MemberView, facts: &RestartFacts) -> Option<RestartAction> {
+    let (seen, state) = (view.restart?, view.state.as_ref()?);
+    let plan = state.restart_plan()?;
+    let step = plan.current()?;
+    let age = view.now.since(seen.since);
+    let update = |state, detail: &str| Some(RestartAction::Update(plan.with(state, detail)));
+    // A base backup moves on to the new primary.
+    let is_cloning = plan.reinit && step.state == StepState::Restarting;
+    let problem = match step.state {
+        _ if state.epoch.number != plan.epoch && !is_cloning => {
+            Some("the primary changed meanwhile".to_owned())
         }
-        let all = state
-            .members
-            .keys()
-            .copied()
-            .filter(|other| *other != node)
-            .collect();
-        let mut others = desired(state, primary, &all).standbys;
-        others.retain(|other| *other != node);
-        let streams = |other: &NodeId| {
-            let has_stream = self.peers.get(other).is_some_and(|peer| peer.status.streams);
-            self.is_up(*other) && has_stream && self.stall(*other).is_none()
-        };
-        let (streaming, idle): (Vec<NodeId>, Vec<NodeId>) = others.into_iter().partition(streams);
-        let is_named = state.coverage.iter().any(|rule| rule.standbys.contains(&node));
-        if is_named && streaming.len() < state.settings.sync_count as usize {
-            if !idle.is_empty() {
-                return Err(format!(
-                    "commits need it as long as {} does not stream",
-                    member_names(state, &idle)
-                ));
+        _ if !state.members.contains_key(&step.node) => Some("it is no longer a member".to_owned()),
+        StepState::Restarting => (age > RETURN_TIMEOUT && !plan.reinit)
+            .then(|| "it did not return in time; see its server log".to_owned()),
+        _ if age <= WAIT_TIMEOUT => None,
+        _ if step.detail.is_empty() => Some("it did not begin to restart in time".to_owned()),
+        _ => Some(format!("it could not stop in time: {}", step.detail)),
+    };
+    if let Some(problem) = problem {
+        return update(StepState::Failed, &problem).filter(|_| view.leading);
+    }
+    if step.node != view.me {
+        return None;
+    }
+    if step.state == StepState::Restarting {
+        return match &facts.stop_error {
+            Some(error) => update(StepState::Failed, error),
+            None if step.run == facts.run => Some(RestartAction::Stop),
+            None if plan.reinit && step.data == facts.data => {
+                after_failed_clone(view, state, &plan).map(RestartAction::Update)
             }
-            if reinit && state.settings.sync_strict {
-                return Err(
-                    "under sync_strict, commits would wait until its base backup is complete".to_owned(),
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that the primary would stop, and would then get back the standbys that commits wait for.
-    fn can_spare_primary(&self, state: &GroupState, primary: NodeId) -> Result<(), String> {
-        let Some(view) = self.failover_view() else {
-            return Ok(());
+            None => update(StepState::Done, "").filter(|_| is_back(view, state)),
         };
-        let reason = |node: NodeId| view.handicap(node).unwrap_or_default();
-        if view.has_stalled_process(primary) {
-            return Err(format!(
-                "the primary's shutdown would not finish, because {}",
-                reason(primary)
-            ));
-        }
-        let is_stalled = |node: NodeId| view.has_stalled_process(node) || self.stall(node).is_some();
-        let rule = state
-            .coverage
-            .last()
-            .filter(|rule| !rule.satisfied_by(|node| !is_stalled(node)));
-        match rule.and_then(|rule| rule.standbys.iter().find(|node| is_stalled(**node))) {
-            Some(node) => Err(format!(
-                "commits would wait for {}, but {}",
-                member_names(state, &[*node]),
-                reason(*node)
-            )),
-            None => Ok(()),
-        }
     }
-
-    /// Checks that this member can stop now.
-    fn can_stop(&self, state: &GroupState, plan: &RestartPlan, seen: SeenStep) -> Result<(), String> {
-        self.can_spare(self.me, plan.reinit)?;
-        if state.coverage.len() > 1 {
-            return Err("the sync set is changing".to_owned());
+    match (can_stop(view, state, &plan, seen), step.state, &facts.prepared) {
+        (Err(why), StepState::Waiting, _) if why == step.detail || age < PUBLISH_AFTER => None,
+        (Err(why), ..) => update(StepState::Waiting, &why),
+        (_, StepState::Waiting, None) => Some(RestartAction::Prepare),
+        (_, StepState::Waiting, Some(Err(error))) => update(StepState::Failed, error),
+        (_, StepState::Waiting, Some(Ok(()))) => update(StepState::Draining, ""),
+        _ if facts.drained && age >= RESPONSE_GRACE => {
+            Some(RestartAction::Update(plan.restarting(facts.run, facts.data)))
         }
-        // Recovery requires the primary's old limits until it has replayed their change.
-        let follows_primary = plan
-            .steps
-            .iter()
-            .any(|step| Some(step.node) == state.primary() && step.state == StepState::Done);
-        let is_standby = self.condition() == Condition::Attached && !state.is_delayed(self.me);
-        if seen.key.2 == StepState::Waiting
-            && follows_primary
-            && is_standby
-            && self.server.replayed < seen.primary_end
-        {
-            return Err("it has not replayed the primary's restart yet".to_owned());
-        }
-        Ok(())
-    }
-
-    /// Whether the other voters have noticed that this primary writes again. The leader stops waiting for it when its
-    /// step is done, and would replace it on reports from the time of the restart.
-    fn is_seen_writing(&self, state: &GroupState) -> bool {
-        let reports: Vec<PrimaryHealth> = state
-            .voters()
-            .filter(|member| member.id.node != self.me && self.is_up(member.id.node))
-            .filter_map(|member| self.peers.get(&member.id.node))
-            .map(|peer| peer.status.primary_health)
-            .collect();
-        reports.len() + 1 >= state.majority()
-            && reports.iter().all(|health| *health == PrimaryHealth::Writing)
-    }
-
-    /// Whether this member does its part again after a restart.
-    fn is_back(&self, state: &GroupState) -> bool {
-        let (Some(primary), Some(rule)) = (state.confirmed(), state.coverage.last()) else {
-            return false;
-        };
-        if primary == self.me {
-            let streams = |node: &NodeId| self.server.standbys.iter().any(|standby| standby.node == *node);
-            return self.fence.opened.is_some()
-                && rule.standbys.iter().all(streams)
-                && self.is_seen_writing(state);
-        }
-        let is_witness = state
-            .members
-            .get(&self.me)
-            .is_some_and(|member| member.kind == MemberKind::Witness);
-        let is_able = belongs_in(state, rule, self.me);
-        let follows =
-            self.condition() == Condition::Attached && self.server.streams && !self.server.incomplete;
-        // A delayed standby streams only when it has replayed the WAL that it has.
-        let works = is_witness
-            || state.is_delayed(self.me)
-            || follows && (!is_able || rule.standbys.contains(&self.me));
-        works
-            && (self.primary_health() == PrimaryHealth::Writing || state.voters().count() == 1)
-            && self.is_up(primary)
-    }
-
-    /// The plan after this member has started with its old data instead of a new base backup. If the primary was lost
-    /// meanwhile, the failover may have needed this member's WAL, and the step is repeated under the new primary.
-    fn after_failed_clone(&self, state: &GroupState, plan: &RestartPlan) -> Option<RestartPlan> {
-        let primary = state.confirmed()?;
-        if primary == self.me {
-            return Some(plan.with(StepState::Failed, "it has become the primary, with its old data"));
-        }
-        if state.epoch.number != plan.epoch {
-            return Some(RestartPlan {
-                epoch: state.epoch.number,
-                ..plan.with(StepState::Waiting, "")
-            });
-        }
-        let detail = "the base backup failed, and the old data is unchanged; see its ha.events";
-        let primary_works = self.is_up(primary) && self.primary_health() == PrimaryHealth::Writing;
-        primary_works.then(|| plan.with(StepState::Failed, detail))
-    }
-
-    /// This member's next action for the plan.
-    pub fn restart_action(&self, facts: &RestartFacts) -> Option<RestartAction> {
-        let (seen, state) = (self.restart?, self.state.as_ref()?);
-        let plan = state.restart_plan()?;
-        let step = plan.current()?;
-        let age = self.now.since(seen.since);
-        let update = |state, detail: &str| Some(RestartAction::Update(plan.with(state, detail)));
-        // A base backup moves on to the new primary.
-        let is_cloning = plan.reinit && step.state == StepState::Restarting;
-        let problem = match step.state {
-            _ if state.epoch.number != plan.epoch && !is_cloning => {
-                Some("the primary changed meanwhile".to_owned())
-            }
-            _ if !state.members.contains_key(&step.node) => Some("it is no longer a member".to_owned()),
-            StepState::Restarting => (age > RETURN_TIMEOUT && !plan.reinit)
-                .then(|| "it did not return in time; see its server log".to_owned()),
-            _ if age <= WAIT_TIMEOUT => None,
-            _ if step.detail.is_empty() => Some("it did not begin to restart in time".to_owned()),
-            _ => Some(format!("it could not stop in time: {}", step.detail)),
-        };
-        if let Some(problem) = problem {
-            return update(StepState::Failed, &problem).filter(|_| self.leading);
-        }
-        if step.node != self.me {
-            return None;
-        }
-        if step.state == StepState::Restarting {
-            return match &facts.stop_error {
-                Some(error) => update(StepState::Failed, error),
-                None if step.run == facts.run => Some(RestartAction::Stop),
-                None if plan.reinit && step.data == facts.data => {
-                    self.after_failed_clone(state, &plan).map(RestartAction::Update)
-                }
-                None => update(StepState::Done, "").filter(|_| self.is_back(state)),
-            };
-        }
-        match (self.can_stop(state, &plan, seen), step.state, &facts.prepared) {
-            (Err(why), StepState::Waiting, _) if why == step.detail || age < PUBLISH_AFTER => None,
-            (Err(why), ..) => update(StepState::Waiting, &why),
-            (_, StepState::Waiting, None) => Some(RestartAction::Prepare),
-            (_, StepState::Waiting, Some(Err(error))) => update(StepState::Failed, error),
-            (_, StepState::Waiting, Some(Ok(()))) => update(StepState::Draining, ""),
-            _ if facts.drained && age >= RESPONSE_GRACE => {
-                Some(RestartAction::Update(plan.restarting(facts.run, facts.data)))
-            }
-            _ => Some(RestartAction::Drain),
-        }
+        _ => Some(RestartAction::Drain),
     }
 }
 

@@ -8,7 +8,7 @@
 use pg_ha_model::Millis;
 use pg_ha_model::group::{GroupState, Member, MemberKind, PrimaryState, WalEnd};
 
-use crate::leader::STATUS_HEARTBEATS;
+use crate::health::STATUS_HEARTBEATS;
 use crate::message::ServerRole;
 use crate::outbox::Outbox;
 use crate::state_table::Condition;
@@ -47,7 +47,7 @@ impl DataCheck {
             .members
             .values()
             .filter(|member| member.id.node != view.me)
-            .filter_map(|member| Some((member, view.reported_end(member)?)))
+            .filter_map(|member| Some((member, reported_end(view, member)?)))
             .find(|(_, end)| end.timeline == own.timeline && end.lsn > own.lsn.max(view.server.segment));
         let heard = match *self {
             DataCheck::Unchecked | DataCheck::InProgress(_) => self.await_positions(view, state),
@@ -95,7 +95,7 @@ impl DataCheck {
             .voters()
             .filter(is_other)
             .filter(|member| member.kind == MemberKind::Data)
-            .all(|member| view.reported_end(member).is_some());
+            .all(|member| reported_end(view, member).is_some());
         if all || view.now.since(since) >= Millis(view.heartbeat().0 * STATUS_HEARTBEATS) {
             DataCheck::Passed
         } else {
@@ -104,62 +104,27 @@ impl DataCheck {
     }
 }
 
-impl MemberView {
-    /// The end of a member's WAL according to its last status, if that is reliable.
-    fn reported_end(&self, member: &Member) -> Option<WalEnd> {
-        self.peers.get(&member.id.node)?.status.end
-    }
+/// The end of a member's WAL according to its last status, if that is reliable.
+fn reported_end(view: &MemberView, member: &Member) -> Option<WalEnd> {
+    view.peers.get(&member.id.node)?.status.end
+}
 
-    /// Whether this is the only member, or is being promoted by force and no other has returned yet.
-    fn is_alone(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| {
-            let mut others = state.members.keys().filter(|node| **node != self.me);
-            others.all(|node| state.readmission(*node).is_some())
-                && (state.members.len() < 2 || state.founder.node == self.me)
-        })
-    }
-
-    /// Whether positions of this standby prove anything.
-    pub(crate) fn is_comparable(&self) -> bool {
-        if self.is_alone() || self.server.role == ServerRole::Primary {
-            return true;
+/// Whether a server that started incomplete has caught up. Everything that it can have acknowledged was flushed on
+/// the primary before the primary first announced its position.
+pub fn is_complete(view: &MemberView) -> bool {
+    let own = view.server.end;
+    match view.server.role {
+        // The group has confirmed it as it is.
+        ServerRole::Primary => view.fence.opened.is_some(),
+        ServerRole::Standby => {
+            view.is_comparable()
+                && view.first_primary_end.is_some_and(|known| {
+                    known.lsn.is_valid()
+                        && (own.timeline, own.lsn) >= (known.timeline, known.lsn)
+                        && own.timeline == view.primary_end.timeline
+                })
         }
-        // Another primary may still have the WAL that this one has removed.
-        let confirmed_primary = self.state.as_ref().and_then(GroupState::confirmed);
-        let is_stuck = self
-            .server
-            .wal_gone
-            .is_some_and(|from| confirmed_primary.is_none_or(|now| now == from));
-        self.server.comparable && !is_stuck
-    }
-
-    /// Where this server's WAL ends, if it has everything up to there that it has ever acknowledged.
-    pub(crate) fn reliable_end(&self) -> Option<WalEnd> {
-        let counts = match self.server.role {
-            ServerRole::Primary => true,
-            ServerRole::Standby => self.is_comparable() && (!self.server.incomplete || self.is_alone()),
-            _ => false,
-        };
-        counts.then_some(self.server.end)
-    }
-
-    /// Whether a server that started incomplete has caught up. Everything that it can have acknowledged was flushed on
-    /// the primary before the primary first announced its position.
-    pub fn is_complete(&self) -> bool {
-        let own = self.server.end;
-        match self.server.role {
-            // The group has confirmed it as it is.
-            ServerRole::Primary => self.fence.opened.is_some(),
-            ServerRole::Standby => {
-                self.is_comparable()
-                    && self.first_primary_end.is_some_and(|known| {
-                        known.lsn.is_valid()
-                            && (own.timeline, own.lsn) >= (known.timeline, known.lsn)
-                            && own.timeline == self.primary_end.timeline
-                    })
-            }
-            _ => false,
-        }
+        _ => false,
     }
 }
 

@@ -8,6 +8,7 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 use crate::blocked_port::BLOCKED_PORT;
 use crate::candidate::{FailoverView, member_names};
 use crate::message::ServerRole;
+use crate::readiness::region_obstacle;
 use crate::state_table::Condition;
 use crate::sync_set::desired;
 use crate::view::MemberView;
@@ -56,174 +57,198 @@ pub enum SwitchoverStart {
     NoTarget(String),
 }
 
-impl MemberView {
-    /// Whether a switchover may begin, after a local session has waited for `waited`.
-    pub fn switchover_start(&self, target: Option<NodeId>, waited: Millis) -> SwitchoverStart {
-        let timeout = match self.server.role {
-            ServerRole::Standby => TIMEOUT_ON_STANDBY,
-            _ => SLOT_COPIES_TIMEOUT,
-        };
-        self.failover_view()
-            .map_or(SwitchoverStart::Later, |view| view.start(target, waited, timeout))
-    }
+/// Whether a switchover may begin, after a local session has waited for `waited`.
+pub fn switchover_start(view: &MemberView, target: Option<NodeId>, waited: Millis) -> SwitchoverStart {
+    let timeout = match view.server.role {
+        ServerRole::Standby => TIMEOUT_ON_STANDBY,
+        _ => SLOT_COPIES_TIMEOUT,
+    };
+    view.failover_view().map_or(SwitchoverStart::Later, |failover| {
+        check_start(&failover, target, waited, timeout)
+    })
+}
 
-    /// Why a switchover that had begun was canceled, as far as this member can tell.
-    pub fn why_switchover_failed(&self, target: Option<NodeId>) -> String {
-        let Some(view) = self.failover_view() else {
-            return String::new();
-        };
-        match view.start(target, ABSENCE_TIMEOUT, SLOT_COPIES_TIMEOUT) {
-            SwitchoverStart::NoTarget(why) => why,
-            _ => format!(
-                "the WAL replay of {} did not catch up with the primary in time",
-                member_names(view.state, &view.successors(target))
-            ),
-        }
-    }
-
-    /// Whether a switchover is waiting for this standby's replay.
-    pub fn is_awaited_by_switchover(&self) -> bool {
-        self.failover_view().is_some_and(|view| {
-            let switchover = view.state.switchover;
-            switchover.is_some_and(|switchover| view.successors(switchover.target).first() == Some(&self.me))
-        })
+/// Why a switchover that had begun was canceled, as far as this member can tell.
+pub fn why_switchover_failed(view: &MemberView, target: Option<NodeId>) -> String {
+    let Some(failover) = view.failover_view() else {
+        return String::new();
+    };
+    match check_start(&failover, target, ABSENCE_TIMEOUT, SLOT_COPIES_TIMEOUT) {
+        SwitchoverStart::NoTarget(why) => why,
+        _ => format!(
+            "the WAL replay of {} did not catch up with the primary in time",
+            member_names(failover.state, &successors(&failover, target))
+        ),
     }
 }
 
-impl FailoverView<'_> {
-    /// Whether a switchover to `target`, or to the best candidate, may begin after `waited`. It is not urgent enough to
-    /// break the consumers of logical slots.
-    pub(crate) fn start(&self, target: Option<NodeId>, waited: Millis, timeout: Millis) -> SwitchoverStart {
-        let primary = self.state.primary();
-        if let Some(target) = target.filter(|target| Some(*target) == primary) {
-            return SwitchoverStart::NoTarget(format!(
-                "{} is already the primary",
-                member_names(self.state, &[target])
-            ));
-        }
-        if let Some(target) = target.filter(|target| self.state.is_delayed(*target)) {
-            return SwitchoverStart::NoTarget(format!(
-                "{} is a delayed standby; reset its recovery_min_apply_delay first",
-                member_names(self.state, &[target])
-            ));
-        }
-        let able = self.able(target);
-        if able.is_empty() {
-            return SwitchoverStart::NoTarget(match target {
-                Some(target) => format!("{} cannot be primary", member_names(self.state, &[target])),
-                None => "no other member is eligible to become primary".to_owned(),
-            });
-        }
-        let remote = target.filter(|target| self.state.is_remote(*target));
-        if !primary.is_some_and(|primary| self.works(primary)) {
-            return match remote {
-                // This is a failover, which does not wait.
-                None => SwitchoverStart::Now,
-                Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
-                Some(_) => SwitchoverStart::NoTarget(
-                    "a switch of regions needs a working primary. If the primary's region is lost for good, call \
-                     ha.promote(force => true) on the member that should become primary; that can lose commits"
-                        .to_owned(),
-                ),
-            };
-        }
-        if let Some(why) = primary.and_then(|primary| self.cannot_leave(primary)) {
-            return SwitchoverStart::NoTarget(why);
-        }
-        let present = self.successors(target);
-        if present.is_empty() {
-            let obstacle = able.iter().find_map(|node| Some((*node, self.obstacle(*node)?)));
-            return match obstacle {
-                _ if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
-                Some((node, why)) => SwitchoverStart::NoTarget(format!(
-                    "{} cannot take over: {why}",
-                    member_names(self.state, &[node])
-                )),
-                None => {
-                    SwitchoverStart::NoTarget(format!("no response from {}", member_names(self.state, &able)))
-                }
-            };
-        }
-        if present.iter().any(|node| self.has_slot_copies(*node)) {
-            // Once the switch has begun, the region's standbys change their streams.
-            let planned = remote.filter(|_| self.state.switch_target().is_none());
-            match planned.and_then(|target| self.switch_obstacle(target)) {
-                None => SwitchoverStart::Now,
-                Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
-                Some(why) => SwitchoverStart::NoTarget(why),
-            }
-        } else if waited < timeout {
-            SwitchoverStart::Later
-        } else {
-            SwitchoverStart::NoSlotCopies(format!(
-                "{} lacks copies of the primary's logical slots, so their consumers could not continue",
-                member_names(self.state, &present)
-            ))
-        }
-    }
+/// Whether a switchover is waiting for this standby's replay.
+pub fn is_awaited_by_switchover(view: &MemberView) -> bool {
+    view.failover_view().is_some_and(|failover| {
+        let switchover = failover.state.switchover;
+        switchover
+            .is_some_and(|switchover| successors(&failover, switchover.target).first() == Some(&view.me))
+    })
+}
 
-    /// The members that the group's settings allow as the target.
-    fn able(&self, target: Option<NodeId>) -> Vec<NodeId> {
-        // A switch of regions gives a remote standby its vote.
-        let votes = |member: &Member| {
-            member.data_voter() || member.kind == MemberKind::Data && self.state.is_remote(member.id.node)
+/// Whether a switchover to `target`, or to the best candidate, may begin after `waited`. It is not urgent enough to
+/// break the consumers of logical slots.
+pub(crate) fn check_start(
+    failover: &FailoverView<'_>,
+    target: Option<NodeId>,
+    waited: Millis,
+    timeout: Millis,
+) -> SwitchoverStart {
+    let primary = failover.state.primary();
+    if let Some(target) = target.filter(|target| Some(*target) == primary) {
+        return SwitchoverStart::NoTarget(format!(
+            "{} is already the primary",
+            member_names(failover.state, &[target])
+        ));
+    }
+    if let Some(target) = target.filter(|target| failover.state.is_delayed(*target)) {
+        return SwitchoverStart::NoTarget(format!(
+            "{} is a delayed standby; reset its recovery_min_apply_delay first",
+            member_names(failover.state, &[target])
+        ));
+    }
+    let able = able(failover, target);
+    if able.is_empty() {
+        return SwitchoverStart::NoTarget(match target {
+            Some(target) => format!("{} cannot be primary", member_names(failover.state, &[target])),
+            None => "no other member is eligible to become primary".to_owned(),
+        });
+    }
+    let remote = target.filter(|target| failover.state.is_remote(*target));
+    if !primary.is_some_and(|primary| works(failover, primary)) {
+        return match remote {
+            // This is a failover, which does not wait.
+            None => SwitchoverStart::Now,
+            Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
+            Some(_) => SwitchoverStart::NoTarget(
+                "a switch of regions needs a working primary. If the primary's region is lost for good, call \
+                 ha.promote(force => true) on the member that should become primary; that can lose commits"
+                    .to_owned(),
+            ),
         };
-        self.state
-            .members
-            .values()
-            .filter(|member| votes(member) && self.state.primary() != Some(member.id.node))
-            .filter(|member| {
-                target.map_or_else(
-                    || self.state.is_electable(member),
-                    |target| target == member.id.node,
-                )
-            })
-            .map(|member| member.id.node)
-            .collect()
     }
-
-    /// Those of them that could take over now, and that the group prefers.
-    pub(crate) fn successors(&self, target: Option<NodeId>) -> Vec<NodeId> {
-        let preference = |node: &NodeId| self.state.members.get(node).map(|member| self.preference(member));
-        let mut fit = self.able(target);
-        fit.retain(|node| self.is_fresh(*node) && self.obstacle(*node).is_none());
-        let best = fit.iter().filter_map(preference).min();
-        fit.retain(|node| preference(node) == best);
-        fit
+    if let Some(why) = primary.and_then(|primary| cannot_leave(failover, primary)) {
+        return SwitchoverStart::NoTarget(why);
     }
-
-    /// Why a member that answers could not take over.
-    fn obstacle(&self, node: NodeId) -> Option<String> {
-        let status = &self.peers.get(&node).filter(|_| self.is_fresh(node))?.status;
-        let other = match status.end {
-            None => Some("it is starting or being rebuilt, and has not caught up with the primary"),
-            Some(_) => self.ports.is_failing(node).then_some(BLOCKED_PORT),
+    let present = successors(failover, target);
+    if present.is_empty() {
+        let obstacle = able
+            .iter()
+            .find_map(|node| Some((*node, obstacle(failover, *node)?)));
+        return match obstacle {
+            _ if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
+            Some((node, why)) => SwitchoverStart::NoTarget(format!(
+                "{} cannot take over: {why}",
+                member_names(failover.state, &[node])
+            )),
+            None => SwitchoverStart::NoTarget(format!(
+                "no response from {}",
+                member_names(failover.state, &able)
+            )),
         };
-        self.handicap(node).or(other.map(str::to_owned))
     }
+    if present.iter().any(|node| failover.has_slot_copies(*node)) {
+        // Once the switch has begun, the region's standbys change their streams.
+        let planned = remote.filter(|_| failover.state.switch_target().is_none());
+        match planned.and_then(|target| switch_obstacle(failover, target)) {
+            None => SwitchoverStart::Now,
+            Some(_) if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
+            Some(why) => SwitchoverStart::NoTarget(why),
+        }
+    } else if waited < timeout {
+        SwitchoverStart::Later
+    } else {
+        SwitchoverStart::NoSlotCopies(format!(
+            "{} lacks copies of the primary's logical slots, so their consumers could not continue",
+            member_names(failover.state, &present)
+        ))
+    }
+}
 
-    /// Why this primary cannot be replaced: its shutdown would hang, and the others need its vote, its report, or its
-    /// return as a standby.
-    pub(crate) fn cannot_leave(&self, primary: NodeId) -> Option<String> {
-        let found = self.impairments.get(&primary).filter(|found| found.stalled)?;
-        let settings = &self.state.settings;
-        let mut others = desired(self.state, primary, &self.peers.keys().copied().collect()).standbys;
-        others.retain(|node| self.is_fresh(*node) && self.obstacle(*node).is_none());
-        // One of them becomes the primary.
-        let is_strict = settings.sync_strict && settings.sync_policy != SyncPolicy::Async;
-        let is_needed = is_strict && others.len() <= settings.sync_count as usize;
-        (is_needed || self.could_fail_over(primary).is_err()).then(|| {
-            format!(
-                "the other members cannot go on unless the primary restarts, and {}",
-                found.reason
+/// Why a switch to this member's region cannot begin.
+fn switch_obstacle(failover: &FailoverView<'_>, target: NodeId) -> Option<String> {
+    let region = failover.state.region_of(target)?;
+    let why = region_obstacle(failover, region)?;
+    Some(format!("region \"{region}\" is not ready: {why}"))
+}
+
+/// The members that the group's settings allow as the target.
+fn able(failover: &FailoverView<'_>, target: Option<NodeId>) -> Vec<NodeId> {
+    // A switch of regions gives a remote standby its vote.
+    let votes = |member: &Member| {
+        member.data_voter() || member.kind == MemberKind::Data && failover.state.is_remote(member.id.node)
+    };
+    failover
+        .state
+        .members
+        .values()
+        .filter(|member| votes(member) && failover.state.primary() != Some(member.id.node))
+        .filter(|member| {
+            target.map_or_else(
+                || failover.state.is_electable(member),
+                |target| target == member.id.node,
             )
         })
-    }
+        .map(|member| member.id.node)
+        .collect()
+}
 
-    fn works(&self, primary: NodeId) -> bool {
-        let heard = self.peers.get(&primary);
-        self.is_fresh(primary) && heard.is_some_and(|heard| heard.status.condition == Condition::Primary)
-    }
+/// Those of them that could take over now, and that the group prefers.
+pub(crate) fn successors(failover: &FailoverView<'_>, target: Option<NodeId>) -> Vec<NodeId> {
+    let preference = |node: &NodeId| {
+        failover
+            .state
+            .members
+            .get(node)
+            .map(|member| failover.preference(member))
+    };
+    let mut fit = able(failover, target);
+    fit.retain(|node| failover.is_fresh(*node) && obstacle(failover, *node).is_none());
+    let best = fit.iter().filter_map(preference).min();
+    fit.retain(|node| preference(node) == best);
+    fit
+}
+
+/// Why a member that answers could not take over.
+fn obstacle(failover: &FailoverView<'_>, node: NodeId) -> Option<String> {
+    let status = &failover
+        .peers
+        .get(&node)
+        .filter(|_| failover.is_fresh(node))?
+        .status;
+    let other = match status.end {
+        None => Some("it is starting or being rebuilt, and has not caught up with the primary"),
+        Some(_) => failover.ports.is_failing(node).then_some(BLOCKED_PORT),
+    };
+    failover.handicap(node).or(other.map(str::to_owned))
+}
+
+/// Why this primary cannot be replaced: its shutdown would hang, and the others need its vote, its report, or its
+/// return as a standby.
+pub(crate) fn cannot_leave(failover: &FailoverView<'_>, primary: NodeId) -> Option<String> {
+    let found = failover.impairments.get(&primary).filter(|found| found.stalled)?;
+    let settings = &failover.state.settings;
+    let mut others = desired(failover.state, primary, &failover.peers.keys().copied().collect()).standbys;
+    others.retain(|node| failover.is_fresh(*node) && obstacle(failover, *node).is_none());
+    // One of them becomes the primary.
+    let is_strict = settings.sync_strict && settings.sync_policy != SyncPolicy::Async;
+    let is_needed = is_strict && others.len() <= settings.sync_count as usize;
+    (is_needed || failover.could_fail_over(primary).is_err()).then(|| {
+        format!(
+            "the other members cannot go on unless the primary restarts, and {}",
+            found.reason
+        )
+    })
+}
+
+fn works(failover: &FailoverView<'_>, primary: NodeId) -> bool {
+    let heard = failover.peers.get(&primary);
+    failover.is_fresh(primary) && heard.is_some_and(|heard| heard.status.condition == Condition::Primary)
 }
 
 #[cfg(test)]
@@ -244,7 +269,7 @@ mod tests {
             };
             let without: Vec<NodeId> = without.iter().copied().map(node).collect();
             with_view(&group, primary_state, &without, |view| {
-                view.start(target.map(node), Millis(waited), SLOT_COPIES_TIMEOUT)
+                check_start(view, target.map(node), Millis(waited), SLOT_COPIES_TIMEOUT)
             })
         };
         let start = |target, without: &[u32], waited| start_under(1, target, without, waited);
@@ -282,7 +307,7 @@ mod tests {
                 ..*view
             };
             let start = |target: Option<u32>, waited| {
-                view.start(target.map(node), Millis(waited), SLOT_COPIES_TIMEOUT)
+                check_start(&view, target.map(node), Millis(waited), SLOT_COPIES_TIMEOUT)
             };
             assert_eq!(start(None, 0), SwitchoverStart::Now);
             assert_eq!(start(Some(3), 0), SwitchoverStart::Later);

@@ -8,15 +8,16 @@ pub(crate) mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_model::group::{FailoverScope, GroupState, WalEnd};
+use pg_ha_model::group::{GroupState, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::candidate::member_names;
-use crate::controller::Controller;
+
 use crate::event::Action;
+use crate::force_promote::needs_force;
 use crate::health::PrimaryHealth;
 use crate::lease::with_margin;
-use crate::message::{Message, ServerRole, Upstream};
+use crate::message::{Message, ServerRole};
 use crate::outbox::Outbox;
 use crate::rejoin::is_in_history;
 use crate::state_table::TargetAction;
@@ -127,11 +128,10 @@ pub struct TakeoverPlan {
     pub refusals: Vec<Refusal>,
 }
 
-impl Controller {
+impl Takeover {
     /// Begins a claim, unless there is one.
-    pub fn begin_takeover(&mut self) {
-        let view = &mut self.view;
-        view.takeover.claim.get_or_insert_with(|| Claim {
+    pub(crate) fn begin(&mut self, view: &MemberView) {
+        self.claim.get_or_insert_with(|| Claim {
             since: view.now,
             progress: (view.server.end, view.server.replayed, view.now),
             ..Claim::default()
@@ -139,33 +139,29 @@ impl Controller {
     }
 
     /// Withdraws the claim.
-    pub fn end_takeover(&mut self) {
-        self.view.takeover.claim = None;
+    pub(crate) fn end(&mut self) {
+        self.claim = None;
     }
-}
-
-impl MemberView {
-    /// Whether a forced promotion takes over for a whole region.
-    pub fn takes_over_by_region(&self) -> bool {
-        let scope = self.state.as_ref().map(GroupState::failover_scope);
-        scope == Some(FailoverScope::Region)
-    }
-
     /// The dry run of a takeover by this member.
-    pub fn takeover_plan(&self) -> TakeoverPlan {
-        let reachable: Vec<NodeId> = self.reachable().collect();
+    pub(crate) fn plan(&self, view: &MemberView) -> TakeoverPlan {
+        let reachable: Vec<NodeId> = view.reachable().collect();
         let statuses = || {
             let nodes = reachable.iter();
-            nodes.filter_map(|node| Some((*node, &self.peers.get(node)?.status)))
+            nodes.filter_map(|node| Some((*node, &view.peers.get(node)?.status)))
         };
-        let source = self.most_advanced(statuses().filter_map(|(node, status)| Some((node, status.end?))));
-        let own = self.objection(self.me).map(|why| Refusal::Objects(self.me, why));
+        let source = most_advanced(
+            view,
+            statuses().filter_map(|(node, status)| Some((node, status.end?))),
+        );
+        let own = self
+            .objection(view, view.me)
+            .map(|why| Refusal::Objects(view.me, why));
         let others = statuses()
             .filter(|(_, status)| status.primary_health == PrimaryHealth::Writing)
             .map(|(node, _)| Refusal::Objects(node, Objection::HearsPrimary));
         let refusals = own.into_iter().chain(others).take(1);
-        let is_ready = matches!(self.server.role, ServerRole::Standby | ServerRole::Primary);
-        let unfetchable = source.filter(|source| is_ready && !self.can_fetch(*source));
+        let is_ready = matches!(view.server.role, ServerRole::Standby | ServerRole::Primary);
+        let unfetchable = source.filter(|source| is_ready && !can_fetch(view, *source));
         TakeoverPlan {
             refusals: refusals
                 .chain((!is_ready).then_some(Refusal::ServerNotReady))
@@ -177,35 +173,39 @@ impl MemberView {
     }
 
     /// How far this member's claim has come. None without a claim.
-    pub fn takeover_progress(&self) -> Option<TakeoverProgress> {
-        let claim = self.takeover.claim.as_ref()?;
-        Some(match self.check_claim(claim) {
+    pub(crate) fn progress(&self, view: &MemberView) -> Option<TakeoverProgress> {
+        let claim = self.claim.as_ref()?;
+        Some(match self.check_claim(view, claim) {
             Ok(true) => TakeoverProgress::Ready,
             Ok(false) => TakeoverProgress::Waiting,
             Err(refusal) => TakeoverProgress::Refused(refusal),
         })
     }
 
-    fn check_claim(&self, claim: &Claim) -> Result<bool, Refusal> {
-        if let Some(objection) = claim.yielded_to.map(Objection::Rival).or(self.objection(self.me)) {
-            return Err(Refusal::Objects(self.me, objection));
+    fn check_claim(&self, view: &MemberView, claim: &Claim) -> Result<bool, Refusal> {
+        if let Some(objection) = claim
+            .yielded_to
+            .map(Objection::Rival)
+            .or(self.objection(view, view.me))
+        {
+            return Err(Refusal::Objects(view.me, objection));
         }
-        let is_late = self.now.since(claim.since) > PATIENCE;
+        let is_late = view.now.since(claim.since) > PATIENCE;
         let mut is_complete = true;
         // An objection stays when its member falls silent: that may have joined a rival's generation.
         for (node, (_, answer)) in &claim.answers {
             match *answer {
                 // That one yields when it hears of this claim.
-                Answer::Objects(Objection::Rival(rival)) if rival < self.me && !is_late => {
+                Answer::Objects(Objection::Rival(rival)) if rival < view.me && !is_late => {
                     is_complete = false
                 }
                 Answer::Objects(objection) => return Err(Refusal::Objects(*node, objection)),
                 Answer::Detaching | Answer::Detached(_) => {}
             }
         }
-        for node in self.reachable() {
+        for node in view.reachable() {
             let answer = claim.answers.get(&node);
-            match answer.filter(|(sent, _)| self.now.since(*sent) < self.lease()) {
+            match answer.filter(|(sent, _)| view.now.since(*sent) < view.lease()) {
                 Some((_, Answer::Detached(_))) => {}
                 // It may be replaying for long. It keeps its WAL, and lists its commits later.
                 Some(_) => is_complete &= is_late,
@@ -213,112 +213,90 @@ impl MemberView {
                 None => is_complete = false,
             }
         }
-        if let Some(source) = self.claim_source() {
-            return match self.can_fetch(source) {
+        if let Some(source) = self.claim_source(view) {
+            return match can_fetch(view, source) {
                 true => Ok(false),
                 false => Err(Refusal::CannotFetch(source.0)),
             };
         }
-        let is_still = self.server.role == ServerRole::Primary || self.is_detached();
-        if !is_still && self.now.since(claim.progress.2) > PATIENCE {
+        let is_still = view.server.role == ServerRole::Primary || view.is_detached();
+        if !is_still && view.now.since(claim.progress.2) > PATIENCE {
             return Err(Refusal::ServerNotReady);
         }
         Ok(is_complete && is_still)
     }
 
     /// This member's own reason against a takeover by `claimant`.
-    fn objection(&self, claimant: NodeId) -> Option<Objection> {
-        let supported = self.supported().filter(|node| *node != claimant);
-        if self.hears_later_generation() {
+    fn objection(&self, view: &MemberView, claimant: NodeId) -> Option<Objection> {
+        let supported = self.supported(view).filter(|node| *node != claimant);
+        if view
+            .later_generation_at
+            .is_some_and(|at| view.now.since(at) < view.lease())
+        {
             Some(Objection::LaterGeneration)
         } else if let Some(rival) = supported {
             Some(Objection::Rival(rival))
-        } else if self.is_starting() {
+        } else if view.now.since(view.started) < view.lease() || view.awaits_other_region() {
             Some(Objection::Starting)
-        } else if self.primary_health() != PrimaryHealth::Gone && self.primary().is_some() {
+        } else if view.primary_health() != PrimaryHealth::Gone && view.primary().is_some() {
             Some(Objection::HearsPrimary)
         } else {
             // The votes of a stale generation are void.
-            (!self.removed && !self.needs_force()).then_some(Objection::HasQuorum)
+            (!view.removed && !needs_force(view)).then_some(Objection::HasQuorum)
         }
     }
 
-    pub(crate) fn lease(&self) -> Millis {
-        self.state
-            .as_ref()
-            .map_or(Millis(0), |state| state.settings.lease_duration)
-    }
-
-    /// The other members that have sent a status within one lease.
-    pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeId> {
-        let members = self.state.iter().flat_map(|state| state.members.keys().copied());
-        members.filter(|node| {
-            let peer = self.peers.get(node);
-            *node != self.me && peer.is_some_and(|peer| self.now.since(peer.at) < self.lease())
-        })
-    }
-
-    fn supported(&self) -> Option<NodeId> {
-        let (claimant, until) = self.takeover.support?;
-        (self.now < until).then_some(claimant)
-    }
-
-    pub(crate) fn is_detached(&self) -> bool {
-        self.server.role == ServerRole::Standby && self.server.upstream == Upstream::Detached
-    }
-
-    fn most_advanced(&self, ends: impl Iterator<Item = (NodeId, WalEnd)>) -> Option<(NodeId, WalEnd)> {
-        ends.filter(|(_, end)| *end > self.server.end)
-            .max_by_key(|(_, end)| *end)
-    }
-
-    fn can_fetch(&self, (source, end): (NodeId, WalEnd)) -> bool {
-        let peer = self.peers.get(&source);
-        self.server.role == ServerRole::Standby
-            && self.server.comparable
-            && peer.is_some_and(|peer| is_in_history(self.server.end, end.timeline, &peer.status.timelines))
+    fn supported(&self, view: &MemberView) -> Option<NodeId> {
+        let (claimant, until) = self.support?;
+        (view.now < until).then_some(claimant)
     }
 
     /// The supporter that has WAL which this claimant lacks.
-    fn claim_source(&self) -> Option<(NodeId, WalEnd)> {
-        let claim = self.takeover.claim.as_ref()?;
+    fn claim_source(&self, view: &MemberView) -> Option<(NodeId, WalEnd)> {
+        let claim = self.claim.as_ref()?;
         let end_of = |node: NodeId| match claim.answers.get(&node)? {
             (_, Answer::Detached(end)) if !claim.given_up.contains(&node) => Some((node, (*end)?)),
             _ => None,
         };
-        self.most_advanced(self.reachable().filter_map(end_of))
+        most_advanced(view, view.reachable().filter_map(end_of))
     }
 
     /// The member from which this claimant fetches WAL.
-    pub(crate) fn takeover_source(&self) -> Option<NodeId> {
-        let source = self.claim_source().filter(|source| self.can_fetch(*source));
+    pub(crate) fn source(&self, view: &MemberView) -> Option<NodeId> {
+        let source = self.claim_source(view).filter(|source| can_fetch(view, *source));
         source.map(|(node, _)| node)
     }
 
     /// What a standby does instead of what the log says: while it claims or supports a takeover, and after it has missed
     /// one. Its WAL must then stay as it is.
-    pub(crate) fn takeover_target(&self) -> Option<TargetAction> {
-        let takes_part = self.takeover.claim.is_some()
-            || self.supported().is_some()
-            || self.removed && self.takes_over_by_region();
-        let is_standby = matches!(self.server.role, ServerRole::Standby | ServerRole::Recovering);
-        (takes_part && is_standby).then(|| match self.takeover_source() {
+    pub(crate) fn target(&self, view: &MemberView) -> Option<TargetAction> {
+        let takes_part = self.claim.is_some()
+            || self.supported(view).is_some()
+            || view.removed && view.takes_over_by_region();
+        let is_standby = matches!(view.server.role, ServerRole::Standby | ServerRole::Recovering);
+        (takes_part && is_standby).then(|| match self.source(view) {
             Some(_) => TargetAction::Follow,
             None => TargetAction::Detach,
         })
     }
 
     /// Answers a claim, or notes an answer.
-    pub(crate) fn receive_takeover(&mut self, from: NodeId, message: TakeoverMessage, outbox: &mut Outbox) {
+    pub(crate) fn receive(
+        &mut self,
+        view: &MemberView,
+        from: NodeId,
+        message: TakeoverMessage,
+        outbox: &mut Outbox,
+    ) {
         match message {
             TakeoverMessage::Claim { sent } => {
-                let answer = self.answer_claim(from, outbox);
+                let answer = self.answer_claim(view, from, outbox);
                 let message = Message::Takeover(TakeoverMessage::Answer { sent, answer });
                 outbox.push(Action::Send { to: from, message });
             }
             TakeoverMessage::Answer { sent, answer } => {
-                if let Some(claim) = &mut self.takeover.claim
-                    && (claim.since..=self.now).contains(&sent)
+                if let Some(claim) = &mut self.claim
+                    && (claim.since..=view.now).contains(&sent)
                     && claim.answers.get(&from).is_none_or(|(last, _)| *last <= sent)
                 {
                     claim.answers.insert(from, (sent, answer));
@@ -327,41 +305,36 @@ impl MemberView {
         }
     }
 
-    fn answer_claim(&mut self, claimant: NodeId, outbox: &Outbox) -> Answer {
-        if let Some(objection) = self.objection(claimant) {
+    fn answer_claim(&mut self, view: &MemberView, claimant: NodeId, outbox: &Outbox) -> Answer {
+        if let Some(objection) = self.objection(view, claimant) {
             return Answer::Objects(objection);
         }
-        if let Some(own) = self
-            .takeover
-            .claim
-            .as_mut()
-            .filter(|own| own.yielded_to.is_none())
-        {
-            if claimant < self.me {
-                return Answer::Objects(Objection::Rival(self.me));
+        if let Some(own) = self.claim.as_mut().filter(|own| own.yielded_to.is_none()) {
+            if claimant < view.me {
+                return Answer::Objects(Objection::Rival(view.me));
             }
             own.yielded_to = Some(claimant);
         }
-        let duration = with_margin(self.lease()).saturating_add(self.heartbeat());
-        self.takeover.support = Some((claimant, self.now.saturating_add(duration)));
-        match self.server.role {
+        let duration = with_margin(view.lease()).saturating_add(view.heartbeat());
+        self.support = Some((claimant, view.now.saturating_add(duration)));
+        match view.server.role {
             ServerRole::Absent | ServerRole::Rejoining => Answer::Detached(None),
             // It has no lease, or it would have objected.
-            ServerRole::Primary => Answer::Detached(self.reliable_end()),
-            _ if self.is_detached() && !outbox.is_pending(self) => Answer::Detached(self.reliable_end()),
+            ServerRole::Primary => Answer::Detached(view.reliable_end()),
+            _ if view.is_detached() && !outbox.is_pending(view) => Answer::Detached(view.reliable_end()),
             _ => Answer::Detaching,
         }
     }
 
     /// Repeats this member's claim, and gives up a source from which nothing comes.
-    pub(crate) fn step_takeover(&mut self, outbox: &mut Outbox) {
-        let (source, heartbeat, now) = (self.takeover_source(), self.heartbeat(), self.now);
-        let (Some(claim), Some(state)) = (&mut self.takeover.claim, &self.state) else {
+    pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
+        let (source, heartbeat, now) = (self.source(view), view.heartbeat(), view.now);
+        let (Some(claim), Some(state)) = (&mut self.claim, &view.state) else {
             return;
         };
         let (end, replayed, at) = claim.progress;
-        if (end, replayed) != (self.server.end, self.server.replayed) {
-            claim.progress = (self.server.end, self.server.replayed, now);
+        if (end, replayed) != (view.server.end, view.server.replayed) {
+            claim.progress = (view.server.end, view.server.replayed, now);
         } else if let Some(source) = source.filter(|_| now.since(at) > PATIENCE) {
             claim.given_up.insert(source);
             claim.progress.2 = now;
@@ -372,10 +345,25 @@ impl MemberView {
         }
         if claim.yielded_to.is_none() && claim.last_sent.is_none_or(|last| now.since(last) >= heartbeat) {
             claim.last_sent = Some(now);
-            for to in state.members.keys().copied().filter(|node| *node != self.me) {
+            for to in state.members.keys().copied().filter(|node| *node != view.me) {
                 let message = Message::Takeover(TakeoverMessage::Claim { sent: now });
                 outbox.push(Action::Send { to, message });
             }
         }
     }
+}
+
+fn most_advanced(
+    view: &MemberView,
+    ends: impl Iterator<Item = (NodeId, WalEnd)>,
+) -> Option<(NodeId, WalEnd)> {
+    ends.filter(|(_, end)| *end > view.server.end)
+        .max_by_key(|(_, end)| *end)
+}
+
+fn can_fetch(view: &MemberView, (source, end): (NodeId, WalEnd)) -> bool {
+    let peer = view.peers.get(&source);
+    view.server.role == ServerRole::Standby
+        && view.server.comparable
+        && peer.is_some_and(|peer| is_in_history(view.server.end, end.timeline, &peer.status.timelines))
 }

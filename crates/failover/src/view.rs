@@ -1,62 +1,125 @@
-//! The member's view: what it knows of its server, the group and its peers. The controller's tasks only read it.
+//! The member's view: what it knows of its server, the group and its peers.
+//!
+//! Only the controller writes it. Tasks read it, and keep their own state to themselves. Its methods are the questions
+//! that several of them ask; any other is a function of `&MemberView` in the file of its subject.
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::group::{GroupState, MemberId, PrimaryState, WalEnd};
+use pg_ha_model::group::{
+    FailoverScope, GroupState, MemberId, MemberKind, PrimaryState, RaftRole, StepState, WalEnd,
+};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
+use crate::announcements::Announcements;
 use crate::blocked_port::Ports;
 use crate::candidate::{Explanation, FailoverView, PeerStatus};
 use crate::event::FenceReason;
 use crate::fence::Fence;
-use crate::health::{HealthMonitor, PrimaryHealth, Probe};
+use crate::health::{HealthMonitor, PrimaryHealth};
 use crate::impairment::Impairments;
 use crate::message::{ServerRole, ServerStatus, Standby, Status, Upstream};
 use crate::progress::Progress;
-use crate::readiness::Announcements;
 use crate::rejoin::is_in_history;
-use crate::relay::Cascade;
-use crate::restart::SeenStep;
-use crate::returning::Returning;
 use crate::state_table::{AssignedRole, Condition, TargetAction, target_action};
-use crate::takeover::Takeover;
 
-/// What one member knows.
+/// The current step of a planned restart, as this member has seen it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SeenStep {
+    /// The plan, the number of finished steps, and the state.
+    pub(crate) key: (PgTimestamp, usize, StepState),
+    pub(crate) node: NodeId,
+    pub(crate) reinit: bool,
+    pub(crate) since: Millis,
+    /// The end of the primary's WAL at that time.
+    pub(crate) primary_end: Lsn,
+}
+
+/// Where a standby should stream from under the epoch's primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Route {
+    #[default]
+    Primary,
+    /// From the relay of its region.
+    Relay(NodeId),
+    /// It waits to see whether its relay gets a stream.
+    Undecided,
+}
+
+/// A starting member's wait for news of a takeover that it may have missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum StartWait {
+    #[default]
+    Waiting,
+    /// There was news, or there is no need to wait.
+    Ended,
+    /// No news came in time. The next step makes this `Ended`.
+    TimedOut,
+}
+
+/// What one member knows. All times are by its own clock, and none is later than `now`.
 #[derive(Debug)]
 pub struct MemberView {
+    // This member.
+    /// Its node. It never changes: a new incarnation gets a new view.
     pub(crate) me: NodeId,
+    /// The time of the last input. It never decreases.
     pub(crate) now: Millis,
+    /// The last wall-clock time that was passed in. It may jump, so only schedules and the history use it.
     pub(crate) wall: PgTimestamp,
-    pub(crate) state: Option<GroupState>,
-    /// When this member saw the epoch or its primary state change last.
-    pub(crate) since: Millis,
-    pub(crate) leading: bool,
-    pub(crate) removed: bool,
+    /// When this controller started.
+    pub(crate) started: Millis,
+    /// The last status of the local server. It is older than every order whose ticket is above its `done`.
     pub(crate) server: ServerStatus,
-    pub(crate) fence: Fence,
+
+    // The log.
+    /// The group's state as applied here. None until the first one; from then on its epoch never decreases.
+    pub(crate) state: Option<GroupState>,
+    /// When the epoch, its primary or the primary's confirmation last changed here.
+    pub(crate) since: Millis,
+    /// This member is the Raft leader, and has applied all entries of earlier terms.
+    pub(crate) leading: bool,
+    /// It was dropped, or is of a stale generation, so `state` no longer counts. This never becomes false again.
+    pub(crate) removed: bool,
+    /// When a member of a later generation was last heard.
+    pub(crate) later_generation_at: Option<Millis>,
+    /// When the last 16 confirmed primaries were deposed, oldest first; for damping.
+    pub(crate) deposed: Vec<Millis>,
+    /// How often each member was chosen in vain since it was last confirmed.
+    pub(crate) failures: BTreeMap<NodeId, u32>,
+    /// The current step of a planned restart. None if the plan in `state` has none.
+    pub(crate) restart: Option<SeenStep>,
+
+    // The members.
+    /// The last status of each member, this one's included. It stays however old it gets, so check its time.
     pub(crate) peers: BTreeMap<NodeId, PeerStatus>,
+    /// The faults that members have found in themselves, and the blocked ports that the others have found.
     pub(crate) impairments: Impairments,
-    /// Each standby's progress under the present primary.
-    pub(crate) progress: BTreeMap<NodeId, Progress>,
-    pub(crate) announcements: Announcements,
-    pub(crate) cascade: Cascade,
+    /// The members' probes of each other's ports, and what follows from them.
     pub(crate) ports: Ports,
-    /// Members that reported lost state, and when.
+    /// The members that have reported lost state, and when. A status from the member removes it.
     pub(crate) stateless: BTreeMap<MemberId, Millis>,
+    /// Each standby's progress since `since`. Empty while no primary works.
+    pub(crate) progress: BTreeMap<NodeId, Progress>,
+
+    // The primary.
+    /// Whether this epoch's primary writes. It starts again at `since`, and when the start wait times out.
     pub(crate) watch: HealthMonitor,
+    /// The furthest position that a confirmed primary has announced. It never decreases.
     pub(crate) primary_end: WalEnd,
-    /// The first position that a primary has announced since this controller started.
+    /// The first such position since this controller started. It is at most `primary_end`.
     pub(crate) first_primary_end: Option<WalEnd>,
+    /// The primary's recent positions. Empty in a group that has always had one region.
+    pub(crate) announcements: Announcements,
     /// When the primary's port last answered that the server is stopping or starting.
     pub(crate) primary_starting: Millis,
-    /// When primaries were deposed, as seen here; for damping.
-    pub(crate) deposed: Vec<Millis>,
-    /// How often each member was chosen in vain.
-    pub(crate) failures: BTreeMap<NodeId, u32>,
-    /// The current step of a planned restart.
-    pub(crate) restart: Option<SeenStep>,
-    pub(crate) takeover: Takeover,
-    pub(crate) returning: Returning,
+
+    // What the controller has concluded from its tasks.
+    /// Whether the server may commit, as it was last ordered. It is open only on the confirmed primary.
+    pub(crate) fence: Fence,
+    /// From `Cascade`. It is `Primary` outside a remote region.
+    pub(crate) route: Route,
+    /// From `Returning`. It never becomes `Waiting` again.
+    pub(crate) start_wait: StartWait,
 }
 
 impl MemberView {
@@ -75,7 +138,7 @@ impl MemberView {
             impairments: Impairments::new(),
             progress: BTreeMap::new(),
             announcements: Announcements::default(),
-            cascade: Cascade::default(),
+
             ports: Ports::default(),
             stateless: BTreeMap::new(),
             watch: HealthMonitor::new(now),
@@ -85,8 +148,10 @@ impl MemberView {
             deposed: Vec::new(),
             failures: BTreeMap::new(),
             restart: None,
-            takeover: Takeover::default(),
-            returning: Returning::new(now),
+            started: now,
+            later_generation_at: None,
+            route: Route::Primary,
+            start_wait: StartWait::Waiting,
         }
     }
 
@@ -218,9 +283,11 @@ impl MemberView {
         match &self.state.as_ref()?.primary_state {
             PrimaryState::Vacant { .. } => None,
             PrimaryState::Chosen { node, source, .. } if *node == self.me => *source,
-            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => {
-                self.upstream_under(*node)
-            }
+            PrimaryState::Chosen { node, .. } | PrimaryState::Confirmed { node, .. } => match self.route {
+                Route::Primary => Some(*node),
+                Route::Relay(relay) => Some(relay),
+                Route::Undecided => None,
+            },
         }
     }
 
@@ -260,70 +327,6 @@ impl MemberView {
         needed && self.now.since(self.since) > delay
     }
 
-    /// Takes over a new state of the group. Returns whether the primary, its epoch or its confirmation has changed.
-    pub(crate) fn set_state(&mut self, state: GroupState) -> bool {
-        let old = self.state.take();
-        let key = |state: &GroupState| (state.epoch, state.primary(), state.confirmed());
-        let changed = old.as_ref().is_none_or(|old| key(old) != key(&state));
-        if let Some(old) = &old {
-            self.record_change(old, &state);
-        }
-        if changed {
-            self.since = self.now;
-            self.watch = HealthMonitor::new(self.now);
-            self.progress.clear();
-        }
-        self.watch_restart(&state);
-        self.state = Some(state);
-        changed
-    }
-
-    /// Notes a position that the confirmed primary has announced.
-    pub(crate) fn note_primary_end(&mut self, end: WalEnd) {
-        self.primary_end = self.primary_end.max(end);
-        self.first_primary_end.get_or_insert(end);
-    }
-
-    /// Notes a member's status.
-    pub(crate) fn note_status(&mut self, from: NodeId, status: Status) {
-        let peer = PeerStatus {
-            at: self.now,
-            status,
-            refused: false,
-        };
-        self.peers.insert(from, peer);
-    }
-
-    /// Notes how a member's port has answered.
-    pub(crate) fn note_probe(&mut self, node: NodeId, probe: Probe) {
-        if self.primary() == Some(node) {
-            self.watch.probed(probe);
-            if probe == Probe::Starting {
-                self.primary_starting = self.now;
-            }
-        }
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.refused = probe == Probe::Refused;
-        }
-    }
-
-    /// Records depositions and failed promotions, for damping and ranking.
-    fn record_change(&mut self, old: &GroupState, new: &GroupState) {
-        if new.epoch != old.epoch {
-            if old.confirmed().is_some() {
-                self.deposed.push(self.now);
-                let excess = self.deposed.len().saturating_sub(16);
-                self.deposed.drain(..excess);
-            }
-            if let PrimaryState::Chosen { node, .. } = old.primary_state {
-                *self.failures.entry(node).or_insert(0) += 1;
-            }
-        }
-        if let Some(node) = new.confirmed().filter(|_| old.confirmed() != new.confirmed()) {
-            self.failures.remove(&node);
-        }
-    }
-
     /// Whether a streaming standby is alive. Its connection survives a silent loss of its machine or network. The
     /// standby then sends no status and does not confirm the WAL that commits wait for.
     pub(crate) fn is_responsive(&self, standby: &Standby, end: Lsn) -> bool {
@@ -337,5 +340,155 @@ impl MemberView {
             || self
                 .failover_view()
                 .is_none_or(|view| view.is_fresh(standby.node))
+    }
+
+    /// A member's last status, unless it is older than `within`.
+    pub(crate) fn status(&self, node: NodeId, within: Millis) -> Option<&Status> {
+        self.peers
+            .get(&node)
+            .filter(|peer| self.now.since(peer.at) < within)
+            .map(|peer| &peer.status)
+    }
+
+    /// Whether a forced promotion takes over for a whole region.
+    pub fn takes_over_by_region(&self) -> bool {
+        let scope = self.state.as_ref().map(GroupState::failover_scope);
+        scope == Some(FailoverScope::Region)
+    }
+
+    pub(crate) fn lease(&self) -> Millis {
+        self.state
+            .as_ref()
+            .map_or(Millis(0), |state| state.settings.lease_duration)
+    }
+
+    /// The other members that have sent a status within one lease.
+    pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.state.iter().flat_map(|state| state.members.keys().copied());
+        members.filter(|node| {
+            let peer = self.peers.get(node);
+            *node != self.me && peer.is_some_and(|peer| self.now.since(peer.at) < self.lease())
+        })
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.server.role == ServerRole::Standby && self.server.upstream == Upstream::Detached
+    }
+
+    /// Whether a member has sent its status recently, and its server is neither about to stop nor being rebuilt.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        let running = self.peers.get(&node).is_some_and(|peer| {
+            !peer.refused && !matches!(peer.status.condition, Condition::Stopping | Condition::Rejoining)
+        });
+        running && self.failover_view().is_some_and(|view| view.is_fresh(node))
+    }
+
+    /// Whether this voter has just started, and its region may have been replaced while it was down. It then grants no
+    /// lease, and suspects no primary for lacking one.
+    pub(crate) fn awaits_other_region(&self) -> bool {
+        let Some(state) = self
+            .state
+            .as_ref()
+            .filter(|_| self.start_wait == StartWait::Waiting)
+        else {
+            return false;
+        };
+        let own = state.members.get(&self.me);
+        self.takes_over_by_region()
+            && own.is_some_and(|own| own.raft_role == RaftRole::Voter)
+            && state
+                .members
+                .keys()
+                .any(|node| self.could_have_taken_over(state, *node))
+    }
+
+    /// Whether a member has data, and is in another region than this one.
+    pub(crate) fn could_have_taken_over(&self, state: &GroupState, node: NodeId) -> bool {
+        let member = state.members.get(&node);
+        member.is_some_and(|member| member.kind == MemberKind::Data)
+            && state.region_of(node) != state.region_of(self.me)
+    }
+
+    /// For how long a standby has been stalled, if it is.
+    pub fn stall(&self, node: NodeId) -> Option<Millis> {
+        self.progress.get(&node)?.stall()
+    }
+
+    /// On a primary: whether commits cannot complete, because standbys that they wait for are stalled.
+    pub fn are_commits_stalled(&self) -> bool {
+        let mut rules = self.server.names.iter();
+        rules.any(|rule| !rule.satisfied_by(|node| self.stall(node).is_none()))
+    }
+
+    /// Whether a commit, or a shutdown, would now wait seconds for this standby.
+    pub fn lags(&self, node: NodeId) -> bool {
+        self.progress
+            .get(&node)
+            .is_some_and(|progress| progress.long_lag().is_some())
+    }
+
+    /// Whether a standby lags, or has not kept up for long since it did.
+    pub(crate) fn is_far_behind(&self, node: NodeId) -> bool {
+        self.progress.get(&node).is_some_and(Progress::is_far_behind)
+    }
+
+    /// Whether a standby has replayed up to here, and would replay the rest in a moment.
+    pub(crate) fn has_replayed(&self, node: NodeId, position: Lsn) -> bool {
+        let both = self.peers.get(&node).zip(self.progress.get(&node));
+        both.is_some_and(|(peer, progress)| peer.status.replayed >= position && progress.replays_promptly())
+    }
+
+    /// Whether no other member has been able to connect to this one for a while, although a majority answers it.
+    pub fn is_port_blocked(&self) -> bool {
+        self.has_blocked_port(self.me)
+    }
+
+    /// The same for any member.
+    pub fn has_blocked_port(&self, node: NodeId) -> bool {
+        self.ports.is_blocked(node)
+    }
+
+    /// Whether this is the only member, or is being promoted by force and no other has returned yet.
+    fn is_alone(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| {
+            let mut others = state.members.keys().filter(|node| **node != self.me);
+            others.all(|node| state.readmission(*node).is_some())
+                && (state.members.len() < 2 || state.founder.node == self.me)
+        })
+    }
+
+    /// Whether positions of this standby prove anything.
+    pub(crate) fn is_comparable(&self) -> bool {
+        if self.is_alone() || self.server.role == ServerRole::Primary {
+            return true;
+        }
+        // Another primary may still have the WAL that this one has removed.
+        let confirmed_primary = self.state.as_ref().and_then(GroupState::confirmed);
+        let is_stuck = self
+            .server
+            .wal_gone
+            .is_some_and(|from| confirmed_primary.is_none_or(|now| now == from));
+        self.server.comparable && !is_stuck
+    }
+
+    /// Where this server's WAL ends, if it has everything up to there that it has ever acknowledged.
+    pub(crate) fn reliable_end(&self) -> Option<WalEnd> {
+        let counts = match self.server.role {
+            ServerRole::Primary => true,
+            ServerRole::Standby => self.is_comparable() && (!self.server.incomplete || self.is_alone()),
+            _ => false,
+        };
+        counts.then_some(self.server.end)
+    }
+
+    /// Like [`MemberView::explain`], with further impairments that the caller has found.
+    pub fn explain_with(&self, mut impairments: Impairments) -> Vec<Explanation> {
+        for (node, known) in &self.impairments {
+            impairments.entry(*node).or_insert_with(|| known.clone());
+        }
+        let impairments = &impairments;
+        self.failover_view()
+            .map(|view| FailoverView { impairments, ..view }.explain())
+            .unwrap_or_default()
     }
 }

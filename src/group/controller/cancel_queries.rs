@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{MemberView, sync_set};
+use pg_ha_failover::{switchover, sync_set};
 use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 
@@ -32,7 +32,7 @@ impl BlockedReplay {
         }
         let what = if is_promoting {
             "the promotion"
-        } else if view.rules().is_some_and(MemberView::is_awaited_by_switchover) {
+        } else if view.rules().is_some_and(switchover::is_awaited_by_switchover) {
             "the switchover"
         } else if !wal::receiver_runs() && Self::is_needed_for_sync(view) {
             "synchronous replication"

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
+use pg_ha_failover::rejoin::nearby::nearby_source;
 use pg_ha_failover::{Action, FenceReason, Order, ServerRole, shutdown_timeout};
 use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
@@ -376,7 +377,7 @@ impl Controller {
             .local
             .as_ref()
             .filter(|_| clone && journal::failures() == 0);
-        let nearby = local.and_then(|local| local.rules.view().nearby_source(local.me.node, |_| true));
+        let nearby = local.and_then(|local| nearby_source(local.rules.view(), local.me.node, |_| true));
         let source = nearby.unwrap_or(primary);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,

@@ -4,6 +4,7 @@
 mod explain;
 
 use pg_ha_consensus::{bootstrap_records, force};
+use pg_ha_failover::force_promote::needs_force;
 use pg_ha_failover::{Objection, Refusal, ServerRole, TakeoverProgress};
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Epoch, Timeline};
@@ -87,14 +88,14 @@ impl Controller {
             let me = local.me.node;
             takeover_error(Refusal::Objects(me, Objection::Rival(me)), state)
         } else if view.takes_over_by_region() {
-            let refusals = view.takeover_plan().refusals.into_iter();
+            let refusals = local.rules.takeover_plan().refusals.into_iter();
             return Ok(refusals.map(|refusal| takeover_error(refusal, state)).collect());
         } else if let Some(why) = &local.membership.left_behind {
             refused("cannot promote this member").detail(sentence(why)).hint(
                 "If the new generation is lost as well, make this server a group of its own: stop it, remove its state \
                  directory, start it, and promote it with pg_promote().",
             )
-        } else if !view.needs_force() {
+        } else if !needs_force(view) {
             refused("cannot force a promotion while the group has a quorum")
                 .detail("A majority of the members is reachable, including those that have all commits.")
                 .hint("Omit \"force\". If the other members have only just failed, wait a few seconds.")
@@ -112,7 +113,11 @@ impl Controller {
     pub(super) fn advance_takeover(&mut self) {
         let Some(taken) = self.takeover else { return };
         self.poll_fast();
-        let progress = self.view.rules().and_then(|view| view.takeover_progress());
+        let progress = self
+            .view
+            .local
+            .as_ref()
+            .and_then(|local| local.rules.takeover_progress());
         let ended = match progress.zip(self.view.state()) {
             _ if !mailbox::is_awaited(taken) => {
                 Err(RequestError::new("57014", "the session stopped waiting"))

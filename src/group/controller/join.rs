@@ -3,6 +3,7 @@
 
 use pg_ha_failover::Input;
 use pg_ha_failover::clone_detection::Claim;
+use pg_ha_failover::pacing::request_interval;
 use pg_ha_failover::returning::{Encounter, encounter};
 use pg_ha_model::Millis;
 use pg_ha_model::group::{MemberId, RaftRole};
@@ -135,7 +136,11 @@ impl Controller {
         let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
             return Ok(());
         };
-        let Some(interval) = self.view.rules().map(|rules| rules.request_interval(sender.node)) else {
+        let Some(interval) = self
+            .view
+            .rules()
+            .map(|rules| request_interval(rules, sender.node))
+        else {
             return Ok(());
         };
         let recent = Millis(interval.0.saturating_mul(2));

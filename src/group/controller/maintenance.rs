@@ -7,6 +7,8 @@ mod physical_slots;
 
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::relay::delivers;
+use pg_ha_failover::stale_data::is_complete;
 use pg_ha_failover::{ServerRole, Upstream};
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::{NodeId, Timeline};
@@ -259,7 +261,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .is_some_and(|local| local.rules.view().is_complete());
+            .is_some_and(|local| is_complete(local.rules.view()));
         if self.observer.incomplete.is_none() || !complete {
             return;
         }
@@ -297,7 +299,7 @@ impl Controller {
                 .is_some_and(|peer| !peer.member_status.in_recovery && peer.at.elapsed() < recent)
         };
         let from_relay =
-            source.is_some_and(|node| self.view.rules().is_some_and(|rules| rules.delivers(node)));
+            source.is_some_and(|node| self.view.rules().is_some_and(|rules| delivers(rules, node)));
         let from_primary = source.filter(is_confirmed).filter(is_reachable).is_some();
         let should = (from_primary || from_relay) && !self.observer.is_delaying();
         self.observer.is_stuck = false;

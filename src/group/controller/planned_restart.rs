@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
+use pg_ha_failover::rejoin::nearby::nearby_source;
 use pg_ha_failover::restart::{self as policy, Limits, RestartAction, RestartFacts};
 use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
@@ -78,7 +79,10 @@ impl RestartTask {
                 ..RestartTask::default()
             };
         }
-        Some((local.rules.view().restart_action(&self.facts)?, plan.reinit))
+        Some((
+            policy::restart_action(local.rules.view(), &self.facts)?,
+            plan.reinit,
+        ))
     }
 }
 
@@ -134,7 +138,7 @@ impl Controller {
         };
         if let Some(why) = members
             .iter()
-            .find_map(|node| local.rules.view().can_spare(*node, reinit).err())
+            .find_map(|node| policy::can_spare(local.rules.view(), *node, reinit).err())
         {
             return match patient {
                 true => Ok(Value::Null),
@@ -174,7 +178,7 @@ impl Controller {
             Some(_) => members,
             None => policy::order(primary, &members, &limits),
         };
-        let nearby = only.and_then(|node| self.view.rules()?.nearby_source(node, |_| true));
+        let nearby = only.and_then(|node| nearby_source(self.view.rules()?, node, |_| true));
         let message = announcement(state, &order, reinit.then_some(nearby.unwrap_or(primary)));
         let plan = RestartPlan::new(PgTimestamp(pg::now()), state.epoch.number, reinit, &order);
         Ok(json!([

@@ -3,6 +3,9 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_consensus::{CommandError, ConsensusError};
+use pg_ha_failover::switchover::switchover_start;
+use pg_ha_failover::switchover::why_switchover_failed;
+use pg_ha_failover::why_switch_failed;
 use pg_ha_failover::{Controller as Rules, SwitchoverStart, begin_switchover};
 use pg_ha_model::group::{
     Command, Generation, GroupState, Member, MemberChange, MemberId, MemberKind, RaftRole, Readmission,
@@ -254,8 +257,8 @@ fn advance(
             && state.switch_target().is_none()
         {
             let why = match target.filter(|target| state.is_remote(*target) && !pending.widened) {
-                Some(target) => rules.view().why_switch_failed(target),
-                None => rules.view().why_switchover_failed(target),
+                Some(target) => why_switch_failed(rules.view(), target),
+                None => why_switchover_failed(rules.view(), target),
             };
             return Some(Err(RequestError::new("55000", "the switchover was canceled")
                 .detail(format!("The primary has not changed: {why}."))
@@ -282,7 +285,7 @@ fn advance(
         && pending.proposed.is_none()
     {
         let waited = Millis(u64::try_from(pending.since.elapsed().as_millis()).unwrap_or(u64::MAX));
-        match rules.view().switchover_start(target, waited) {
+        match switchover_start(rules.view(), target, waited) {
             SwitchoverStart::Now => {}
             SwitchoverStart::Later => return None,
             SwitchoverStart::NoTarget(why) => {

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::Input;
-use pg_ha_failover::returning::Divergence;
+use pg_ha_failover::returning::{Divergence, divergence, may_return, own_history};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, Generation, MemberId, RaftRole, Readmission, WalEnd};
 use serde_json::json;
@@ -40,7 +40,7 @@ pub(super) struct Listing {
 
 impl Listing {
     fn divergence(&self, local: &LocalMember) -> Option<Divergence> {
-        local.rules.view().divergence(self.history.as_ref()?)
+        divergence(local.rules.view(), self.history.as_ref()?)
     }
 
     /// The list, unless the WAL or the fork has changed since.
@@ -70,7 +70,7 @@ impl Listing {
         // The WAL may be gone by now.
         self.listed = lost_commits::summary().filter(|stored| stored.wal == wal);
         if self.listed.is_none() {
-            match thread::spawn(lost_commits::lister(wal, &local.rules.view().own_history())) {
+            match thread::spawn(lost_commits::lister(wal, &own_history(local.rules.view()))) {
                 Ok(thread) => self.running = Some(thread),
                 Err(error) => self.finish(Err(error)),
             }
@@ -209,7 +209,7 @@ impl Controller {
             .current(local)
             .filter(|_| inviter == self.listing.latest);
         let has_commits = listed.map(|summary| summary.may_have_commits());
-        if local.rules.view().may_return(terms, has_commits) {
+        if may_return(local.rules.view(), terms, has_commits) {
             // A witness cannot invite.
             return packet.invitation.as_ref().map(drop).ok_or("".into());
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{Action, Message};
+use pg_ha_failover::{Action, Message, pacing};
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{NodeId, PgTimestamp};
 
@@ -40,12 +40,12 @@ impl Controller {
     pub(super) fn send_pending(&mut self) {
         let Some(local) = &self.view.local else { return };
         let rules = local.rules.view();
-        let is_steady = rules.is_steady() && Instant::now() >= self.fast_poll_until;
+        let is_steady = pacing::is_steady(rules) && Instant::now() >= self.fast_poll_until;
         let is_due = |id: &MemberId| {
             let (has_messages, interval) = match is_steady {
                 true => (
                     self.outbox.has_urgent_messages(id.node) || local.core.has_urgent_messages(*id),
-                    Duration::from_millis(rules.request_interval(id.node).0),
+                    Duration::from_millis(pacing::request_interval(rules, id.node).0),
                 ),
                 false => (
                     self.outbox.has_messages(id.node) || local.core.has_messages(*id),

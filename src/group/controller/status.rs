@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::describe_stall;
-use pg_ha_failover::{BLOCKED_PORT, RegionStatus};
+use pg_ha_failover::{BLOCKED_PORT, RegionStatus, readiness};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
@@ -72,7 +72,7 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         .take(MAX_MEMBERS)
         .map(|member| member_view(input, member))
         .collect();
-    let regions = input.rules.regions();
+    let regions = readiness::regions(input.rules);
     let regions: Vec<RegionView> = regions.iter().map(|region| region_view(input, region)).collect();
     area.group.write(|view: &mut GroupView| {
         view.local_name.set(&local_name);

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch};
+use pg_ha_failover::rejoin::nearby::nearby_source_after;
+use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch, better_leader};
 use pg_ha_failover::{Action, Impairment, Input, ServerRole, ServerStatus};
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{NodeId, PgTimestamp};
@@ -251,13 +252,7 @@ impl Voter {
         for input in inputs {
             actions.extend(self.local.rules.step(now(), input));
         }
-        actions.extend(
-            self.local
-                .rules
-                .view()
-                .better_leader()
-                .map(Action::TransferLeadership),
-        );
+        actions.extend(better_leader(self.local.rules.view()).map(Action::TransferLeadership));
     }
 
     fn perform(&mut self, action: Action) -> Result<(), End> {
@@ -320,11 +315,7 @@ impl Voter {
                 .map(|member| member.id.node)
         };
         let may_use = |node: NodeId| !update.failed_sources.iter().any(|name| named(name) == Some(node));
-        let node = self
-            .local
-            .rules
-            .view()
-            .nearby_source_after(named(&update.source), may_use)?;
+        let node = nearby_source_after(self.local.rules.view(), named(&update.source), may_use)?;
         application_name::rejoin_source(state, self.local.me, node)
     }
 

@@ -5,6 +5,7 @@ use pg_ha_model::group::{FailoverScope, PrimaryState};
 
 use super::*;
 use crate::candidate::tests::{member, node, with_view};
+use crate::controller::observe::{note_status, observe_announcement, observe_progress};
 
 /// What member `me` knows at second 10. n1 is primary; n1 to n3 are in the east, and the learners n4 to n6 in the west.
 /// All have the WAL up to 500, and stream from n1.
@@ -35,10 +36,10 @@ pub(crate) fn two_sites(me: u32) -> MemberView {
                 Condition::Attached
             };
             (status.upstream, status.streams) = ((number > 1).then_some(node(1)), number > 1);
-            own.note_status(node(number), status);
+            note_status(&mut own, node(number), status);
         }
         own.state = Some(state);
-        own.observe_progress();
+        observe_progress(&mut own);
         own
     })
 }
@@ -49,8 +50,8 @@ pub(crate) fn pass(view: &mut MemberView, millis: u64, answering: &[u32]) {
     for number in answering {
         view.peers.get_mut(&node(*number)).unwrap().at = view.now;
     }
-    view.observe_progress();
-    view.observe_announcement();
+    observe_progress(view);
+    observe_announcement(view);
 }
 
 pub(crate) fn status(view: &mut MemberView, number: u32) -> &mut crate::Status {
@@ -63,8 +64,12 @@ pub(crate) fn write(view: &mut MemberView, bytes: u64, members: &[u32]) {
     }
 }
 
+fn obstacle(view: &MemberView, region: &str) -> Option<String> {
+    region_obstacle(&view.failover_view().unwrap(), region)
+}
+
 fn west(view: &MemberView) -> (Option<u64>, Option<Millis>, Option<String>) {
-    let row = view.regions().remove(1);
+    let row = regions(view).remove(1);
     (row.bytes_behind, row.time_behind, row.obstacle)
 }
 
@@ -100,31 +105,31 @@ fn a_cut_off_region_knows_since_when_it_may_lack_commits() {
     pass(&mut view, 35_000, &[4, 5, 6]);
     let why = "the primary has not answered for 35 s, and may have committed more since";
     assert_eq!(west(&view), (Some(0), Some(Millis(35_000)), Some(why.to_owned())));
-    assert_eq!(view.regions()[0].bytes_behind, None);
+    assert_eq!(regions(&view)[0].bytes_behind, None);
 }
 
 #[test]
 fn a_region_needs_a_fit_member_and_a_majority() {
     let mut view = two_sites(2);
     pass(&mut view, 5_000, &[1, 2, 3, 4, 5]);
-    assert_eq!(view.region_obstacle("west"), None);
+    assert_eq!(obstacle(&view, "west"), None);
     status(&mut view, 4).has_slot_copies = false;
-    assert_eq!(view.region_obstacle("west"), None);
+    assert_eq!(obstacle(&view, "west"), None);
     view.state.as_mut().unwrap().settings.sync_strict = true;
     assert!(
-        view.region_obstacle("west")
+        obstacle(&view, "west")
             .unwrap()
             .starts_with("sync_strict needs 2 ")
     );
     view.state.as_mut().unwrap().settings.sync_strict = false;
     pass(&mut view, 5_000, &[1, 2, 3, 5]);
     let few = "only 1 of its 3 future voters answer";
-    assert_eq!(view.region_obstacle("west").as_deref(), Some(few));
+    assert_eq!(obstacle(&view, "west").as_deref(), Some(few));
     status(&mut view, 5).streams = false;
     assert!(
-        view.region_obstacle("west")
+        obstacle(&view, "west")
             .unwrap()
             .contains("\"n5\" does not stream")
     );
-    assert_eq!(view.region_obstacle("east"), None);
+    assert_eq!(obstacle(&view, "east"), None);
 }

@@ -5,7 +5,7 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::candidate::{FailoverView, member_names};
 use crate::outbox::Outbox;
-use crate::switchover::{SLOT_COPIES_TIMEOUT, SwitchoverStart};
+use crate::switchover::{SLOT_COPIES_TIMEOUT, SwitchoverStart, check_start, switchover_start};
 use crate::view::MemberView;
 
 /// How long the target's region may take to get its votes. Meanwhile writes depend on the link between the regions.
@@ -36,68 +36,57 @@ impl Widening {
         };
         let (.., since) = *self.0.get_or_insert((epoch, target, view.now));
         let waited = view.now.since(since);
-        let missing = failover.awaited_voters(target);
-        let why = match failover.start(Some(target), waited, SLOT_COPIES_TIMEOUT) {
+        let missing = awaited_voters(&failover, target);
+        let why = match check_start(&failover, Some(target), waited, SLOT_COPIES_TIMEOUT) {
             SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) => why,
             SwitchoverStart::Now if missing.is_empty() && state.may_move_vote() => {
                 let target = Some(target);
                 return outbox.propose(view, Command::BeginSwitchover { epoch, target });
             }
             _ if waited < WIDENING_TIMEOUT => return,
-            _ => failover.describe_slow_widening(target),
+            _ => describe_slow_widening(&failover, target),
         };
         outbox.log_once(format!("canceling the switchover: {why}"));
         outbox.propose(view, Command::CancelSwitchover { epoch });
     }
 }
 
-impl FailoverView<'_> {
-    /// The learners that must vote before the switchover: the target, and those of its neighbours that could.
-    fn awaited_voters(&self, target: NodeId) -> Vec<NodeId> {
-        let state = self.state;
-        let could_vote = |node: NodeId, kind: MemberKind| {
-            let has_wal = self
-                .peers
-                .get(&node)
-                .is_some_and(|peer| peer.status.end.is_some());
-            let could_stream = has_wal && !state.is_delayed(node) && self.handicap(node).is_none();
-            self.is_fresh(node) && (kind == MemberKind::Witness || could_stream)
-        };
-        state
-            .members
-            .values()
-            .filter(|member| member.raft_role == RaftRole::Learner)
-            .filter(|member| state.region_of(member.id.node) == state.region_of(target))
-            .filter(|member| member.id.node == target || could_vote(member.id.node, member.kind))
-            .map(|member| member.id.node)
-            .collect()
-    }
+/// The learners that must vote before the switchover: the target, and those of its neighbours that could.
+fn awaited_voters(failover: &FailoverView<'_>, target: NodeId) -> Vec<NodeId> {
+    let state = failover.state;
+    let could_vote = |node: NodeId, kind: MemberKind| {
+        let has_wal = failover
+            .peers
+            .get(&node)
+            .is_some_and(|peer| peer.status.end.is_some());
+        let could_stream = has_wal && !state.is_delayed(node) && failover.handicap(node).is_none();
+        failover.is_fresh(node) && (kind == MemberKind::Witness || could_stream)
+    };
+    state
+        .members
+        .values()
+        .filter(|member| member.raft_role == RaftRole::Learner)
+        .filter(|member| state.region_of(member.id.node) == state.region_of(target))
+        .filter(|member| member.id.node == target || could_vote(member.id.node, member.kind))
+        .map(|member| member.id.node)
+        .collect()
+}
 
-    fn describe_slow_widening(&self, target: NodeId) -> String {
-        match self.awaited_voters(target).as_slice() {
-            [] => "the primary did not confirm the new voters in time".to_owned(),
-            missing => format!(
-                "{} did not get a vote in time; a standby needs a working stream for that",
-                member_names(self.state, missing)
-            ),
-        }
-    }
-
-    /// Why a switch to this member's region cannot begin.
-    pub(crate) fn switch_obstacle(&self, target: NodeId) -> Option<String> {
-        let region = self.state.region_of(target)?;
-        let why = self.region_obstacle(region)?;
-        Some(format!("region \"{region}\" is not ready: {why}"))
+fn describe_slow_widening(failover: &FailoverView<'_>, target: NodeId) -> String {
+    match awaited_voters(failover, target).as_slice() {
+        [] => "the primary did not confirm the new voters in time".to_owned(),
+        missing => format!(
+            "{} did not get a vote in time; a standby needs a working stream for that",
+            member_names(failover.state, missing)
+        ),
     }
 }
 
-impl MemberView {
-    /// Why a switch of regions was abandoned before its switchover began, as far as this member can tell.
-    pub fn why_switch_failed(&self, target: NodeId) -> String {
-        let start = self.switchover_start(Some(target), WIDENING_TIMEOUT);
-        match start {
-            SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) => why,
-            _ => "the switch was withdrawn, or the target's region did not get its votes in time".to_owned(),
-        }
+/// Why a switch of regions was abandoned before its switchover began, as far as this member can tell.
+pub fn why_switch_failed(view: &MemberView, target: NodeId) -> String {
+    let start = switchover_start(view, Some(target), WIDENING_TIMEOUT);
+    match start {
+        SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) => why,
+        _ => "the switch was withdrawn, or the target's region did not get its votes in time".to_owned(),
     }
 }

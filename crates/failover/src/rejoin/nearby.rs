@@ -6,6 +6,7 @@ use pg_ha_model::group::GroupState;
 use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::readiness::data_members;
+use crate::relay::sound_standby;
 use crate::state_table::Condition;
 use crate::view::MemberView;
 
@@ -23,34 +24,32 @@ fn neighbours(state: &GroupState, node: NodeId) -> impl Iterator<Item = NodeId> 
     others.filter(|other| !state.is_delayed(*other) && state.primary() != Some(*other))
 }
 
-impl MemberView {
-    /// The neighbour from which a member should take a base backup: the relay if possible. None: the primary.
-    pub fn nearby_source(&self, node: NodeId, may_use: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let state = self.state.as_ref().filter(|state| state.confirmed().is_some())?;
-        let relay = state.relay_of(state.region_of(node)?);
-        let is_fit = |other: &NodeId| {
-            self.sound_standby(*other).is_some() && !self.impairments.contains_key(other) && may_use(*other)
-        };
-        neighbours(state, node)
-            .filter(is_fit)
-            .min_by_key(|other| Some(*other) != relay)
-    }
+/// The neighbour from which a member should take a base backup: the relay if possible. None: the primary.
+pub fn nearby_source(view: &MemberView, node: NodeId, may_use: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    let state = view.state.as_ref().filter(|state| state.confirmed().is_some())?;
+    let relay = state.relay_of(state.region_of(node)?);
+    let is_fit = |other: &NodeId| {
+        sound_standby(view, *other).is_some() && !view.impairments.contains_key(other) && may_use(*other)
+    };
+    neighbours(state, node)
+        .filter(is_fit)
+        .min_by_key(|other| Some(*other) != relay)
+}
 
-    /// The same for this member's running clone. That stays with a neighbour whatever happens to the link, until the copy
-    /// fails or the neighbour turns out to have diverged.
-    pub fn nearby_source_after(
-        &self,
-        current: Option<NodeId>,
-        may_use: impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let has_diverged = |node| {
-            self.peer_status(node)
-                .is_some_and(|(_, status)| status.condition == Condition::Diverged)
-        };
-        let kept = neighbours(self.state.as_ref()?, self.me)
-            .find(|node| Some(*node) == current && may_use(*node) && !has_diverged(*node));
-        kept.or_else(|| self.nearby_source(self.me, may_use))
-    }
+/// The same for this member's running clone. That stays with a neighbour whatever happens to the link, until the copy
+/// fails or the neighbour turns out to have diverged.
+pub fn nearby_source_after(
+    view: &MemberView,
+    current: Option<NodeId>,
+    may_use: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    let has_diverged = |node| {
+        view.peer_status(node)
+            .is_some_and(|(_, status)| status.condition == Condition::Diverged)
+    };
+    let kept = neighbours(view.state.as_ref()?, view.me)
+        .find(|node| Some(*node) == current && may_use(*node) && !has_diverged(*node));
+    kept.or_else(|| nearby_source(view, view.me, may_use))
 }
 
 /// Lets a member whose whole region needs new data wait until one neighbour has them.
@@ -67,7 +66,7 @@ impl CloneQueue {
         let state = view
             .state
             .as_ref()
-            .filter(|_| view.nearby_source(view.me, |_| true).is_none())?;
+            .filter(|_| nearby_source(view, view.me, |_| true).is_none())?;
         neighbours(state, view.me).find(|node| {
             let Some((at, status)) = view.peer_status(*node) else {
                 return false;
@@ -98,18 +97,18 @@ mod tests {
     #[test]
     fn a_remote_member_copies_from_the_relay_or_another_neighbour() {
         let mut view = cascading(6);
-        let source = |view: &MemberView, of| view.nearby_source(node(of), |_| true);
+        let source = |view: &MemberView, of| nearby_source(view, node(of), |_| true);
         assert_eq!(
             [2, 4, 6].map(|of| source(&view, of)),
             [None, Some(node(5)), Some(node(4))]
         );
         assert_eq!(
-            view.nearby_source_after(Some(node(4)), |other| other != node(4)),
+            nearby_source_after(&view, Some(node(4)), |other| other != node(4)),
             Some(node(5))
         );
         pass(&mut view, 5_000, &[4, 5, 6]);
         assert_eq!(
-            view.nearby_source_after(Some(node(5)), |_| true),
+            nearby_source_after(&view, Some(node(5)), |_| true),
             Some(node(5)),
             "the link is cut"
         );

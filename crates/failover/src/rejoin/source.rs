@@ -42,7 +42,7 @@ impl SourceWatch {
         is_intact: bool,
         is_ready: impl Fn(NodeId) -> bool,
     ) -> SourceAdvice {
-        let working = view.working_primary();
+        let working = working_primary(view);
         // Intact data are given up for a primary that is only chosen under the same rule as when a rejoin is planned.
         if let Some(node) = working.filter(|node| is_ready(*node) && (!is_intact || view.is_needed())) {
             self.missing_since = None;
@@ -78,33 +78,31 @@ fn may_need_wal(state: &GroupState, me: NodeId) -> bool {
     }
 }
 
-impl MemberView {
-    /// The other member that runs as this epoch's primary, and responds.
-    fn working_primary(&self) -> Option<NodeId> {
-        let state = self.state.as_ref()?;
-        let node = state
-            .primary()
-            .filter(|node| *node != self.me && self.is_up(*node))?;
-        let status = &self.peers.get(&node)?.status;
-        let works = status.epoch == state.epoch
-            && status.condition == Condition::Primary
-            && self.primary_health() != PrimaryHealth::Gone;
-        works.then_some(node)
-    }
+/// The other member that runs as this epoch's primary, and responds.
+fn working_primary(view: &MemberView) -> Option<NodeId> {
+    let state = view.state.as_ref()?;
+    let node = state
+        .primary()
+        .filter(|node| *node != view.me && view.is_up(*node))?;
+    let status = &view.peers.get(&node)?.status;
+    let works = status.epoch == state.epoch
+        && status.condition == Condition::Primary
+        && view.primary_health() != PrimaryHealth::Gone;
+    works.then_some(node)
+}
 
-    /// The voter to which a rejoining leader hands the Raft leadership. The others cannot connect to this member, and it
-    /// restarts when its copy is complete. A voter that does not see the primary would hand the leadership back.
-    pub fn better_leader(&self) -> Option<NodeId> {
-        let state = self.state.as_ref().filter(|_| self.leading)?;
-        let primary = state.confirmed()?;
-        state.voters().map(|member| member.id.node).find(|node| {
-            let sees_primary = self
-                .peers
-                .get(node)
-                .is_some_and(|peer| peer.status.primary_health == PrimaryHealth::Writing);
-            ![self.me, primary].contains(node) && self.is_up(*node) && sees_primary
-        })
-    }
+/// The voter to which a rejoining leader hands the Raft leadership. The others cannot connect to this member, and it
+/// restarts when its copy is complete. A voter that does not see the primary would hand the leadership back.
+pub fn better_leader(view: &MemberView) -> Option<NodeId> {
+    let state = view.state.as_ref().filter(|_| view.leading)?;
+    let primary = state.confirmed()?;
+    state.voters().map(|member| member.id.node).find(|node| {
+        let sees_primary = view
+            .peers
+            .get(node)
+            .is_some_and(|peer| peer.status.primary_health == PrimaryHealth::Writing);
+        ![view.me, primary].contains(node) && view.is_up(*node) && sees_primary
+    })
 }
 
 #[cfg(test)]
@@ -126,7 +124,7 @@ mod tests {
             own.state = Some(state);
             let mut status = view.peers[&node(2)].status.clone();
             status.condition = Condition::Primary;
-            own.note_status(node(2), status);
+            crate::controller::observe::note_status(&mut own, node(2), status);
             own
         })
     }

@@ -1,15 +1,16 @@
 //! Tests of planned restarts, and of the delayed standby.
 
-use pg_ha_model::Timeline;
 use pg_ha_model::group::{Command, DELAYED, Entries, PrimaryState};
+use pg_ha_model::{PgTimestamp, Timeline};
 
 use super::*;
 use crate::candidate::FailoverView;
 use crate::candidate::tests::{member, node, with_view};
+use crate::controller::observe::watch_restart;
 use crate::event::Action;
 use crate::leader::Leader;
 use crate::leader::tests::step;
-use crate::switchover::SwitchoverStart;
+use crate::switchover::{SwitchoverStart, check_start};
 
 #[test]
 fn the_order_follows_the_limits_that_change() {
@@ -43,7 +44,7 @@ fn view_of(size: u32, me: u32, plan: &RestartPlan) -> MemberView {
         for peer in own.peers.values_mut() {
             peer.status.streams = true;
         }
-        own.watch_restart(&state);
+        watch_restart(&mut own, &state);
         own.state = Some(state);
         own
     })
@@ -61,35 +62,37 @@ fn plan(order: &[u32]) -> RestartPlan {
 #[test]
 fn a_member_stops_only_if_the_group_can_spare_it() {
     let mut three = view_of(3, 2, &plan(&[2]));
-    assert_eq!(three.can_spare(node(2), true), Ok(()));
+    assert_eq!(can_spare(&three, node(2), true), Ok(()));
     three.peers.get_mut(&node(3)).unwrap().status.streams = false;
     assert!(
-        three
-            .can_spare(node(2), false)
+        can_spare(&three, node(2), false)
             .unwrap_err()
             .contains("\"n3\" does not stream")
     );
     three.peers.remove(&node(3));
     for spared in [1, 2, 3] {
         assert_eq!(
-            three.can_spare(node(spared), false),
+            can_spare(&three, node(spared), false),
             Err("there is no response from \"n3\"".to_owned())
         );
     }
-    assert_eq!(three.restart_action(&RestartFacts::default()), None);
+    assert_eq!(restart_action(&three, &RestartFacts::default()), None);
     let two = view_of(2, 2, &plan(&[2]));
-    assert_eq!(two.can_spare(node(2), false), Ok(()));
-    assert!(two.can_spare(node(2), true).unwrap_err().contains("two voters"));
+    assert_eq!(can_spare(&two, node(2), false), Ok(()));
+    assert!(can_spare(&two, node(2), true).unwrap_err().contains("two voters"));
 }
 
 #[test]
 fn a_member_that_would_not_start_ends_the_plan_without_stopping() {
     let plan = plan(&[2, 3, 1]);
     let action = |me, prepared| {
-        view_of(3, me, &plan).restart_action(&RestartFacts {
-            prepared,
-            ..RestartFacts::default()
-        })
+        restart_action(
+            &view_of(3, me, &plan),
+            &RestartFacts {
+                prepared,
+                ..RestartFacts::default()
+            },
+        )
     };
     let update = |state, detail| Some(RestartAction::Update(plan.with(state, detail)));
     assert_eq!(action(3, None), None, "it is not its turn");
@@ -136,7 +139,7 @@ fn a_restarted_primary_is_back_only_when_the_others_see_it_write() {
             peer.status.primary_health = *health;
             primary.peers.insert(node(*member), peer);
         }
-        primary.is_seen_writing(primary.state.as_ref().unwrap())
+        is_seen_writing(&primary, primary.state.as_ref().unwrap())
     };
     assert!(!is_seen(&[]));
     assert!(!is_seen(&[(2, Gone), (3, Gone)]));
@@ -151,7 +154,7 @@ fn commits_wait_for_a_restarting_standby_that_has_no_replacement() {
         let mut primary = view_of(size, 1, &plan(&[restarts]).restarting(7, 0));
         primary.now = Millis(now);
         let present = present.iter().copied().map(node).collect();
-        primary.expected_standbys(primary.state.as_ref().unwrap(), &present)
+        expected_standbys(&primary, primary.state.as_ref().unwrap(), &present)
     };
     assert_eq!(expected(3, 2, &[3], 6000), []);
     assert_eq!(expected(2, 2, &[], 6000), [node(2)]);
@@ -180,7 +183,7 @@ fn a_delayed_standby_is_neither_promoted_nor_waited_for() {
             panic!("nobody was chosen")
         };
         assert_eq!((chosen, rule.standbys), (node(3), vec![]));
-        let start = view.start(Some(node(2)), Millis(0), Millis(0));
+        let start = check_start(&view, Some(node(2)), Millis(0), Millis(0));
         assert!(matches!(start, SwitchoverStart::NoTarget(why) if why.contains("recovery_min_apply_delay")));
     });
 }
@@ -202,24 +205,24 @@ fn a_base_backup_outlasts_a_change_of_primary() {
         data: 42,
         ..RestartFacts::default()
     };
-    assert_eq!(in_next_epoch(2).restart_action(&RestartFacts::default()), None);
+    assert_eq!(restart_action(&in_next_epoch(2), &RestartFacts::default()), None);
     let again = RestartPlan {
         epoch: 3,
         ..cloning.with(StepState::Waiting, "")
     };
     assert_eq!(
-        in_next_epoch(3).restart_action(&old_data),
+        restart_action(&in_next_epoch(3), &old_data),
         Some(RestartAction::Update(again))
     );
 
     let mut same_epoch = view_of(3, 3, &cloning);
-    let Some(RestartAction::Update(failed)) = same_epoch.restart_action(&old_data) else {
+    let Some(RestartAction::Update(failed)) = restart_action(&same_epoch, &old_data) else {
         panic!("the step goes on although the primary works");
     };
     assert_eq!(failed.steps[0].state, StepState::Failed);
     same_epoch.peers.remove(&node(1));
     assert_eq!(
-        same_epoch.restart_action(&old_data),
+        restart_action(&same_epoch, &old_data),
         None,
         "a failover may follow"
     );

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use pg_ha_model::Lsn;
 
-use crate::readiness::{data_members, region_names};
+use crate::readiness::{data_members, region_end, region_names};
 use crate::view::MemberView;
 
 /// The most checkpoints that are remembered. Leaving one out only retains more WAL.
@@ -34,18 +34,16 @@ impl Checkpoints {
     }
 }
 
-impl MemberView {
-    /// The earliest position at which another, remote region would fork off if it took over now.
-    pub fn earliest_remote_fork(&self) -> Lsn {
-        let Some(state) = &self.state else { return Lsn(0) };
-        let may_take_over = |region: &&str| {
-            state.region_of(self.me) != Some(*region)
-                && data_members(state, region).any(|member| state.is_remote(member.id.node))
-        };
-        let regions = region_names(state).into_iter().filter(may_take_over);
-        let ends = regions.map(|region| self.region_end(region).unwrap_or(Lsn(0)));
-        ends.min().unwrap_or(Lsn(u64::MAX))
-    }
+/// The earliest position at which another, remote region would fork off if it took over now.
+pub fn earliest_remote_fork(view: &MemberView) -> Lsn {
+    let Some(state) = &view.state else { return Lsn(0) };
+    let may_take_over = |region: &&str| {
+        state.region_of(view.me) != Some(*region)
+            && data_members(state, region).any(|member| state.is_remote(member.id.node))
+    };
+    let regions = region_names(state).into_iter().filter(may_take_over);
+    let ends = regions.map(|region| region_end(view, region).unwrap_or(Lsn(0)));
+    ends.min().unwrap_or(Lsn(u64::MAX))
 }
 
 #[cfg(test)]
@@ -64,7 +62,7 @@ mod tests {
         assert_eq!(redo, [None, Some(290), Some(25_490), Some(99_990)]);
         let mut view = two_sites(2);
         write(&mut view, 100, &[1, 2, 3]);
-        assert_eq!(view.earliest_remote_fork(), Lsn(500));
-        assert_eq!(two_sites(5).earliest_remote_fork(), Lsn(u64::MAX));
+        assert_eq!(earliest_remote_fork(&view), Lsn(500));
+        assert_eq!(earliest_remote_fork(&two_sites(5)), Lsn(u64::MAX));
     }
 }

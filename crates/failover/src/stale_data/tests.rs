@@ -8,7 +8,7 @@ use crate::Controller;
 use crate::candidate::Obstacle;
 use crate::candidate::tests::{member, node, with_view};
 use crate::event::{Action, Input, Order};
-use crate::force_promote::Loss;
+use crate::force_promote::{Loss, loss};
 use crate::message::{Message, ServerStatus, Standby, Status, Upstream};
 
 const VACANT: PrimaryState = PrimaryState::Vacant {
@@ -270,14 +270,14 @@ fn it_counts_again_when_it_has_what_the_primary_had_since() {
     };
     let (mut standby, status) = standby_with_status(primary_is(2), &incomplete, 3);
     assert_eq!(status.end, None);
-    assert!(!standby.is_complete(), "nothing was heard of the primary");
+    assert!(!is_complete(&standby), "nothing was heard of the primary");
     (standby.primary_end, standby.first_primary_end) = (at(501), Some(at(501)));
-    assert!(!standby.is_complete());
+    assert!(!is_complete(&standby));
     // What the primary writes from then on was not acknowledged before.
     (standby.primary_end, standby.first_primary_end) = (at(9000), Some(at(500)));
-    assert!(standby.is_complete());
+    assert!(is_complete(&standby));
     standby.server.comparable = false;
-    assert!(!standby.is_complete(), "it has gone on by itself");
+    assert!(!is_complete(&standby), "it has gone on by itself");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn forcing_a_member_with_stale_data_reports_possible_loss() {
         if let Some(state) = &mut old.state {
             state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
         }
-        old.loss(false, &[])
+        loss(&old, false, &[])
     };
     assert_eq!(loss(false), Loss::Nothing);
     assert!(matches!(loss(true), Loss::Possible { .. }));
@@ -346,7 +346,7 @@ fn a_log_that_may_be_stale_proves_nothing() {
         state.coverage = vec![rule.clone()];
         let mut next = state.clone();
         next.coverage.extend(unapplied);
-        view.loss(false, &[next]) == Loss::Nothing
+        loss(&view, false, &[next]) == Loss::Nothing
     };
     let alone = |number| SyncRule::alone(SyncPolicy::Quorum, node(number));
     assert!(is_complete(2, &waits_for_me, None));

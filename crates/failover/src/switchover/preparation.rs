@@ -4,7 +4,7 @@
 use pg_ha_model::group::{Command, GroupState};
 use pg_ha_model::{Epoch, Lsn, Millis};
 
-use super::{CATCH_UP_TIMEOUT, CHECKPOINT_TIMEOUT};
+use super::{CATCH_UP_TIMEOUT, CHECKPOINT_TIMEOUT, cannot_leave, successors, why_switchover_failed};
 use crate::event::Action;
 use crate::outbox::Outbox;
 use crate::view::MemberView;
@@ -64,14 +64,14 @@ impl Preparation {
                 is_over.then_some(Stage::CatchUp(view.server.end.lsn))
             }
             Stage::CatchUp(position) => {
-                let mut successors = failover.successors(target).into_iter();
+                let mut successors = successors(&failover, target).into_iter();
                 // The shutdown does not wait for a standby that is known to lag.
                 let mut streams = view.server.standbys.iter();
-                let is_ready = failover.cannot_leave(view.me).is_none()
+                let is_ready = cannot_leave(&failover, view.me).is_none()
                     && successors.any(|node| view.has_replayed(node, position))
                     && streams.all(|standby| standby.flushed >= position || view.lags(standby.node));
                 if !is_ready && waited >= CATCH_UP_TIMEOUT {
-                    let why = view.why_switchover_failed(target);
+                    let why = why_switchover_failed(view, target);
                     outbox.log_once(format!("canceling the switchover: {why}"));
                     outbox.propose(view, Command::CancelSwitchover { epoch: self.epoch });
                 }

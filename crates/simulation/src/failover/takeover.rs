@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_consensus::{bootstrap_records, force};
-use pg_ha_failover::returning::{Encounter, encounter};
+use pg_ha_failover::returning::{Encounter, confirmed_history, divergence, encounter, may_return};
 use pg_ha_failover::{AssignedRole, Input, TakeoverProgress};
 use pg_ha_model::group::{Generation, GroupState, MemberId, Readmission, WalEnd};
 use pg_ha_model::{Millis, NodeId, Timeline};
@@ -336,8 +336,8 @@ impl History {
             let Some(controller) = self.node_mut(id).and_then(|node| node.controller.as_mut()) else {
                 continue;
             };
-            match controller.view().takeover_progress() {
-                None if is_due && controller.view().takeover_plan().refusals.is_empty() => {
+            match controller.takeover_progress() {
+                None if is_due && controller.takeover_plan().refusals.is_empty() => {
                     controller.begin_takeover();
                     if let (Trouble::Interrupted(after), None) = (self.trouble, self.crash_at) {
                         self.crash_at = Some(self.now + STEP.0 + after / STEP.0 * STEP.0);
@@ -460,7 +460,7 @@ impl History {
             Some(Stale {
                 by: node.state().map(GroupState::generation)?,
                 last_timeline: node.state()?.last_timeline,
-                history: node.controller.as_ref()?.view().confirmed_history(),
+                history: confirmed_history(node.controller.as_ref()?.view()),
             })
         });
         let Some(later) = later else { return };
@@ -480,7 +480,7 @@ impl History {
     /// The ids of a stale member's records beyond the fork, once it can tell.
     fn lost_commits(&self, id: NodeId) -> Option<Vec<u64>> {
         let (node, history) = (self.node(id)?, self.stale.get(&id)?.history.as_ref()?);
-        let wal = node.controller.as_ref()?.view().divergence(history)?;
+        let wal = divergence(node.controller.as_ref()?.view(), history)?;
         let records = node
             .server
             .as_ref()?
@@ -504,7 +504,7 @@ impl History {
             .filter(|_| is_latest)
             .map(|lost| !lost.is_empty());
         let controller = self.node(id).and_then(|node| node.controller.as_ref());
-        controller.is_some_and(|controller| controller.view().may_return(terms, has_commits))
+        controller.is_some_and(|controller| may_return(controller.view(), terms, has_commits))
     }
 
     fn check_commits(&self) -> Result<(), String> {

@@ -1,5 +1,5 @@
 //! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
-//! command and in replicated DDL each module may use those that come before it.
+//! command, in replicated DDL and in the failover policy each module may use those that come before it.
 
 use super::source_text::mask;
 
@@ -230,6 +230,21 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
+/// The layers of `crates/failover` from the bottom, each with its modules in order. A module includes those of its
+/// children that are not named.
+const FAILOVER_LAYERS: &[&str] = &[
+    // Rules and values that know no view.
+    "health state_table lease adaptive_lease sync_set clone_detection stream_owner recovery_commands profile \
+     diverged_wal wal_space rejoin slots takeover::message message",
+    // Observations, and the view that holds them.
+    "progress blocked_port announcements impairment event fence candidate view",
+    // Questions about the view.
+    "outbox readiness switchover handover lost_state force_promote restart pacing slots::rewind rejoin::source",
+    // Tasks.
+    "relay rejoin::nearby returning takeover stale_data renewal regions heartbeat primary leader",
+    "controller",
+];
+
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.
 pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
     if let Some(module) = module_of(name, "src/") {
@@ -237,9 +252,49 @@ pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
         [check_ddl(&own, &paths), check_extension(&own, paths)].concat()
     } else if let Some(module) = module_of(name, "crates/cli/src/") {
         check_command(&module.join("::"), paths(&module, text))
+    } else if let Some(module) = module_of(name, "crates/failover/src/") {
+        check_failover(&module, text)
     } else {
         Vec::new()
     }
+}
+
+/// The place of a path's module in the order of the failover policy. A re-export has none.
+fn failover_rank(path: &str) -> Option<usize> {
+    let modules = FAILOVER_LAYERS.iter().flat_map(|layer| layer.split(' '));
+    let containing = modules.enumerate().filter(|(_, module)| contains(module, path));
+    containing
+        .max_by_key(|(_, module)| module.len())
+        .map(|(rank, _)| rank)
+}
+
+/// Tests may import anything. Methods of the view in another file would be a dependency that no import shows.
+fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
+    if module.last().is_some_and(|name| name == "tests") {
+        return Vec::new();
+    }
+    let own = module.join("::");
+    let code = text.split("#[cfg(test)]").next().unwrap_or_default();
+    let paths = paths(module, code);
+    let Some(rank) = failover_rank(&own) else {
+        return without_row(&own, paths);
+    };
+    let imports = paths
+        .into_iter()
+        .filter(|(_, path)| failover_rank(path).is_none_or(|other| other > rank))
+        .map(|(line, path)| (line, format!("{own} may not import {path}")));
+    let owners = [
+        ("impl MemberView", "view"),
+        ("impl FailoverView", "candidate"),
+        ("&mut MemberView", "controller"),
+    ];
+    let uses = code.lines().enumerate().filter_map(|(line, code)| {
+        let (words, owner) = owners
+            .iter()
+            .find(|(words, owner)| code.contains(words) && !contains(owner, &own))?;
+        Some((line, format!("\"{words}\" belongs in {owner}")))
+    });
+    imports.chain(uses).collect()
 }
 
 /// The place of a path's module in the command's order. All subcommands have the same, so none may import another.
@@ -485,6 +540,24 @@ mod tests {
         ] {
             let found = messages(&format!("src/logical/ddl/{file}"), &format!("use {path};"));
             assert_eq!(found.is_empty(), is_allowed, "{path} in {file}");
+        }
+    }
+
+    #[test]
+    fn a_module_of_the_failover_policy_imports_only_earlier_ones_and_reads_the_view() {
+        for (file, text, is_allowed) in [
+            ("takeover.rs", "use crate::view::MemberView;", true),
+            ("view.rs", "use crate::takeover::Takeover;", false),
+            ("message.rs", "use crate::takeover::message::Answer;", true),
+            ("leader.rs", "use crate::Controller;", false),
+            ("leader.rs", "#[cfg(test)]\nuse crate::Controller;", true),
+            ("relay.rs", "impl MemberView {}", false),
+            ("relay.rs", "fn f(view: &mut MemberView) {}", false),
+            ("controller/observe.rs", "fn f(view: &mut MemberView) {}", true),
+            ("unlisted.rs", "use crate::view::MemberView;", false),
+        ] {
+            let found = messages(&format!("crates/failover/src/{file}"), text);
+            assert_eq!(found.is_empty(), is_allowed, "{text} in {file}");
         }
     }
 

@@ -23,7 +23,7 @@ impl<'a> Others<'a> {
     fn of(local: &LocalMember, state: &'a GroupState) -> Others<'a> {
         let view = local.rules.view();
         let reachable: Vec<NodeId> = match view.takes_over_by_region() {
-            true => view.takeover_plan().reachable,
+            true => local.rules.takeover_plan().reachable,
             false => Vec::new(),
         };
         let others = state.members.values().filter(|member| member.id != local.me);
@@ -106,7 +106,8 @@ impl Controller {
         let mut rows: Vec<(&str, String)> = Vec::new();
         if !local.is_witness() {
             let others = Others::of(local, state);
-            let source = view
+            let source = local
+                .rules
                 .takeover_plan()
                 .source
                 .filter(|_| view.takes_over_by_region());

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::slots::rewind::Checkpoints;
+use pg_ha_failover::slots::rewind::earliest_remote_fork;
 use pg_ha_failover::{Condition, ServerRole, Standby};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Member, MemberKind};
@@ -138,7 +139,7 @@ impl Controller {
         if shared && checkpoint.redo.is_valid() {
             checkpoints.note(checkpoint.record, checkpoint.redo);
         }
-        match checkpoints.redo_before(rules.earliest_remote_fork()) {
+        match checkpoints.redo_before(earliest_remote_fork(rules)) {
             Some(redo) if wal::slot_reader(REWIND_SLOT) == Some(0) => wal::advance_slot(REWIND_SLOT, redo),
             _ => Ok(()),
         }

@@ -1,6 +1,7 @@
 //! What a control packet says of its sender's generation.
 
 use pg_ha_failover::MemberView;
+use pg_ha_failover::returning::confirmed_history;
 use pg_ha_model::group::{Generation, GroupState, Readmission, WalEnd};
 use pg_ha_model::{Lsn, NodeId, Timeline};
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,7 @@ impl GenerationReport {
         let terms = to.and_then(|node| state.readmission(node));
         let is_stale = to.is_none() || terms.is_some();
         let history = is_stale
-            .then(|| view.confirmed_history())
+            .then(|| confirmed_history(view))
             .flatten()
             .unwrap_or_default();
         let newest = history.iter().skip(history.len().saturating_sub(MAX_TIMELINES));

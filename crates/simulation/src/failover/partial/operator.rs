@@ -1,7 +1,10 @@
 //! The operator's planned operations, made as the extension makes them.
 
 use pg_ha_failover::SwitchoverStart;
+use pg_ha_failover::restart::can_spare;
+use pg_ha_failover::restart::restart_action;
 use pg_ha_failover::restart::{RestartAction, RestartFacts};
+use pg_ha_failover::switchover::switchover_start;
 use pg_ha_model::group::{Command, RestartPlan};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 
@@ -44,7 +47,7 @@ impl World {
             }
             Activity::Switchover | Activity::AnySwitchover => {
                 let target = (case.activity == Activity::Switchover).then(|| node_id(1));
-                match controller.view().switchover_start(target, waited) {
+                match switchover_start(controller.view(), target, waited) {
                     SwitchoverStart::Now => Command::BeginSwitchover {
                         epoch: state.epoch,
                         target,
@@ -53,7 +56,7 @@ impl World {
                     _ => return Request::Refused,
                 }
             }
-            Activity::Restart if controller.view().can_spare(primary, false).is_err() => {
+            Activity::Restart if can_spare(controller.view(), primary, false).is_err() => {
                 return Request::Refused;
             }
             Activity::Restart => Command::SetEntry {
@@ -107,7 +110,7 @@ impl World {
             };
             let controller = node.controller.as_ref();
             let controller = controller.filter(|_| node.controller_paused_until <= now);
-            match controller.and_then(|controller| controller.view().restart_action(&facts)) {
+            match controller.and_then(|controller| restart_action(controller.view(), &facts)) {
                 Some(RestartAction::Update(plan)) => {
                     let expected = node.state().and_then(|state| state.entries.get(RestartPlan::KEY));
                     node.propose(Command::SetEntry {
