@@ -19,7 +19,7 @@ mod entries;
 mod exchange;
 mod execute;
 mod force_promote;
-mod group_settings;
+
 mod impairment;
 mod join;
 mod listeners;
@@ -51,15 +51,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::clone_detection::CloneDetector;
+use pg_ha_consensus::Applied;
+use pg_ha_failover::member::{HURRY_TIME, MemberLoop, Observation};
 use pg_ha_failover::rejoin::nearby::CloneQueue;
-use pg_ha_failover::{Action, Controller as Rules, Input, ServerRole, ServerStatus};
-use pg_ha_model::group::{Command, GroupState, MemberId};
+use pg_ha_failover::{ServerRole, ServerStatus};
+use pg_ha_model::group::{Command, GroupSettings, GroupState};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 use pgrx::prelude::*;
 
-use super::membership::{self, Membership};
-use super::{fence as commit_fence, restart, run_id, settings};
+use super::{fence as commit_fence, membership, restart, run_id, settings};
 use crate::guc;
 use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
@@ -67,56 +67,28 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, boottime, server, wait_event_set};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
+use exchange::LocalMember;
 use execute::{FenceReported, Promotion};
 use log_throttle::log_once;
 use observe::Observer;
-use raft::RaftDriver;
-use requests::Requests;
+use requests::Sessions;
 use status::ReceivedStatus;
 use sync_standby_names::SyncStandbyNames;
 use transport::{Peer, PeerEvent};
 
 /// The poll interval in a group of one.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The fast poll interval, and how long it applies.
+/// The poll interval while something is about to take effect.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(5);
-const FAST_POLL_DURATION: Duration = Duration::from_millis(500);
+
 /// The retry delay after the controller failed to load or create its state.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// This server as a member of its group.
-struct LocalMember {
-    membership: Membership,
-    me: MemberId,
-    group_name: String,
-    /// This member's uid in the catalog.
-    node_uid: String,
-    core: RaftDriver,
-    rules: Rules,
-    /// The applied index and the leader flag that were last passed to the rules.
-    last_input: Option<(u64, bool)>,
-    /// The member is of a stale generation, and `ha.rejoin` was called on it.
-    wants_rejoin: bool,
-}
-
-impl LocalMember {
-    fn state(&self) -> Option<&GroupState> {
-        self.core.state()
-    }
-
-    /// Whether the group has other members. True while its state is unknown.
-    fn has_others(&self) -> bool {
-        self.state().is_none_or(|state| state.members.len() > 1)
-    }
-}
 
 /// What the controller knows of its server and group. A task reads it, and owns the rest of its state.
 struct View {
     local: Option<LocalMember>,
     status: ServerStatus,
     peer_status: BTreeMap<NodeId, ReceivedStatus>,
-    /// The boot ids received from each other member.
-    clone_detectors: BTreeMap<MemberId, CloneDetector>,
 }
 
 impl View {
@@ -126,7 +98,7 @@ impl View {
 
     /// What the failover rules know.
     fn rules(&self) -> Option<&pg_ha_failover::MemberView> {
-        Some(self.local.as_ref()?.rules.view())
+        Some(self.local.as_ref()?.core.view())
     }
 
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
@@ -142,13 +114,11 @@ impl View {
 struct Controller {
     view: View,
     peers: BTreeMap<NodeId, Peer>,
-    outbox: exchange::FailoverQueues,
+
     names: applied_events::MemberNames,
-    last_request: BTreeMap<NodeId, Instant>,
+
     resolver: DnsResolver,
-    requests: Requests,
-    /// The session that waits for this member's claim to a takeover.
-    takeover: Option<mailbox::Taken>,
+    sessions: Sessions,
     listing: returning::Listing,
     observer: Observer,
     standby_names: SyncStandbyNames,
@@ -158,7 +128,7 @@ struct Controller {
     blocked_replay: cancel_queries::BlockedReplay,
     recovery_commands: recovery_commands::RecoveryCommands,
     fence_reported: FenceReported,
-    last_tick: Instant,
+
     fast_poll_until: Instant,
     /// When to shut the server down.
     stop_at: Option<Instant>,
@@ -213,15 +183,13 @@ impl Controller {
                 local: None,
                 status: ServerStatus::unknown(),
                 peer_status: BTreeMap::new(),
-                clone_detectors: BTreeMap::new(),
             },
             peers: BTreeMap::new(),
-            outbox: exchange::FailoverQueues::default(),
+
             names: applied_events::MemberNames::default(),
-            last_request: BTreeMap::new(),
+
             resolver: DnsResolver::default(),
-            requests: Requests::default(),
-            takeover: None,
+            sessions: Sessions::default(),
             listing: returning::Listing::default(),
             observer: Observer::new(),
             standby_names: SyncStandbyNames::default(),
@@ -230,7 +198,7 @@ impl Controller {
             blocked_replay: cancel_queries::BlockedReplay::default(),
             recovery_commands: recovery_commands::RecoveryCommands::default(),
             fence_reported: FenceReported::default(),
-            last_tick: Instant::now(),
+
             fast_poll_until: Instant::now(),
             stop_at: None,
             restarting: None,
@@ -253,12 +221,16 @@ impl Controller {
     /// The heartbeat interval.
     fn heartbeat(&self) -> Duration {
         let local = self.view.local.as_ref();
-        local.map_or(exchange::DEFAULT_HEARTBEAT, LocalMember::heartbeat)
+        let default = || Duration::from_millis(GroupSettings::default().heartbeat_interval.0);
+        local.map_or_else(default, LocalMember::heartbeat)
     }
 
     /// Polls fast for a while, because an action that others wait for will take effect soon.
     fn poll_fast(&mut self) {
-        self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
+        self.fast_poll_until = Instant::now() + Duration::from_millis(HURRY_TIME.0);
+        if let Some(local) = &mut self.view.local {
+            local.core.hurry(now());
+        }
     }
 
     /// Whether the primary has stopped accepting commits for a switchover, and its epoch has not ended yet.
@@ -269,11 +241,12 @@ impl Controller {
 
     /// How long to wait for an event.
     fn poll_timeout(&self) -> Duration {
-        if Instant::now() < self.fast_poll_until || self.is_switchover_fenced() {
+        let is_hurried = |local: &LocalMember| local.core.is_hurried(now());
+        if Instant::now() < self.fast_poll_until || self.view.local.as_ref().is_some_and(is_hurried) {
             return FAST_POLL_INTERVAL;
         }
         let others = self.view.local.as_ref().is_some_and(LocalMember::has_others);
-        let interval = if others || self.requests.is_waiting() {
+        let interval = if others || self.sessions.is_waiting() {
             self.heartbeat() / 3
         } else {
             IDLE_INTERVAL
@@ -305,20 +278,22 @@ impl Controller {
             .iter()
             .filter_map(|index| order.get(*index).copied())
             .collect();
-        let mut actions = Vec::new();
-        self.step_peers(&ready, &mut actions);
+        self.step_peers(&ready);
         self.probe_sessions(woken.sockets.contains(&order.len()));
         self.leave_if_dropped();
         if self.view.local.is_none() {
             self.load_or_bootstrap();
         }
-        self.handle_mailbox(&mut actions);
-        self.tick(&mut actions);
-        self.step_rules(&mut actions);
-        self.perform(actions);
+        self.handle_mailbox();
+        let observation = self.observe();
+        self.with_core(|core| core.iterate(observation));
         self.watch_recovery_commands();
-        self.advance_takeover();
-        self.listing.step(self.view.local.as_ref());
+        if let Some(lost) = self.listing.step(&self.view) {
+            self.with_core(|core| core.note_lost_commits(lost));
+        }
+        for command in self.repairs.step(&self.view) {
+            self.with_core(|core| core.propose(command));
+        }
         self.advance_requests();
         self.stop_if_due();
         self.maintain_routers();
@@ -336,25 +311,37 @@ impl Controller {
         bgworker::exit(1)
     }
 
-    fn step_peers(&mut self, ready: &[NodeId], actions: &mut Vec<Action>) {
+    /// Gives the member loop an input, and performs what follows from it.
+    fn with_core(&mut self, input: impl FnOnce(&mut MemberLoop)) {
+        if let Some(local) = &mut self.view.local {
+            input(&mut local.core);
+        }
+        self.drive();
+    }
+
+    /// Performs the loop's outputs, until it has none or the membership has ended.
+    fn drive(&mut self) {
+        while let Some(local) = &mut self.view.local {
+            match local.poll() {
+                Ok(Some(output)) => self.perform(output),
+                Ok(None) => return,
+                Err(error) => self.handle_raft_error(&error),
+            }
+        }
+    }
+
+    fn step_peers(&mut self, ready: &[NodeId]) {
         let mut received = Vec::new();
         for (node, peer) in &mut self.peers {
             peer.step(&mut self.resolver, ready.contains(node), &mut received);
         }
         for event in received {
             match event {
-                PeerEvent::Connected(id) => {
-                    // The response tells a member that has restarted from a copy of it.
-                    self.last_request.remove(&id.node);
-                }
-                PeerEvent::Response(id, answer) => self.handle_response(id, &answer, actions),
+                PeerEvent::Connected(id) => self.with_core(|core| core.connected(id)),
+                PeerEvent::Response(id, answer) => self.handle_response(id, &answer),
                 PeerEvent::Down(id, health) => {
-                    let polls = self.is_polled_by(id.node);
-                    if let Some(local) = &mut self.view.local {
-                        if !polls {
-                            local.core.unreachable(id);
-                        }
-                        local.note_probe(id.node, health, actions);
+                    if let (Some(local), Some(peer)) = (&mut self.view.local, self.peers.get(&id.node)) {
+                        local.connection_failed(peer, health);
                     }
                 }
             }
@@ -445,29 +432,29 @@ impl Controller {
         if !membership.several && server::in_recovery() {
             return Ok(None);
         }
-        let core = match RaftDriver::start(me, membership.group) {
+        let local = match LocalMember::start(membership, me, self.boot_id) {
             Err(error) if error.is_state_loss() => return self.lose_state(&error.to_string()),
             started => started.map_err(raft::RaftError::into_report)?,
         };
         // Bootstrap writes the log before the membership. An invited member that has received nothing is invited again.
-        if !core.has_records() {
+        if !local.has_records {
             return self.lose_state("the Raft log is missing");
         }
-        if let Some(state) = core.state()
+        if let Some(state) = local.state()
             && state.founder.node == me.node
             && state.founder.incarnation > me.incarnation
         {
             // A forced promotion was interrupted between its two files.
-            membership::save(&membership.as_founder(state.founder))
+            membership::save(&local.membership.as_founder(state.founder))
                 .map_err(state_dir::Error::into_brief_report)?;
             return self.load_local_member();
         }
-        if let Some(state) = core.state()
+        if let Some(state) = local.state()
             && let Some(again) = self.bootstrap_after_restore(state, me)
         {
-            return self.bootstrap_group(membership, again);
+            return self.bootstrap_group(local.membership, again);
         }
-        Ok(Some(LocalMember::new(membership, me, core)))
+        Ok(Some(local))
     }
 
     fn activate(&mut self, local: LocalMember) {
@@ -480,21 +467,19 @@ impl Controller {
             // An earlier controller may have requested a promotion, and another node may have been chosen since.
             restart::withdraw_promotion();
         }
-        let stale_generation = local.membership.left_behind.clone();
+
         self.view.local = Some(local);
-        if let Some(why) = stale_generation {
-            self.mark_stale_generation(&why);
-        }
+
         self.observer.files_changed();
         self.members_changed();
         self.mirror_entries();
+        self.drive();
     }
 
     /// Forgets what was exchanged under an earlier incarnation. A late response to that must not reach the new one.
     fn forget_peers(&mut self) {
         self.peers.clear();
         self.view.peer_status.clear();
-        self.outbox = exchange::FailoverQueues::default();
     }
 
     /// Keeps one peer connection for each other member in the group's state.
@@ -507,24 +492,6 @@ impl Controller {
         self.view
             .peer_status
             .retain(|node, _| state.members.contains_key(node));
-        self.outbox.retain_members(state);
-        self.view
-            .clone_detectors
-            .retain(|id, _| state.members.contains_key(&id.node));
-    }
-
-    /// Advances Raft's logical clock.
-    fn tick(&mut self, actions: &mut Vec<Action>) {
-        let pause = self.heartbeat();
-        if let Some(local) = &mut self.view.local
-            && self.last_tick.elapsed() >= pause
-        {
-            self.last_tick = Instant::now();
-            if let Err(error) = local.core.tick() {
-                self.handle_raft_error(&error);
-            }
-        }
-        self.process_applied(actions);
     }
 
     /// Handles a Raft error. After a storage error the process exits, and its successor starts from the log file.
@@ -534,78 +501,61 @@ impl Controller {
                 log!("pg_ha controller: exiting after an error: {why}");
                 bgworker::exit(1)
             }
-        } else if error.is_fatal() {
+        } else {
             log!("pg_ha controller: exiting after an error: {error}");
             bgworker::exit(1)
-        } else if !error.is_expected() {
-            log_once(error.to_string());
         }
     }
 
     /// Processes the entries that Raft has applied.
-    fn process_applied(&mut self, actions: &mut Vec<Action>) {
+    fn process_applied(&mut self, applied: &[Applied]) {
         let Some(local) = &mut self.view.local else { return };
-        let applied = local.core.take_applied();
-        if !applied.is_empty() {
-            for decided in &applied {
-                applied_events::record_event(decided, &mut self.names);
-            }
-            self.fast_poll_until = Instant::now() + FAST_POLL_DURATION;
-            // A removed member sees a group without itself.
-            let several = local.core.state().and_then(|state| {
-                // A forced promotion must also complete after a restart.
-                let several = state.members.len() > 1 || state.confirmed().is_none();
-                (several || state.members.contains_key(&local.me.node)).then_some(several)
-            });
-            if let Some(several) = several
-                && several != local.membership.several
-            {
-                // Whether the server starts fenced from now on.
-                local.membership.several = several;
-                let released = if several { Ok(()) } else { settings::release() };
-                if let Err(error) = released.and_then(|()| membership::save(&local.membership)) {
-                    log!("pg_ha controller: exiting after an error: {error}");
-                    bgworker::exit(1)
-                }
-            }
-            self.members_changed();
-            self.mirror_entries();
-            // Create slots before the request for a new member is answered: its base backup may begin at once, and the
-            // checkpoint of a later backup must not remove WAL that it needs.
-            self.maintain_slots();
+        for decided in applied {
+            applied_events::record_event(decided, &mut self.names);
         }
-        if let Some(local) = &mut self.view.local {
-            local.pass_state_to_rules(actions);
+        // A removed member sees a group without itself.
+        let several = local.state().and_then(|state| {
+            // A forced promotion must also complete after a restart.
+            let several = state.members.len() > 1 || state.confirmed().is_none();
+            (several || state.members.contains_key(&local.me.node)).then_some(several)
+        });
+        if let Some(several) = several
+            && several != local.membership.several
+        {
+            // Whether the server starts fenced from now on.
+            local.membership.several = several;
+            let released = if several { Ok(()) } else { settings::release() };
+            if let Err(error) = released.and_then(|()| membership::save(&local.membership)) {
+                log!("pg_ha controller: exiting after an error: {error}");
+                bgworker::exit(1)
+            }
         }
+        self.members_changed();
+        self.mirror_entries();
+        // Create slots before the request for a new member is answered: its base backup may begin at once, and the
+        // checkpoint of a later backup must not remove WAL that it needs.
+        self.maintain_slots();
     }
 
-    /// Observes the local server and steps the rules.
-    fn step_rules(&mut self, actions: &mut Vec<Action>) {
+    /// Observes the local server.
+    fn observe(&mut self) -> Observation {
         self.finish_promotion();
         self.blocked_replay.step(&self.view, self.promoting.is_some());
         self.streams.step(&self.view);
         let port_probes = self.probe_ports();
-        let impairments = self.check_impairments();
-        let drained = self.routers.allow_switchover(&self.view);
-        let Some(local) = &mut self.view.local else {
-            self.view.status = self.observer.observe(None, &mut self.standby_names);
-            return;
-        };
-        let known = local.core.state().map(|state| (state, local.me));
+        self.check_impairments();
+        let routers_drained = self.routers.allow_switchover(&self.view);
+        let local = self.view.local.as_ref();
+        let known = local.and_then(|local| Some((local.state()?, local.me)));
         self.view.status = self.observer.observe(known, &mut self.standby_names);
-        self.view.status.has_slot_copies = self.slots.has_all();
-        let mut inputs = vec![
-            Input::Wall(PgTimestamp(crate::pg::now())),
-            Input::Server(Box::new(self.view.status.clone())),
-            Input::PortProbes(port_probes),
-            Input::Impaired(impairments),
-            Input::RoutersDrained(drained),
-        ];
-        inputs.extend(local.caught_up_learners());
-        inputs.push(Input::Tick);
-        local.rules.set_shortest_lease(crate::guc::min_lease_duration());
-        for input in inputs {
-            actions.extend(local.rules.step(now(), input));
+        self.view.status.has_slot_copies = local.is_some() && self.slots.has_all();
+        Observation {
+            wall: PgTimestamp(crate::pg::now()),
+            server: self.view.status.clone(),
+            impairment: self.observer.fault.clone().map(Into::into),
+            port_probes,
+            routers_drained,
+            shortest_lease: guc::min_lease_duration(),
         }
     }
 

@@ -20,9 +20,6 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 use crate::pg::wal::{self, files};
 
-/// Ends the error with which a member refuses to return because it alone has lost commits.
-pub(crate) const AWAITS_REJOIN: &str = "until ha.rejoin() is called";
-
 /// The file has a [`Summary`] and then its [`LostTransaction`]s. Each begins with this version and its tag.
 const VERSION: u8 = 1;
 const SUMMARY: u8 = 1;

@@ -104,7 +104,7 @@ pub(crate) fn call(message: &[u8], timeout: Duration) -> Result<Vec<u8>, Error> 
 
 /// A message that the controller has taken and must answer: the index of its mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Taken(usize);
+pub(crate) struct Taken(pub(crate) usize);
 
 /// Takes all waiting messages, and frees the mailboxes of sessions that are gone. For the controller.
 pub(crate) fn take() -> Vec<(Taken, Vec<u8>)> {

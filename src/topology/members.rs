@@ -9,7 +9,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::{commands, further_database, member_id, witness};
-use crate::group::{entries, lost_commits};
+use crate::group::entries;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
@@ -200,7 +200,7 @@ fn check_lost_commits(node: &Node) -> SqlResult<()> {
     };
     if let Some(error) = row
         .last_error
-        .filter(|error| error.ends_with(lost_commits::AWAITS_REJOIN))
+        .filter(|error| error.ends_with(pg_ha_failover::member::AWAITS_REJOIN))
     {
         return Err(Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

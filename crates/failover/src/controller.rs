@@ -73,6 +73,16 @@ impl Controller {
 
     /// Takes an observation and returns the actions to perform, in order. `now` never decreases.
     pub fn step(&mut self, now: Millis, input: Input) -> Vec<Action> {
+        self.observe(now, input);
+        self.view.route = self.cascade.route(&self.view);
+        let target = self.target();
+        self.steer_server(target);
+        self.run_tasks(target);
+        self.outbox.take()
+    }
+
+    /// Takes an observation. The next step acts on it.
+    pub(crate) fn observe(&mut self, now: Millis, input: Input) {
         let view = &mut self.view;
         let idle = now.since(view.now);
         view.now = view.now.max(now);
@@ -106,15 +116,10 @@ impl Controller {
             Input::Wall(wall) => view.wall = wall,
             Input::LearnerCaughtUp(node) => self.leader.votes.learner_caught_up(node),
         }
-        self.view.route = self.cascade.route(&self.view);
-        let target = self.target();
-        self.steer_server(target);
-        self.run_tasks(target);
-        self.outbox.take()
     }
 
     /// Lets this member, as a primary, shorten its lease down to this while renewals are punctual.
-    pub fn set_shortest_lease(&mut self, shortest: Option<Millis>) {
+    pub(crate) fn set_shortest_lease(&mut self, shortest: Option<Millis>) {
         self.leases.shortest = shortest;
     }
 
@@ -124,8 +129,8 @@ impl Controller {
     }
 
     /// For how long, by this member's clock, a lease that it granted may still be in use somewhere.
-    pub fn lease_left(&self) -> Millis {
-        self.leases.granted_for(self.view.now)
+    pub fn lease_left(&self, now: Millis) -> Millis {
+        self.leases.granted_for(now)
     }
 
     /// Whether this server is a primary with stale data. The caller must record that before the server stops: it has
@@ -136,7 +141,7 @@ impl Controller {
 
     /// The possible loss if this member became primary without the others. `unapplied` has the state after each entry
     /// of its log that it has not applied.
-    pub fn loss(&self, unapplied: &[GroupState]) -> Loss {
+    pub(crate) fn loss(&self, unapplied: &[GroupState]) -> Loss {
         loss(&self.view, self.has_stale_data(), unapplied)
     }
 
@@ -151,33 +156,33 @@ impl Controller {
     }
 
     /// The dry run of a takeover by this member.
-    pub fn takeover_plan(&self) -> TakeoverPlan {
+    pub(crate) fn takeover_plan(&self) -> TakeoverPlan {
         self.takeover.plan(&self.view)
     }
 
     /// Begins this member's claim to a takeover, unless there is one.
-    pub fn begin_takeover(&mut self) {
+    pub(crate) fn begin_takeover(&mut self) {
         self.takeover.begin(&self.view);
     }
 
     /// How far the claim has come. None without a claim.
-    pub fn takeover_progress(&self) -> Option<TakeoverProgress> {
+    pub(crate) fn takeover_progress(&self) -> Option<TakeoverProgress> {
         self.takeover.progress(&self.view)
     }
 
     /// Withdraws the claim.
-    pub fn end_takeover(&mut self) {
+    pub(crate) fn end_takeover(&mut self) {
         self.takeover.end();
     }
 
     /// Notes that this member has just started its generation, so that no other can have replaced it yet.
-    pub fn skip_start_delay(&mut self) {
+    pub(crate) fn skip_start_delay(&mut self) {
         self.returning.wait = StartWait::Ended;
         self.view.start_wait = self.returning.wait;
     }
 
     /// Notes that a member of a later generation has just been heard.
-    pub fn hear_later_generation(&mut self, now: Millis) {
+    pub(crate) fn hear_later_generation(&mut self, now: Millis) {
         self.view.later_generation_at = Some(now);
     }
 

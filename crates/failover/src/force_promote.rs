@@ -52,7 +52,7 @@ fn voters_present(view: &MemberView) -> usize {
 
 /// Whether the group needs a forced promotion, as far as this member sees. Either there is no majority, or
 /// acknowledged commits may exist only on absent members.
-pub fn needs_force(view: &MemberView) -> bool {
+pub(crate) fn needs_force(view: &MemberView) -> bool {
     let (Some(state), Some(failover)) = (&view.state, view.failover_view()) else {
         return false;
     };

@@ -1,26 +1,19 @@
 //! Failover policy: decides which server may commit, which becomes primary, and what each member does next.
 //!
-//! [`Controller`] is one member's whole policy as a pure step from an [`Input`] to a list of [`Action`]s. It is
-//! level-triggered: it acts on the current state, not on events, so a lost response or a restart changes nothing. An
-//! action may be repeated and must be idempotent.
+//! Read it from the top:
 //!
-//! - [`state_table`]: one action for each condition of the server and each role in the Raft log.
-//! - [`lease`]: the primary's time-limited permission to commit.
-//! - [`health`]: failure detection.
-//! - `pacing`: how often members exchange packets while nothing changes.
-//! - [`progress`]: whether a standby that answers also advances.
-//! - [`candidate`]: the choice of the next primary, with a reason for each member.
-//! - [`sync_set`]: the standbys that commits wait for.
-//! - `relay`: the member of a remote region from which its neighbours stream.
-//! - `readiness`: whether a region could take over, and what it lacks.
-//! - [`slots`]: slot sync, and holdback of logical senders.
-//! - [`rejoin`]: rewind or re-clone of a diverged server.
-//! - [`returning`]: members that have missed a forced promotion.
-//! - [`restart`]: planned restarts of the members.
-//! - [`recovery_commands`]: when a standby reads the archive.
-//! - [`profile`]: differences between members that clients would notice.
-//! - [`diverged_wal`]: the WAL that a rejoin discards.
-//! - [`wal_space`]: giving up a slot before the disk is full.
+//! 1. [`member`] is one member's loop: Raft, the rules and the packets. [`request`] has what sessions ask of it.
+//! 2. [`Controller`] is the rules, as a pure step from an [`Input`] to a list of [`Action`]s. It writes the input into the
+//!    [`MemberView`], and then steps its tasks. It is level-triggered: it acts on the current state, not on events, so a
+//!    lost response or a restart changes nothing. An action may be repeated and must be idempotent.
+//! 3. The tasks only read the view: `leader` deposes and chooses, `primary` opens the fence and keeps the sync set,
+//!    `renewal` asks for leases and grants them, `heartbeat` reports, `takeover` and [`returning`] handle forced
+//!    promotions, and [`relay`] the streams into a remote region.
+//! 4. Their rules: [`state_table`], [`health`], [`candidate`], [`lease`], [`sync_set`], [`switchover`] and [`progress`].
+//!
+//! Beside these stand [`restart`] for planned restarts, [`rejoin`] and [`diverged_wal`] for a diverged server, [`slots`]
+//! and [`wal_space`] for replication slots, [`readiness`] for regions, [`recovery_commands`] for the archive, and
+//! [`profile`] for differences between members that clients would notice.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
 //! `docs/internals/failover.md` describes the design and its assumptions.
@@ -35,7 +28,7 @@ mod controller;
 pub mod diverged_wal;
 mod event;
 mod fence;
-pub mod force_promote;
+mod force_promote;
 mod handover;
 pub mod health;
 mod heartbeat;
@@ -43,18 +36,22 @@ mod impairment;
 mod leader;
 pub mod lease;
 mod lost_state;
+pub mod member;
 pub mod message;
 mod outbox;
-pub mod pacing;
+mod pacing;
+pub mod packet;
 mod primary;
 pub mod profile;
 pub mod progress;
+mod queues;
 pub mod readiness;
 pub mod recovery_commands;
 mod regions;
 pub mod rejoin;
 pub mod relay;
 mod renewal;
+pub mod request;
 pub mod restart;
 pub mod returning;
 pub mod slots;
@@ -76,7 +73,7 @@ pub use health::{PrimaryHealth, Probe};
 pub use impairment::{Impairment, Impairments};
 pub use message::{Message, PositionReport, ServerRole, ServerStatus, Standby, Status, Upstream};
 pub use readiness::RegionStatus;
-pub use regions::switch::{begin_switchover, why_switch_failed};
+pub use regions::switch::begin_switchover;
 pub use state_table::{AssignedRole, Condition, TargetAction, target_action};
 pub use switchover::{SwitchoverStart, shutdown_timeout};
 pub use takeover::message::{Answer, Objection, TakeoverMessage};

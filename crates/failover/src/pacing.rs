@@ -14,7 +14,7 @@ use crate::view::MemberView;
 const MAX_DISTANT_INTERVAL: Millis = Millis(1_000);
 
 /// Whether a primary writes, this member does its part, and nobody plans a change.
-pub fn is_steady(view: &MemberView) -> bool {
+pub(crate) fn is_steady(view: &MemberView) -> bool {
     let Some(state) = &view.state else { return false };
     let works = match view.condition() {
         Condition::Primary | Condition::NoData => true,
@@ -31,7 +31,7 @@ pub fn is_steady(view: &MemberView) -> bool {
 
 /// The longest time between two requests to a peer in a steady group. It is longer than a heartbeat between two
 /// regions if one of the two members has no vote, since no failover depends on what they know of each other.
-pub fn request_interval(view: &MemberView, peer: NodeId) -> Millis {
+pub(crate) fn request_interval(view: &MemberView, peer: NodeId) -> Millis {
     let heartbeat = view.heartbeat();
     let Some(state) = &view.state else {
         return heartbeat;

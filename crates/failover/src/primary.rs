@@ -499,7 +499,10 @@ mod tests {
             controller.step(Millis(6000), Input::Group { state, leading: true });
             let lease = with_voter.settings.lease_duration;
             assert_eq!(controller.view.fence_state().unwrap().1, Millis(6000 + lease.0));
-            assert!(controller.lease_left() > lease, "others must wait for it");
+            assert!(
+                controller.lease_left(Millis(6000)) > lease,
+                "others must wait for it"
+            );
             controller.step(Millis(6000 + lease.0), Input::Tick);
             assert_eq!(controller.view.fence_state(), Err(FenceReason::LeaseLapsed));
         });

@@ -135,7 +135,7 @@ pub(crate) fn expected_standbys(
 }
 
 /// Checks that the group can do without a member while it restarts, or takes a new base backup.
-pub fn can_spare(view: &MemberView, node: NodeId, reinit: bool) -> Result<(), String> {
+pub(crate) fn can_spare(view: &MemberView, node: NodeId, reinit: bool) -> Result<(), String> {
     let state = view.state.as_ref().ok_or("this server is not a member")?;
     let primary = state
         .confirmed()

@@ -3,7 +3,9 @@
 
 use std::cmp::Reverse;
 
-use pg_ha_model::group::{FailoverScope, Generation, GroupState, Readmission, WalEnd};
+use pg_ha_model::group::{
+    Command, FailoverScope, Generation, GroupState, Member, RaftRole, Readmission, WalEnd,
+};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::event::Action;
@@ -56,7 +58,7 @@ impl Returning {
 
 /// What a packet means for its receiver, by the generations of both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encounter {
+pub(crate) enum Encounter {
     /// Nothing that a takeover has to do with.
     Ordinary,
     /// The sender has missed a takeover, and must learn of it.
@@ -67,7 +69,7 @@ pub enum Encounter {
 
 /// Judges a packet from `sender` to a member with the state `own`. `theirs` is the sender's generation, unless that is the
 /// first, and `terms` is what its log says of the receiver.
-pub fn encounter(
+pub(crate) fn encounter(
     own: &GroupState,
     sender: NodeId,
     theirs: Option<Generation>,
@@ -94,7 +96,7 @@ pub struct Divergence {
 }
 
 /// On a confirmed primary: its timelines with their ends, the current one without an end.
-pub fn confirmed_history(view: &MemberView) -> Option<Vec<WalEnd>> {
+pub(crate) fn confirmed_history(view: &MemberView) -> Option<Vec<WalEnd>> {
     let is_confirmed = view.state.as_ref()?.confirmed() == Some(view.me) && !view.removed;
     let current = WalEnd {
         lsn: Lsn(u64::MAX),
@@ -110,7 +112,7 @@ pub fn own_history(view: &MemberView) -> Vec<WalEnd> {
 }
 
 /// How this stale member's WAL differs from the `history` of a later generation. None while it may still grow.
-pub fn divergence(view: &MemberView, history: &[WalEnd]) -> Option<Divergence> {
+pub(crate) fn divergence(view: &MemberView, history: &[WalEnd]) -> Option<Divergence> {
     let is_final = match view.takes_over_by_region() {
         true => view.is_detached(),
         false => view.server.role == ServerRole::Standby,
@@ -130,7 +132,7 @@ pub fn divergence(view: &MemberView, history: &[WalEnd]) -> Option<Divergence> {
 
 /// Another member of this stale generation that keeps all of this member's WAL. Of two with the same WAL, the one
 /// that is not delayed keeps it, and then the one with the lower id. So the last one never finds a keeper.
-pub fn keeper(view: &MemberView) -> Option<NodeId> {
+pub(crate) fn keeper(view: &MemberView) -> Option<NodeId> {
     let (state, own) = (view.state.as_ref()?, view.server.end);
     let rank = |node: NodeId, end: WalEnd| (end, !state.is_delayed(node), Reverse(node));
     view.reachable().find(|node| {
@@ -144,7 +146,7 @@ pub fn keeper(view: &MemberView) -> Option<NodeId> {
 }
 
 /// Whether this stale member accepts its readmission. `has_lost_commits` is None until its WAL has been examined.
-pub fn may_return(view: &MemberView, terms: Readmission, has_lost_commits: Option<bool>) -> bool {
+pub(crate) fn may_return(view: &MemberView, terms: Readmission, has_lost_commits: Option<bool>) -> bool {
     match view.server.role {
         ServerRole::Absent => true,
         // It must restart as a standby first.
@@ -152,4 +154,13 @@ pub fn may_return(view: &MemberView, terms: Readmission, has_lost_commits: Optio
         _ if terms == Readmission::Ordered => true,
         _ => has_lost_commits.is_some_and(|has_any| !has_any || keeper(view).is_some()),
     }
+}
+
+/// The command that readmits a detached member, as a learner with a new incarnation.
+pub(crate) fn readmit_command(state: &GroupState, detached: &Member) -> Command {
+    let mut member = detached.clone();
+    let last = state.incarnations.get(&member.id.node).copied().unwrap_or(0);
+    member.id.incarnation = last.max(member.id.incarnation).saturating_add(1);
+    member.raft_role = RaftRole::Learner;
+    Command::AddLearner(member)
 }

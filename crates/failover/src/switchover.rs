@@ -58,7 +58,7 @@ pub enum SwitchoverStart {
 }
 
 /// Whether a switchover may begin, after a local session has waited for `waited`.
-pub fn switchover_start(view: &MemberView, target: Option<NodeId>, waited: Millis) -> SwitchoverStart {
+pub(crate) fn switchover_start(view: &MemberView, target: Option<NodeId>, waited: Millis) -> SwitchoverStart {
     let timeout = match view.server.role {
         ServerRole::Standby => TIMEOUT_ON_STANDBY,
         _ => SLOT_COPIES_TIMEOUT,
@@ -69,7 +69,7 @@ pub fn switchover_start(view: &MemberView, target: Option<NodeId>, waited: Milli
 }
 
 /// Why a switchover that had begun was canceled, as far as this member can tell.
-pub fn why_switchover_failed(view: &MemberView, target: Option<NodeId>) -> String {
+pub(crate) fn why_switchover_failed(view: &MemberView, target: Option<NodeId>) -> String {
     let Some(failover) = view.failover_view() else {
         return String::new();
     };

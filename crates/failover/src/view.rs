@@ -155,6 +155,11 @@ impl MemberView {
         }
     }
 
+    /// The group's state, as far as the rules have seen it.
+    pub fn state(&self) -> Option<&GroupState> {
+        self.state.as_ref()
+    }
+
     /// This member's role according to the Raft log.
     pub fn assigned_role(&self) -> AssignedRole {
         let Some(state) = &self.state else {
@@ -175,6 +180,11 @@ impl MemberView {
             PrimaryState::Confirmed { .. } if state.switchover.is_some() => AssignedRole::SwitchoverMe,
             PrimaryState::Confirmed { .. } => AssignedRole::ConfirmedMe,
         }
+    }
+
+    /// The role of the local server.
+    pub fn server_role(&self) -> ServerRole {
+        self.server.role
     }
 
     /// The condition of the local server.

@@ -1,11 +1,11 @@
 //! Bootstrap: creating a group of one, on a server that has no group or has lost its state.
 
-use pg_ha_consensus::{Bootstrap, bootstrap, bootstrap_records};
+use pg_ha_consensus::{Bootstrap, bootstrap};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole};
 use pg_ha_model::{NodeId, PgTimestamp};
 use pgrx::PgSqlErrorCode;
 
-use super::raft::{RaftDriver, RaftError};
+use super::raft::{self, RaftError};
 use super::{Controller, LocalMember};
 use crate::group::membership::{self, Membership};
 use crate::node::identity::{self, Identity};
@@ -91,14 +91,11 @@ impl Controller {
             )
         })?;
         state.entries = crate::group::entries::recovered();
-        let records: Vec<Vec<u8>> = bootstrap_records(&state)
-            .iter()
-            .map(pg_ha_consensus::Record::encode)
-            .collect();
-        membership::replace_log(&records).map_err(state_dir::Error::into_brief_report)?;
+        raft::bootstrap_log(&state).map_err(state_dir::Error::into_brief_report)?;
         membership::save(&membership).map_err(state_dir::Error::into_brief_report)?;
-        let core = RaftDriver::start(me, membership.group).map_err(RaftError::into_report)?;
-        Ok(Some(LocalMember::new(membership, me, core)))
+        LocalMember::start(membership, me, self.boot_id)
+            .map(Some)
+            .map_err(RaftError::into_report)
     }
 }
 

@@ -8,19 +8,20 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::request::{RequestError, no_member};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, Member, MemberChange, MemberId, MemberKind, TEXT_MAX_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::log_throttle::log_once;
-use super::requests::no_member;
+
 use super::transport::PeerHealth;
 use super::{Controller, View, application_name};
 use crate::group::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir;
 use crate::shmem;
-use crate::shmem::mailbox::request::{MemberInfo, RequestError, RequestResult};
+use crate::shmem::mailbox::request::{MemberInfo, RequestResult};
 
 /// PostgreSQL silently truncates `primary_conninfo` to MAXCONNINFO - 1 bytes.
 const PRIMARY_CONNINFO_MAX_BYTES: usize = 1023;

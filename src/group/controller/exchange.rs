@@ -1,110 +1,111 @@
-//! The exchange with other members, as far as it needs no running server: what the controller and the
-//! [voter](super::voter) have in common.
+//! This server as a member: [`MemberLoop`] with its log file and its connections. That needs no running server, and is
+//! what the controller and the [voter](super::voter) have in common.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_ha_consensus::ConsensusError;
-use pg_ha_failover::{Action, Controller as Rules, Input, Message, Probe, Status};
-use pg_ha_model::NodeId;
-use pg_ha_model::group::{GroupState, MemberId, MemberKind, RaftRole};
+use pg_ha_failover::Probe;
+use pg_ha_failover::member::{Identity, MemberLoop, Options, Output, Stale};
+use pg_ha_failover::packet::{self, Response};
+use pg_ha_model::group::{GroupState, MemberId, MemberKind};
+use pg_ha_model::{Millis, NodeId};
 
+use super::applied_events::MemberNames;
 use super::dsn::Repairs;
 use super::log_throttle::log_once;
-use super::raft::{RaftDriver, RaftError};
-use super::transport::generation::GenerationReport;
-use super::transport::packet::{MemberStatus, Packet, VERSION, from_hex, to_hex};
+use super::now;
+use super::raft::{self, RaftError};
+use super::transport::packet::{Invitation, MemberStatus, Packet, VERSION, to_hex};
 use super::transport::{Peer, PeerHealth};
-use super::{Controller, LocalMember, now};
 use crate::group::membership::{self, Membership};
 use crate::node::identity;
 use crate::pg::{self, random};
 
-/// The most failover messages queued for one peer; the oldest are dropped.
-const MAX_QUEUED: usize = 64;
-/// Most bytes of those messages in a packet. The newest are sent, since they supersede the older ones.
-const MAX_FAILOVER_BYTES: usize = 4 * 1024;
-/// The heartbeat interval while the group's settings are unknown.
-pub(super) const DEFAULT_HEARTBEAT: Duration = Duration::from_millis(200);
-
-/// The failover messages that wait for each peer.
-#[derive(Default)]
-pub(super) struct FailoverQueues(BTreeMap<NodeId, FailoverQueue>);
-
-#[derive(Default)]
-struct FailoverQueue {
-    messages: VecDeque<Vec<u8>>,
-    /// They are more than a repetition of the last status.
-    is_urgent: bool,
-    last_status: Option<Box<Status>>,
-}
-
-impl FailoverQueues {
-    pub(super) fn push(&mut self, to: NodeId, message: &Message) {
-        let queue = self.0.entry(to).or_default();
-        let is_repetition = match message {
-            Message::Status(status) => {
-                let last = queue.last_status.replace(status.clone());
-                last.is_some_and(|last| !status.has_news_since(&last))
-            }
-            _ => false,
-        };
-        queue.is_urgent |= !is_repetition;
-        if !queue.is_urgent {
-            // This status supersedes the one that waits.
-            queue.messages.clear();
-        } else if queue.messages.len() >= MAX_QUEUED {
-            queue.messages.pop_front();
-        }
-        queue.messages.push_back(message.encode());
-    }
-
-    pub(super) fn has_messages(&self, to: NodeId) -> bool {
-        self.0.get(&to).is_some_and(|queue| !queue.messages.is_empty())
-    }
-
-    pub(super) fn has_urgent_messages(&self, to: NodeId) -> bool {
-        self.0.get(&to).is_some_and(|queue| queue.is_urgent)
-    }
-
-    /// Empties a peer's queue, and returns the messages for its next packet.
-    pub(super) fn take(&mut self, to: NodeId) -> Vec<Vec<u8>> {
-        let queue = self.0.entry(to).or_default();
-        queue.is_urgent = false;
-        let mut messages = std::mem::take(&mut queue.messages);
-        while messages.len() > 1 && messages.iter().map(Vec::len).sum::<usize>() > MAX_FAILOVER_BYTES {
-            messages.pop_front();
-        }
-        messages.into()
-    }
-
-    pub(super) fn retain_members(&mut self, state: &GroupState) {
-        self.0.retain(|node, _| state.members.contains_key(node));
-    }
+/// This server as a member of its group.
+pub(super) struct LocalMember {
+    pub(super) membership: Membership,
+    pub(super) me: MemberId,
+    pub(super) group_name: String,
+    /// This member's uid in the catalog.
+    node_uid: String,
+    pub(super) core: MemberLoop,
+    /// Its log file has records.
+    pub(super) has_records: bool,
 }
 
 impl LocalMember {
-    pub(super) fn new(membership: Membership, me: MemberId, core: RaftDriver) -> LocalMember {
+    /// Starts from this member's log file. `boot_id` is that of this process.
+    pub(super) fn start(
+        membership: Membership,
+        me: MemberId,
+        boot_id: u64,
+    ) -> Result<LocalMember, RaftError> {
         // A witness is no node of its own database, and has no identity.
         let (group_name, node_uid) = identity::on_disk().ok().flatten().map_or_else(
             || (membership.group_name.clone(), membership.node_uid.clone()),
             |identity| (identity.group_name, identity.node_uid),
         );
-        LocalMember {
+        let identity = Identity {
+            id: me,
+            name: membership.node_name.clone(),
+            is_witness: membership.witness.is_some(),
+            boot_id,
+            instance: random::number(),
+            stale: membership.left_behind.clone().map(|why| Stale {
+                why,
+                superseded_by: membership.superseded_by,
+            }),
+        };
+        let mut options = Options::default();
+        options.raft.group = Some(membership.group);
+        let records = raft::load()?;
+        let mut local = LocalMember {
             membership,
             me,
             group_name,
             node_uid,
-            core,
-            rules: Rules::new(me.node, random::number(), now()),
-            last_input: None,
-            wants_rejoin: false,
-        }
+            has_records: !records.is_empty(),
+            core: MemberLoop::start(now(), identity, options, records)?,
+        };
+        local.flush()?;
+        Ok(local)
+    }
+
+    pub(super) fn state(&self) -> Option<&GroupState> {
+        self.core.state()
+    }
+
+    /// Whether the group has other members. True while its state is unknown.
+    pub(super) fn has_others(&self) -> bool {
+        self.state().is_none_or(|state| state.members.len() > 1)
+    }
+
+    /// Whether this server votes only.
+    pub(super) fn is_witness(&self) -> bool {
+        self.membership.witness.is_some()
     }
 
     pub(super) fn heartbeat(&self) -> Duration {
-        let interval = |state: &GroupState| Duration::from_millis(state.settings.heartbeat_interval.0);
-        self.state().map_or(DEFAULT_HEARTBEAT, interval)
+        Duration::from_millis(self.core.heartbeat().0)
+    }
+
+    /// The loop's next output, after the writes that come before it.
+    pub(super) fn poll(&mut self) -> Result<Option<Output>, RaftError> {
+        loop {
+            match self.core.poll(now()) {
+                None if self.core.pending_write().is_some() => self.flush()?,
+                output => return Ok(output),
+            }
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), RaftError> {
+        while let Some(persist) = self.core.pending_write() {
+            raft::write(persist, self.has_records)?;
+            self.has_records = true;
+            self.core.written();
+        }
+        Ok(())
     }
 
     /// Keeps one connection for each other member in the group's state.
@@ -134,114 +135,87 @@ impl LocalMember {
         }
     }
 
-    /// Tells the rules how a connection to a peer has failed.
-    pub(super) fn note_probe(&mut self, node: NodeId, health: PeerHealth, actions: &mut Vec<Action>) {
+    /// The peers to which a request is due.
+    pub(super) fn due_peers(&self, peers: &BTreeMap<NodeId, Peer>) -> Vec<MemberId> {
+        let idle = peers.values().filter(|peer| peer.is_idle());
+        self.core.due_peers(now(), idle.map(|peer| peer.id))
+    }
+
+    /// Tells the loop how the connection to a peer has failed.
+    pub(super) fn connection_failed(&mut self, peer: &Peer, health: PeerHealth) {
         let probe = match health {
-            PeerHealth::Refused => Probe::Refused,
-            PeerHealth::Silent => Probe::Silent,
-            PeerHealth::Starting => Probe::Starting,
-            PeerHealth::Accepting | PeerHealth::Rejected | PeerHealth::Failing | PeerHealth::Unknown => {
-                return;
-            }
+            PeerHealth::Refused => Some(Probe::Refused),
+            PeerHealth::Silent => Some(Probe::Silent),
+            PeerHealth::Starting => Some(Probe::Starting),
+            PeerHealth::Accepting | PeerHealth::Rejected | PeerHealth::Failing | PeerHealth::Unknown => None,
         };
-        actions.extend(self.rules.step(now(), Input::Probed { node, probe }));
+        let age = Millis(u64::try_from(peer.health_since.elapsed().as_millis()).unwrap_or(u64::MAX));
+        self.core
+            .connection_failed(now(), peer.id, probe, now().since(age));
     }
 
-    /// Gives the rules the group's state, if that or the leadership has changed.
-    pub(super) fn pass_state_to_rules(&mut self, actions: &mut Vec<Action>) {
-        let leading = self.core.consensus().is_leader();
-        let current = (self.core.consensus().applied(), leading);
-        if self.last_input != Some(current)
-            && let Some(state) = self.core.state().cloned()
-        {
-            self.last_input = Some(current);
-            let state = Box::new(state);
-            actions.extend(self.rules.step(now(), Input::Group { state, leading }));
+    /// Passes a peer's response to the loop. Returns the packet, unless the loop ignores it.
+    pub(super) fn receive_response(
+        &mut self,
+        from: MemberId,
+        bytes: &[u8],
+        names: &MemberNames,
+    ) -> Option<Packet> {
+        if bytes.is_empty() {
+            // Its controller was restarted meanwhile.
+            return None;
         }
-    }
-
-    /// On the leader: an input for each learner that has the whole log.
-    pub(super) fn caught_up_learners(&self) -> Vec<Input> {
-        let consensus = self.core.consensus();
-        let state = self.state().filter(|_| consensus.is_leader());
-        state
-            .into_iter()
-            .flat_map(|state| state.members.values())
-            .filter(|member| member.raft_role == RaftRole::Learner && consensus.has_caught_up(member.id))
-            // Of a lasting learner the rules need to hear only once.
-            .filter(|member| {
-                state.is_some_and(|state| state.should_vote(member) || !state.has_held_log(member.id))
+        let packet = Packet::decode(bytes)
+            .inspect_err(|error| {
+                log_once(format!(
+                    "could not decode the response of node {}: {error}",
+                    names.of(from.node)
+                ))
             })
-            .map(|member| Input::LearnerCaughtUp(member.id.node))
-            .collect()
+            .ok()?;
+        let response = match packet.contents() {
+            Ok((contents, report)) => Response::Accepted(Box::new(contents), report),
+            Err(rejection) => Response::Rejected(rejection),
+        };
+        self.core
+            .receive_response(now(), from, response)
+            .then_some(packet)
     }
 
-    /// A packet with these messages, without a boot id and without reports on slots and the archive.
-    pub(super) fn packet_to(
-        &self,
-        to: MemberId,
-        consensus: &[Vec<u8>],
-        failover: &[Vec<u8>],
-        status: MemberStatus,
-    ) -> Packet {
+    /// The control packet for what the loop sends, without reports on slots and the archive.
+    pub(super) fn wrap(&self, contents: packet::Packet, status: MemberStatus) -> Packet {
+        let to = contents.to;
         let receiver = self.state().and_then(|state| state.members.get(&to.node));
         Packet {
             version: VERSION,
             group: self.membership.group,
             system_identifier: self.membership.system_identifier.clone(),
-            from: self.me.to_u64(),
-            from_name: self.membership.node_name.clone(),
+            from: contents.from.to_u64(),
+            from_name: contents.from_name,
             from_uid: self.node_uid.clone(),
             to: to.to_u64(),
-            to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
+            to_name: contents.to_name,
             to_witness: receiver.is_some_and(|member| member.kind == MemberKind::Witness),
-            invitation: Controller::invitation(self, to),
-            consensus: consensus.iter().map(|bytes| to_hex(bytes)).collect(),
-            failover: failover.iter().map(|bytes| to_hex(bytes)).collect(),
+            invitation: contents.invites.then(|| invitation(to.node)).flatten(),
+            consensus: contents.consensus.iter().map(|bytes| to_hex(bytes)).collect(),
+            failover: contents.failover.iter().map(|bytes| to_hex(bytes)).collect(),
             vitals: status,
-            wants_back: self.wants_rejoin,
-            generation: self.generation_report(Some(to.node)),
+            life: contents.boot_id,
+            wants_back: contents.wants_back,
+            generation: contents.generation,
             sent_at: pg::now(),
             ..Packet::default()
         }
     }
+}
 
-    /// What a member, or a sender that is rejected as stale, learns of this generation.
-    pub(super) fn generation_report(&self, to: Option<NodeId>) -> Option<GenerationReport> {
-        GenerationReport::new(self.state()?, self.rules.view(), to)
-    }
-
-    /// Passes a packet's Raft messages to Raft, up to a fatal error. Returns the errors.
-    pub(super) fn receive_consensus(
-        &mut self,
-        from: NodeId,
-        packet: &Packet,
-        actions: &mut Vec<Action>,
-    ) -> Vec<RaftError> {
-        let mut errors = Vec::new();
-        for bytes in packet.consensus.iter().filter_map(|text| from_hex(text)) {
-            let Err(error) = self.core.receive(from, bytes) else {
-                continue;
-            };
-            if matches!(
-                &error,
-                RaftError::Fault(ConsensusError::OtherGeneration { found, ours, .. }) if found > ours
-            ) {
-                actions.extend(self.rules.step(now(), Input::Superseded));
-            }
-            errors.push(error);
-            if errors.last().is_some_and(RaftError::is_fatal) {
-                break;
-            }
-        }
-        errors
-    }
-
-    /// Passes a packet's failover messages to the rules.
-    pub(super) fn receive_failover(&mut self, from: NodeId, packet: &Packet, actions: &mut Vec<Action>) {
-        let decoded = |text: &String| Message::decode(&from_hex(text)?).ok();
-        for message in packet.failover.iter().filter_map(decoded) {
-            actions.extend(self.rules.step(now(), Input::Message { from, message }));
-        }
-    }
+fn invitation(node: NodeId) -> Option<Invitation> {
+    let identity = identity::on_disk().ok().flatten()?;
+    Some(Invitation {
+        group_id: identity.group_id,
+        group_name: identity.group_name,
+        database: identity.database,
+        database_oid: identity.database_oid,
+        node_uid: membership::uid_of(node)?,
+    })
 }

@@ -3,10 +3,11 @@
 use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::member::Output;
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
 use pg_ha_failover::rejoin::nearby::nearby_source;
-use pg_ha_failover::{Action, FenceReason, Order, ServerRole, shutdown_timeout};
+use pg_ha_failover::{FenceReason, Order, ServerRole, shutdown_timeout};
 use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 use pgrx::prelude::*;
@@ -58,51 +59,39 @@ fn is_remote_learner(state: &GroupState, node: NodeId) -> bool {
 }
 
 impl Controller {
-    pub(super) fn perform(&mut self, actions: Vec<Action>) {
-        for action in actions {
-            if self.view.local.is_none() {
-                // The member has lost its state or was dropped, so the remaining actions no longer apply.
-                return;
+    /// Performs an output of the member loop.
+    pub(super) fn perform(&mut self, output: Output) {
+        match output {
+            Output::Applied(applied) => self.process_applied(&applied),
+            Output::Proposed(_) => {}
+            Output::Checkpoint => {
+                wal::request_checkpoint();
+                self.observer.await_checkpoint();
             }
-            match action {
-                Action::Send { to, message } => self.send(to, &message),
-                Action::Propose(command) => {
-                    if let Some(local) = &mut self.view.local
-                        && let Err(error) = local.core.propose(&command)
-                    {
-                        // The rules propose again if the state still calls for it.
-                        self.handle_raft_error(&error);
-                    }
-                }
-                Action::TransferLeadership(node) => {
-                    if let Some(local) = &mut self.view.local
-                        && let Err(error) = local.core.transfer_leadership(node)
-                    {
-                        self.handle_raft_error(&error);
-                    }
-                }
-                Action::Checkpoint => {
-                    wal::request_checkpoint();
-                    self.observer.await_checkpoint();
-                    self.poll_fast();
-                }
-                Action::Order { ticket, order } => {
-                    if let Err(report) = self.execute_order(ticket, &order) {
-                        let detail = report.detail_text().unwrap_or_default().to_owned();
-                        log_once(format!("{} ({detail})", report.message()));
-                        self.observer.done = self.observer.done.max(ticket);
-                    }
-                }
-                Action::Open { until, .. } => self.open_fence(until),
-                Action::Fence { ticket, reason } => {
-                    self.close_fence(reason);
+            Output::Order { ticket, order } => {
+                if let Err(report) = self.execute_order(ticket, &order) {
+                    let detail = report.detail_text().unwrap_or_default().to_owned();
+                    log_once(format!("{} ({detail})", report.message()));
                     self.observer.done = self.observer.done.max(ticket);
                 }
-                Action::Log(text) => {
-                    log!("pg_ha controller: {text}");
-                    events::record("failover", Severity::Warning, &text, json!({}));
+            }
+            Output::Open { until, .. } => self.open_fence(until),
+            Output::Fence { ticket, reason } => {
+                self.close_fence(reason);
+                self.observer.done = self.observer.done.max(ticket);
+            }
+            Output::Event(text) => {
+                log!("pg_ha controller: {text}");
+                events::record("failover", Severity::Warning, &text, json!({}));
+            }
+            Output::Warning(text) => log_once(text),
+            Output::Stale(stale) => {
+                if let Some(local) = &mut self.view.local {
+                    local.store_stale(stale);
                 }
             }
+            Output::Dropped(_) => self.leave_group(),
+            Output::Damaged(error) => self.handle_raft_error(&error.into()),
         }
     }
 
@@ -151,9 +140,7 @@ impl Controller {
             fence::open(&area.fence);
             return;
         }
-        if reason == FenceReason::Switchover {
-            self.poll_fast();
-        }
+
         let reason = match reason {
             FenceReason::Starting => ClosedReason::Starting,
             FenceReason::LeaseLapsed => ClosedReason::LeaseLapsed,
@@ -290,7 +277,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .is_some_and(|local| local.rules.has_stale_data())
+            .is_some_and(|local| local.core.rules().has_stale_data())
         {
             journal::mark_incomplete(Incomplete::Parted)?;
             self.observer.incomplete = Some(Incomplete::Parted);
@@ -377,7 +364,7 @@ impl Controller {
             .local
             .as_ref()
             .filter(|_| clone && journal::failures() == 0);
-        let nearby = local.and_then(|local| nearby_source(local.rules.view(), local.me.node, |_| true));
+        let nearby = local.and_then(|local| nearby_source(local.core.view(), local.me.node, |_| true));
         let source = nearby.unwrap_or(primary);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,
@@ -403,7 +390,7 @@ impl Controller {
         self.observer.stopping = true;
         self.view.status.role = ServerRole::Stopping;
         // Sessions that requested this get their response first.
-        self.stop_at = Some(Instant::now() + self.requests.response_grace());
+        self.stop_at = Some(Instant::now() + self.sessions.response_grace());
         self.poll_fast();
         Ok(())
     }
@@ -447,7 +434,7 @@ impl Controller {
             return;
         }
         // Clients cannot write meanwhile.
-        if self.stop_at.is_some() && self.is_switchover_fenced() && self.requests.are_delivered() {
+        if self.stop_at.is_some() && self.is_switchover_fenced() && self.sessions.are_delivered() {
             self.stop_at = self.stop_at.min(Some(Instant::now()));
         }
         let Some(late) = self

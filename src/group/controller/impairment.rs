@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::Standstill;
-use pg_ha_failover::{BLOCKED_PORT, Impairment, Impairments, ServerRole};
+use pg_ha_failover::{BLOCKED_PORT, ServerRole};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
@@ -113,18 +113,12 @@ impl Monitor {
 }
 
 impl Controller {
-    /// Checks this member, and returns the impairments of all members.
-    pub(super) fn check_impairments(&mut self) -> Impairments {
-        let Some(me) = self
-            .view
-            .local
-            .as_ref()
-            .filter(|local| local.has_others())
-            .map(|local| local.me.node)
-        else {
+    /// Checks this member.
+    pub(super) fn check_impairments(&mut self) {
+        if !self.view.local.as_ref().is_some_and(|local| local.has_others()) {
             self.observer.fault = None;
-            return Impairments::new();
-        };
+            return;
+        }
         self.monitor.state_directory.poll(|| {
             let directory = state_dir::directory();
             move || state_dir::probe_at(&directory).map_err(|error| error.to_string())
@@ -151,15 +145,6 @@ impl Controller {
             });
         }
         self.observer.fault = fault;
-        let others = self
-            .view
-            .peer_status
-            .iter()
-            .map(|(node, peer)| (*node, &peer.member_status.fault));
-        others
-            .chain([(me, &self.observer.fault)])
-            .filter_map(|(node, fault)| Some((node, Impairment::from(fault.clone()?))))
-            .collect()
     }
 
     /// Restarts a standby whose replay waits for higher settings. It gets them as it starts.

@@ -1,17 +1,13 @@
-//! Admission: checks the sender and addressee of each packet, and handles the membership changes that follow. A server
-//! learns from its peers that it is invited, has lost its state, was dropped, or is of a stale generation.
+//! Joining and leaving: the membership changes that follow when a server is invited, has lost its state, or was dropped.
 
-use pg_ha_failover::Input;
-use pg_ha_failover::clone_detection::Claim;
-use pg_ha_failover::pacing::request_interval;
-use pg_ha_failover::returning::{Encounter, encounter};
-use pg_ha_model::Millis;
-use pg_ha_model::group::{MemberId, RaftRole};
+use pg_ha_failover::member::Admission;
+use pg_ha_failover::packet::{self, Rejection};
+use pg_ha_model::group::MemberId;
 
 use super::log_throttle::log_once;
-use super::transport::generation::GenerationReport;
-use super::transport::packet::{Invitation, Packet, RejectReason};
-use super::{Controller, LocalMember, now, raft};
+
+use super::transport::packet::Packet;
+use super::{Controller, LocalMember, now};
 use crate::group::membership::{self, Membership};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::{entries, parameters, settings};
@@ -23,147 +19,37 @@ use crate::pg::error::SqlResult;
 use crate::pg::{self, server, wal};
 use crate::shmem::{self, fence};
 
-/// The reason why a packet was rejected. An empty reason marks a transient rejection, which is not logged.
-pub(super) struct PacketRejection {
-    pub(super) why: String,
-    pub(super) verdict: Option<RejectReason>,
-}
-
-impl From<String> for PacketRejection {
-    fn from(why: String) -> PacketRejection {
-        PacketRejection { why, verdict: None }
-    }
-}
-
-impl From<&str> for PacketRejection {
-    fn from(why: &str) -> PacketRejection {
-        why.to_owned().into()
-    }
-}
-
-impl LocalMember {
-    /// Whether this server votes only.
-    pub(super) fn is_witness(&self) -> bool {
-        self.membership.witness.is_some()
-    }
-
-    fn encounter(&self, packet: &Packet) -> Encounter {
-        let report = packet.generation.as_ref();
-        let (theirs, terms) = (
-            report.and_then(GenerationReport::generation),
-            report.and_then(GenerationReport::terms),
-        );
-        let known = self.state().zip(packet.sender());
-        known.map_or(Encounter::Ordinary, |(state, sender)| {
-            encounter(state, sender.node, theirs, terms)
-        })
-    }
-
-    /// The rejection for a sender that is no longer a member.
-    fn check_sender(&self, sender: MemberId) -> Option<PacketRejection> {
-        // A member of a stale generation has no authority over others.
-        let state = self.state().filter(|_| self.membership.left_behind.is_none())?;
-        let known = |id: &MemberId| *id == sender;
-        if state.members.get(&sender.node).map(|member| member.id).as_ref() == Some(&sender) {
-            return None;
-        }
-        if let Some(left) = state.detached.iter().find(|member| known(&member.id)) {
-            return Some(PacketRejection {
-                why: format!(
-                    "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; to readmit it, \
-                     run SELECT ha.rejoin('{0}')",
-                    left.name, self.membership.node_name
-                ),
-                verdict: Some(RejectReason::LeftBehind),
-            });
-        }
-        let gone = state
-            .incarnations
-            .get(&sender.node)
-            .is_some_and(|last| *last >= sender.incarnation);
-        gone.then(|| PacketRejection {
-            why: "the group has dropped this member".to_owned(),
-            verdict: Some(RejectReason::Removed),
-        })
-    }
-}
-
 impl Controller {
     /// Checks that the packet is for this member. A server without a membership accepts the packet's invitation.
-    pub(super) fn admit(&mut self, packet: &Packet) -> Result<(), PacketRejection> {
-        let to = packet.addressee().ok_or("the packet has no valid addressee")?;
-        if let Some(local) = &self.view.local {
-            let name = &local.membership.node_name;
+    pub(super) fn admit(&mut self, packet: &Packet, contents: &packet::Packet) -> Result<(), Rejection> {
+        if let Some(local) = &mut self.view.local {
             if local.membership.group != packet.group {
+                let name = &local.membership.node_name;
                 return Err(format!("this server is member \"{name}\" of another group").into());
             }
-            match local.encounter(packet) {
-                Encounter::SenderIsStale => return Err(local.reject_stale(packet)),
-                Encounter::ReceiverIsStale(terms) if local.me.node == to.node && *name == packet.to_name => {
-                    self.consider_return(packet, terms)?;
-                    return self.accept_invitation(packet, to);
-                }
-                Encounter::ReceiverIsStale(_) | Encounter::Ordinary => {}
-            }
-            if let Some(sender) = packet.sender()
-                && let Some(rejection) = local.check_sender(sender)
+            let admission = local.core.admit(now(), contents);
+            let sender = contents.from.node;
+            // The invitation for a member that has missed a takeover needs its uid.
+            if admission.is_err()
+                && !packet.from_uid.is_empty()
+                && local
+                    .state()
+                    .is_some_and(|state| state.readmission(sender).is_some())
+                && membership::uid_of(sender).is_none()
+                && let Err(error) = membership::store_uid(u32::from(sender.get()), &packet.from_uid)
             {
-                if packet.wants_back && rejection.verdict == Some(RejectReason::LeftBehind) {
-                    self.readmit(sender.node);
-                }
-                return Err(rejection);
+                log_once(error.to_string());
             }
-            if local.me == to {
+            self.drive();
+            if admission? == Admission::Member {
                 return Ok(());
             }
-            // The group has renewed this member, so its stored state is obsolete.
-            let renewed = packet.invitation.is_some()
-                && local.me.node == to.node
-                && to.incarnation > local.me.incarnation;
-            if !renewed {
-                return Err(format!(
-                    "this server is member \"{name}\" ({}), not \"{}\" ({to})",
-                    local.me, packet.to_name
-                )
-                .into());
-            }
         }
-        self.accept_invitation(packet, to)
-    }
-
-    /// Rejects a second server that claims to be the same member.
-    pub(super) fn check_not_duplicate(&mut self, packet: &Packet) -> Result<(), PacketRejection> {
-        let Some(sender) = packet.sender().filter(|_| packet.life != 0) else {
-            return Ok(());
-        };
-        let Some(interval) = self
-            .view
-            .rules()
-            .map(|rules| request_interval(rules, sender.node))
-        else {
-            return Ok(());
-        };
-        let recent = Millis(interval.0.saturating_mul(2));
-        match self.view
-            .clone_detectors
-            .entry(sender)
-            .or_default()
-            .check_claim(packet.life, now(), recent)
-        {
-            Claim::Member => Ok(()),
-            // The sender will retry.
-            Claim::Unclear => Err("".into()),
-            Claim::Duplicate => Err(format!(
-                "two servers claim to be member \"{}\"; stop the one that is a copy, remove its state directory \
-                 (ha.state_directory), and register it as a new member",
-                packet.from_name
-            )
-            .into()),
-        }
+        self.accept_invitation(packet, contents.to)
     }
 
     /// Checks that this server could be the member that the packet is addressed to.
-    fn check_addressee(&self, packet: &Packet) -> Result<(), PacketRejection> {
+    fn check_addressee(&self, packet: &Packet) -> Result<(), Rejection> {
         let own = server::system_identifier().to_string();
         let is_groups = packet.system_identifier == own;
         if packet.to_witness && is_groups {
@@ -208,14 +94,9 @@ impl Controller {
         Ok(())
     }
 
-    fn accept_invitation(&mut self, packet: &Packet, to: MemberId) -> Result<(), PacketRejection> {
+    fn accept_invitation(&mut self, packet: &Packet, to: MemberId) -> Result<(), Rejection> {
         self.check_addressee(packet)?;
-        let Some(invitation) = &packet.invitation else {
-            return Err(PacketRejection {
-                why: "this server has no membership state".to_owned(),
-                verdict: Some(RejectReason::Stateless),
-            });
-        };
+        let invitation = packet.invitation.as_ref().ok_or_else(Rejection::stateless)?;
         let mut membership = Membership::new(
             packet.group,
             to,
@@ -247,8 +128,7 @@ impl Controller {
         written
             .and_then(|()| membership::save(&membership))
             .map_err(|error| error.to_string())?;
-        let core = raft::RaftDriver::start(to, packet.group).map_err(|error| error.to_string())?;
-        let local = LocalMember::new(membership, to, core);
+        let local = LocalMember::start(membership, to, self.boot_id).map_err(|error| error.to_string())?;
         pgrx::log!(
             "pg_ha controller: this server has joined the group as member \"{}\" ({to})",
             packet.to_name
@@ -268,28 +148,12 @@ impl Controller {
         Ok(())
     }
 
-    /// Acts on the reason with which a peer rejected this server's request.
-    pub(super) fn handle_rejection(&mut self, from: MemberId, verdict: RejectReason, why: &str) {
-        match verdict {
-            RejectReason::Stateless => {
-                if let Some(local) = &mut self.view.local {
-                    let actions = local.rules.step(now(), Input::Stateless(from));
-                    self.perform(actions);
-                }
-            }
-            RejectReason::Removed => self.leave_group(),
-            RejectReason::LeftBehind => self.mark_stale_generation(why),
-        }
-    }
-
     /// Leaves the group that has dropped this member; the server can be invited again. A server that runs as a primary
     /// becomes a standby first, because it must not continue on its own.
-    fn leave_group(&mut self) {
+    pub(super) fn leave_group(&mut self) {
         let Some(local) = &mut self.view.local else { return };
         if !local.is_witness() && !server::in_recovery() {
-            let actions = local.rules.step(now(), Input::Superseded);
-            self.perform(actions);
-            return;
+            return local.core.supersede(now());
         }
         let name = local.membership.node_name.clone();
         let removed = if local.is_witness() {
@@ -371,22 +235,5 @@ impl Controller {
             fence::open(&area.fence);
             area.group.write(|view| view.count = 0);
         }
-    }
-
-    /// The invitation for a learner, which may have no state yet.
-    pub(super) fn invitation(local: &LocalMember, to: MemberId) -> Option<Invitation> {
-        let state = local.state()?;
-        let member = state.members.get(&to.node)?;
-        if member.raft_role != RaftRole::Learner || state.has_held_log(member.id) {
-            return None;
-        }
-        let identity = identity::on_disk().ok().flatten()?;
-        Some(Invitation {
-            group_id: identity.group_id,
-            group_name: identity.group_name,
-            database: identity.database,
-            database_oid: identity.database_oid,
-            node_uid: membership::uid_of(to.node)?,
-        })
     }
 }

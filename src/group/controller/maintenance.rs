@@ -261,7 +261,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .is_some_and(|local| is_complete(local.rules.view()));
+            .is_some_and(|local| is_complete(local.core.view()));
         if self.observer.incomplete.is_none() || !complete {
             return;
         }
@@ -376,7 +376,7 @@ impl Controller {
             .view
             .local
             .as_ref()
-            .and_then(|local| local.rules.view().peer_status(primary))
+            .and_then(|local| local.core.view().peer_status(primary))
         else {
             return false;
         };
@@ -419,7 +419,7 @@ impl Controller {
                 .collect(),
             group_name: &local.group_name,
             leader: local.core.consensus().leader(),
-            rules: local.rules.view(),
+            rules: local.core.view(),
             rule: self.view.status.names.as_ref(),
         });
     }

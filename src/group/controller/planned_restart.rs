@@ -1,25 +1,23 @@
 //! Planned restarts: makes the plan for `ha.restart()` and `ha.reinit()`, and performs this member's steps as
 //! [`pg_ha_failover::restart`] directs.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
-use pg_ha_failover::rejoin::nearby::nearby_source;
+use pg_ha_failover::request::{no_member, plan};
 use pg_ha_failover::restart::{self as policy, Limits, RestartAction, RestartFacts};
-use pg_ha_model::group::{GroupState, MemberKind, RestartPlan, StepState};
+use pg_ha_model::group::{GroupState, RestartPlan, StepState};
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Controller, LocalMember, View, requests};
+use super::{Controller, View};
 use crate::group::run_id;
 use crate::group::trial::Trial;
 use crate::node::events::{self, Severity};
-use crate::pg::error::sentence;
 use crate::pg::{self, server, thread, wal};
-use crate::shmem::mailbox::request::{RequestError, RequestResult};
+use crate::shmem::mailbox::request::RequestResult;
 
 /// How long the primary waits for its checkpoint. Clients continue meanwhile.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,16 +46,6 @@ fn data_id() -> u64 {
     std::fs::metadata(server::data_directory().join("global/pg_control")).map_or(0, |found| found.ino())
 }
 
-fn name(state: &GroupState, node: NodeId) -> String {
-    let member = state.members.get(&node);
-    format!("\"{}\"", member.map_or("", |member| member.name.as_str()))
-}
-
-fn names(state: &GroupState, nodes: &[NodeId]) -> String {
-    let all: Vec<String> = nodes.iter().map(|node| name(state, *node)).collect();
-    all.join(", ")
-}
-
 impl RestartTask {
     /// This member's next action in the plan, and whether the plan takes new base backups.
     fn step(&mut self, view: &View) -> Option<(RestartAction, bool)> {
@@ -80,7 +68,7 @@ impl RestartTask {
             };
         }
         Some((
-            policy::restart_action(local.rules.view(), &self.facts)?,
+            policy::restart_action(local.core.view(), &self.facts)?,
             plan.reinit,
         ))
     }
@@ -89,130 +77,34 @@ impl RestartTask {
 impl Controller {
     /// Answers a session with the plan that it is to store, and a description. Null: it should ask again, because a
     /// member has not read its configuration since the last change.
-    pub(super) fn plan_restart(&self, node_name: Option<&str>, reinit: bool, patient: bool) -> RequestResult {
-        let local = self.view.local.as_ref().ok_or_else(requests::no_member)?;
-        let state = local.state().ok_or_else(requests::no_member)?;
-        let verb = if reinit { "reinitialize" } else { "restart" };
-        let action = node_name.map_or(format!("{verb} the group"), |name| {
-            format!("{verb} member \"{name}\"")
-        });
-        local.require_returned(&action, node_name)?;
-        let only = node_name.map(|name| requests::find(name, state)).transpose()?;
-        self.check_versions()?;
-        let refuse = |detail: &str, hint: &str| {
-            Err(RequestError::new("55000", format!("cannot {action}"))
-                .detail(sentence(detail))
-                .hint(hint))
-        };
-        if state.restart_plan().is_some_and(|plan| plan.current().is_some()) {
-            return refuse(
-                "Another restart is in progress",
-                "See ha.status_restart. Wait, or call ha.restart_cancel().",
-            );
-        }
-        let Some(primary) = state.confirmed() else {
-            return refuse(
-                "The group is choosing a primary",
-                "Wait until ha.status shows a primary.",
-            );
-        };
-        let has_data = |node: &NodeId| {
-            state
-                .members
-                .get(node)
-                .is_some_and(|member| member.kind == MemberKind::Data)
-        };
-        if reinit && only.is_none_or(|node| node == primary || !has_data(&node)) {
-            return refuse(
-                "It is not a standby",
-                "Name a standby. To replace the primary's data, switch over first.",
-            );
-        }
-        // A standby that was registered but never started has nothing to restart.
-        let exists = |node: &NodeId| {
-            local.rules.view().is_up(*node) || state.voters().any(|voter| voter.id.node == *node)
-        };
-        let members: Vec<NodeId> = match only {
-            Some(node) => vec![node],
-            None => state.members.keys().copied().filter(exists).collect(),
-        };
-        if let Some(why) = members
-            .iter()
-            .find_map(|node| policy::can_spare(local.rules.view(), *node, reinit).err())
-        {
-            return match patient {
-                true => Ok(Value::Null),
-                false => refuse(
-                    &why,
-                    "See ha.status and ha.doctor(). A member whose server is down must be started first.",
-                ),
-            };
-        }
-        let (limits, unsettled) = self.member_limits(local, state);
-        let matters = |node: &NodeId| members.contains(node) || members.contains(&primary);
-        if !reinit && unsettled.iter().any(matters) {
-            let detail = format!(
-                "The group's parameters are not applied on {}",
-                names(state, &unsettled)
-            );
-            return match patient {
-                true => Ok(Value::Null),
-                false => refuse(
-                    &detail,
-                    "See the event parameters_rejected in ha.events on that member.",
-                ),
-            };
-        }
-        let too_low = policy::too_low(primary, &limits);
-        if only == Some(primary) && !too_low.is_empty() {
-            let detail = format!(
-                "The primary would have a higher max_connections, or a related limit, than {}",
-                names(state, &too_low)
-            );
-            return refuse(
-                &detail,
-                "Restart the standbys first, or call ha.restart() without a name.",
-            );
-        }
-        let order = match only {
-            Some(_) => members,
-            None => policy::order(primary, &members, &limits),
-        };
-        let nearby = only.and_then(|node| nearby_source(self.view.rules()?, node, |_| true));
-        let message = announcement(state, &order, reinit.then_some(nearby.unwrap_or(primary)));
-        let plan = RestartPlan::new(PgTimestamp(pg::now()), state.epoch.number, reinit, &order);
-        Ok(json!([
-            state.entries.get(RestartPlan::KEY),
-            plan.to_string(),
-            message
-        ]))
-    }
-
-    /// The limits of the running members with data, and the members that have not applied all of the log to their
-    /// configuration files.
-    fn member_limits(
-        &self,
-        local: &LocalMember,
-        state: &GroupState,
-    ) -> (BTreeMap<NodeId, Limits>, Vec<NodeId>) {
-        let (mut limits, mut unsettled) = (BTreeMap::new(), Vec::new());
-        for (node, member) in &state.members {
-            if member.kind != MemberKind::Data || !local.rules.view().is_up(*node) {
-                continue;
-            }
-            let report = match self.view.peer_status.get(node) {
+    pub(super) fn plan_restart(&self, name: Option<&str>, reinit: bool, patient: bool) -> RequestResult {
+        let local = self.view.local.as_ref().ok_or_else(no_member)?;
+        let limits = |node: NodeId| {
+            let report = match self.view.peer_status.get(&node) {
                 Some(peer) => peer.member_status.limits,
                 None => self.observer.limits,
             };
-            match report.filter(|report| report.applied >= local.core.consensus().applied()) {
-                Some(report) => {
-                    let (running, next) = (report.running, report.next);
-                    limits.insert(*node, Limits { running, next });
-                }
-                None => unsettled.push(*node),
-            }
-        }
-        (limits, unsettled)
+            let report = report.filter(|report| report.applied >= local.core.consensus().applied())?;
+            Some(Limits {
+                running: report.running,
+                next: report.next,
+            })
+        };
+        let request = plan::Restart {
+            name,
+            reinit,
+            patient,
+            at: PgTimestamp(pg::now()),
+        };
+        let planned = plan::restart(&local.core, request, limits)?;
+        let last = local
+            .state()
+            .and_then(|state| state.entries.get(RestartPlan::KEY));
+        Ok(json!(planned.map(|(plan, message)| (
+            last,
+            plan.to_string(),
+            message
+        ))))
     }
 
     /// Performs this member's part of the plan.
@@ -268,16 +160,14 @@ impl Controller {
         {
             return None;
         }
-        let local = self.view.local.as_mut()?;
+        let local = self.view.local.as_ref()?;
         let state = local.state()?;
         let successor = state.voters().map(|voter| voter.id.node).find(|node| {
-            *node != local.me.node && Some(*node) != state.primary() && local.rules.view().is_up(*node)
+            *node != local.me.node && Some(*node) != state.primary() && local.core.view().is_up(*node)
         });
         match successor.filter(|_| local.core.consensus().is_leader() && waited < TRANSFER_TIMEOUT) {
             Some(node) => {
-                if let Err(error) = local.core.transfer_leadership(node) {
-                    self.handle_raft_error(&error);
-                }
+                self.with_core(|core| core.transfer_leadership(node));
                 None
             }
             None => Some(Ok(())),
@@ -306,21 +196,4 @@ impl Controller {
         };
         self.restart.facts.stop_error = stopped.err().map(|report| report.to_string());
     }
-}
-
-/// The description of a plan for the caller. `source`: the member that they are to be copied from, if they are.
-fn announcement(state: &GroupState, order: &[NodeId], source: Option<NodeId>) -> String {
-    let mut message = match source {
-        Some(source) => format!(
-            "{} will take a new base backup of {}",
-            names(state, order),
-            name(state, source)
-        ),
-        None => format!("restarting {}", names(state, order)),
-    };
-    if state.voters().count() == 2 {
-        message.push_str("; a group of two voters accepts no commits while either is down");
-    }
-    message.push_str("; see ha.status_restart for the progress");
-    message
 }

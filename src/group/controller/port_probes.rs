@@ -3,10 +3,11 @@
 //! A firewall may block new connections while the open ones go on working. The other host's kernel answers a probe, so a
 //! server that is merely busy passes it. The results travel with every packet.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{PortProbe, Upstream};
+use pg_ha_failover::Upstream;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::MemberKind;
 
@@ -75,11 +76,10 @@ impl PortProber {
 }
 
 impl Controller {
-    /// Advances this member's probes, and returns the last results of all members.
-    pub(super) fn probe_ports(&mut self) -> Vec<PortProbe> {
-        let local = self.view.local.as_ref();
-        let Some((me, state)) = local.and_then(|local| Some((local.me.node, local.state()?))) else {
-            return Vec::new();
+    /// Advances this member's probes, and returns their last results.
+    pub(super) fn probe_ports(&mut self) -> BTreeMap<NodeId, bool> {
+        let Some(state) = self.view.state() else {
+            return BTreeMap::new();
         };
         let has_data = |node: &NodeId| {
             let member = state.members.get(node);
@@ -100,18 +100,9 @@ impl Controller {
             .iter()
             .filter_map(|(node, probe)| Some((node.get(), probe.has_connected?)))
             .collect();
-        let others = self.view.peer_status.iter();
-        let reports = others.map(|(node, peer)| (*node, &peer.member_status.port_probes));
-        let mut all = Vec::new();
-        for (from, results) in reports.chain([(me, &self.observer.port_probes)]) {
-            all.extend(results.iter().filter_map(|(to, has_connected)| {
-                Some(PortProbe {
-                    from,
-                    to: NodeId::new(u32::from(*to)).ok()?,
-                    has_connected: *has_connected,
-                })
-            }));
-        }
-        all
+        probes
+            .iter()
+            .filter_map(|(node, probe)| Some((*node, probe.has_connected?)))
+            .collect()
     }
 }

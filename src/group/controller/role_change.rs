@@ -44,7 +44,7 @@ impl RoleWatch {
     fn settled_role(view: &View) -> Option<&'static str> {
         let local = view.local.as_ref()?;
         match view.status.role {
-            ServerRole::Primary => local.rules.view().fence_state().is_ok().then_some("primary"),
+            ServerRole::Primary => local.core.view().fence_state().is_ok().then_some("primary"),
             ServerRole::Standby | ServerRole::Recovering => Some("standby"),
             _ => None,
         }

@@ -122,7 +122,11 @@ impl Routers {
 
     /// Whether a switchover may close the fence, as far as the routers are concerned.
     pub(super) fn allow_switchover(&mut self, view: &View) -> bool {
-        match view.local.as_ref().is_some_and(|local| local.rules.wants_drain()) {
+        match view
+            .local
+            .as_ref()
+            .is_some_and(|local| local.core.rules().wants_drain())
+        {
             true => self.drain(view),
             false => self.busy(view, None).is_empty(),
         }
@@ -309,7 +313,7 @@ fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> D
 
 impl Controller {
     pub(super) fn maintain_routers(&mut self) {
-        let (is_stopping, drain_ignores) = (self.is_stopping(), self.requests.awaiting_new_primary());
+        let (is_stopping, drain_ignores) = (self.is_stopping(), self.sessions.awaiting_new_primary());
         self.routers.listeners.observe(&self.view);
         if let Some(until) = self.routers.listeners.held_lease() {
             self.open_fence(until);
@@ -318,7 +322,7 @@ impl Controller {
         if self.observer.router != self.routers.report {
             self.observer.router.clone_from(&self.routers.report);
             // Makes a heartbeat due.
-            self.last_request.clear();
+            self.with_core(|core| core.announce());
             self.poll_fast();
         }
     }
@@ -369,7 +373,7 @@ impl Controller {
             // The primary of a stale generation may not know yet that it is one.
             let is_current = local.membership.left_behind.is_none();
             // A member that waits after a takeover has rows that the group has lost.
-            described.noloadbalance |= !is_current && local.rules.view().takes_over_by_region();
+            described.noloadbalance |= !is_current && local.core.view().takes_over_by_region();
             if state.confirmed() == Some(member.id.node) && runs && writable && is_current {
                 primary = Some(id);
             }

@@ -508,7 +508,7 @@ impl SlotSync {
                 .map(|(node, _)| *node)
                 .collect();
             let mut holds = holds(state, local.me.node, &present);
-            holds.extend(local.rules.relay_holdbacks());
+            holds.extend(local.core.rules().relay_holdbacks());
             holds
         } else {
             Vec::new()

@@ -109,7 +109,7 @@ impl StreamWatch {
     fn last_reply(view: &View, member: &Member) -> Option<MemberReply> {
         let peer = view.peer_status.get(&member.id.node)?;
         if !Release::V0_2.is_newer_than(&peer.member_status.extension_version) {
-            let (boot_id, at) = view.clone_detectors.get(&member.id)?.last_answer()?;
+            let (boot_id, at) = view.local.as_ref()?.core.last_answer(member.id)?;
             let run = MemberRun::Id(run_id::of_boot_id(boot_id));
             return Some(MemberReply { run, at });
         }

@@ -3,7 +3,6 @@
 //! A connection that is down is retried continually. The result of each attempt is also a probe of the peer: refused,
 //! silent, starting up or accepting.
 
-pub(crate) mod generation;
 pub(crate) mod packet;
 
 use std::time::{Duration, Instant};

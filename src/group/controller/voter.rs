@@ -9,19 +9,19 @@ use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::member::{Observation, Output, POLLS_PER_HEARTBEAT, Stale};
 use pg_ha_failover::rejoin::nearby::nearby_source_after;
-use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch, better_leader};
-use pg_ha_failover::{Action, Impairment, Input, ServerRole, ServerStatus};
-use pg_ha_model::group::MemberId;
+use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch};
+use pg_ha_failover::{ServerRole, ServerStatus};
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::json;
 
 use super::applied_events::{self, MemberNames};
 use super::dsn::Repairs;
-use super::exchange::FailoverQueues;
+
 use super::log_throttle::log_once;
-use super::raft::{RaftDriver, RaftError};
-use super::transport::packet::{MemberStatus, Packet, RejectReason};
+use super::raft::RaftError;
+use super::transport::packet::{MemberStatus, Packet};
 use super::transport::{self, Peer, PeerEvent};
 use super::{LocalMember, application_name, now};
 use crate::group::rejoin::journal::Source;
@@ -33,9 +33,6 @@ use crate::node::events::{self, Severity};
 use crate::node::peer::dns::DnsResolver;
 use crate::pg::libpq::nonblocking::SocketInterest;
 use crate::pg::{self, encoding, fork, server, wal};
-
-/// Each member is polled this often per heartbeat, so that a lease request waits only briefly for its turn.
-const POLLS_PER_HEARTBEAT: u32 = 4;
 
 /// Why the voter ends.
 #[derive(Debug, thiserror::Error)]
@@ -52,13 +49,11 @@ struct Voter {
     local: LocalMember,
     peers: BTreeMap<NodeId, Peer>,
     peer_status: BTreeMap<NodeId, MemberStatus>,
-    outbox: FailoverQueues,
-    last_request: BTreeMap<NodeId, Instant>,
-    last_tick: Instant,
+
     resolver: DnsResolver,
     repairs: Repairs,
     names: MemberNames,
-    boot_id: u64,
+
     /// The ticket of the last order. There is no server to carry it out on.
     done: u64,
     channel: Channel,
@@ -94,11 +89,11 @@ fn load_member() -> Result<LocalMember, End> {
     if !is_own {
         return Err(no_vote("the state directory belongs to another server"));
     }
-    let core = RaftDriver::start(me, membership.group).map_err(end_of)?;
-    if !core.has_records() {
+    let local = LocalMember::start(membership, me, run_id::new_boot_id()).map_err(end_of)?;
+    if !local.has_records {
         return Err(no_vote("the Raft log is missing"));
     }
-    Ok(LocalMember::new(membership, me, core))
+    Ok(local)
 }
 
 fn end_of(error: RaftError) -> End {
@@ -108,29 +103,17 @@ fn end_of(error: RaftError) -> End {
     }
 }
 
-/// Passes on the errors after which Raft cannot go on, and logs the others.
-fn check(outcome: Result<(), RaftError>) -> Result<(), End> {
-    match outcome {
-        Err(error) if error.is_fatal() => return Err(end_of(error)),
-        Err(error) if !error.is_expected() => log_once(error.to_string()),
-        _ => {}
-    }
-    Ok(())
-}
-
 impl Voter {
     fn new(local: LocalMember, channel: Channel) -> Voter {
         let mut voter = Voter {
             local,
             peers: BTreeMap::new(),
             peer_status: BTreeMap::new(),
-            outbox: FailoverQueues::default(),
-            last_request: BTreeMap::new(),
-            last_tick: Instant::now(),
+
             resolver: DnsResolver::default(),
             repairs: Repairs::load(),
             names: MemberNames::default(),
-            boot_id: run_id::new_boot_id(),
+
             done: 0,
             channel,
             update: (Update::default(), Instant::now()),
@@ -141,31 +124,40 @@ impl Voter {
     }
 
     fn iterate(&mut self) -> Result<(), End> {
-        let heartbeat = self.local.heartbeat();
-        let interval = heartbeat / POLLS_PER_HEARTBEAT;
-        let mut actions = Vec::new();
-        self.process_applied(&mut actions);
+        self.drive()?;
+        let interval = Duration::from_millis(self.local.core.heartbeat().0 / POLLS_PER_HEARTBEAT);
         for event in self.await_events(interval / 2) {
             match event {
-                PeerEvent::Connected(_) => {}
-                PeerEvent::Response(id, bytes) => self.handle_response(id, &bytes, &mut actions)?,
+                PeerEvent::Connected(id) => self.local.core.connected(id),
+                PeerEvent::Response(id, bytes) => {
+                    let packet = self.local.receive_response(id, &bytes, &self.names);
+                    let accepted = packet.filter(|packet| packet.refused.is_none());
+                    self.peer_status
+                        .extend(accepted.map(|packet| (id.node, packet.vitals)));
+                }
                 PeerEvent::Down(id, health) => {
-                    self.local.core.unreachable(id);
-                    self.local.note_probe(id.node, health, &mut actions);
+                    if let Some(peer) = self.peers.get(&id.node) {
+                        self.local.connection_failed(peer, health);
+                    }
                 }
             }
+            self.drive()?;
         }
-        if self.last_tick.elapsed() >= heartbeat {
-            self.last_tick = Instant::now();
-            check(self.local.core.tick())?;
-            self.process_applied(&mut actions);
-        }
-        self.step_rules(&mut actions);
-        for action in actions {
-            self.perform(action)?;
-        }
+        self.local.core.iterate(Observation {
+            wall: PgTimestamp(pg::now()),
+            server: ServerStatus {
+                done: self.done,
+                role: ServerRole::Rejoining,
+                ..ServerStatus::unknown()
+            },
+            impairment: None,
+            port_probes: BTreeMap::new(),
+            routers_drained: true,
+            shortest_lease: None,
+        });
+        self.drive()?;
         self.answer_rejoin();
-        self.send_pending(interval);
+        self.send_pending();
         Ok(())
     }
 
@@ -183,90 +175,36 @@ impl Voter {
         events
     }
 
-    fn handle_response(&mut self, id: MemberId, bytes: &[u8], actions: &mut Vec<Action>) -> Result<(), End> {
-        // The response is empty if that controller was restarted meanwhile.
-        let Ok(packet) = Packet::decode(bytes) else {
-            return Ok(());
-        };
-        if let Some(why) = packet.refused {
-            match packet.verdict {
-                Some(RejectReason::Removed | RejectReason::LeftBehind) => return Err(End::NoVote(why)),
-                Some(RejectReason::Stateless) => {
-                    actions.extend(self.local.rules.step(now(), Input::Stateless(id)))
-                }
-                None if why.is_empty() => {}
-                None => log_once(format!(
-                    "node {} rejected a request: {why}",
-                    self.names.of(id.node)
-                )),
-            }
-        } else if packet.sender() == Some(id) {
-            for error in self.local.receive_consensus(id.node, &packet, actions) {
-                check(Err(error))?;
-            }
-            // Apply Raft entries first: the failover messages may refer to them.
-            self.process_applied(actions);
-            self.local.receive_failover(id.node, &packet, actions);
-            self.peer_status.insert(id.node, packet.vitals);
-        }
-        Ok(())
-    }
-
-    fn process_applied(&mut self, actions: &mut Vec<Action>) {
-        let applied = self.local.core.take_applied();
-        for decided in &applied {
-            applied_events::record_event(decided, &mut self.names);
-        }
-        if !applied.is_empty() {
-            self.members_changed();
-        }
-        self.local.pass_state_to_rules(actions);
-    }
-
     fn members_changed(&mut self) {
         let Some(state) = self.local.state() else { return };
         self.names.update(state);
         self.local.update_peers(&mut self.peers, &self.repairs);
         self.peer_status
             .retain(|node, _| state.members.contains_key(node));
-        self.outbox.retain_members(state);
     }
 
-    fn step_rules(&mut self, actions: &mut Vec<Action>) {
-        let server = ServerStatus {
-            done: self.done,
-            role: ServerRole::Rejoining,
-            ..ServerStatus::unknown()
-        };
-        let impairments = self
-            .peer_status
-            .iter()
-            .filter_map(|(node, status)| Some((*node, Impairment::from(status.fault.clone()?))));
-        let mut inputs = vec![
-            Input::Wall(PgTimestamp(pg::now())),
-            Input::Server(Box::new(server)),
-            Input::Impaired(impairments.collect()),
-        ];
-        inputs.extend(self.local.caught_up_learners());
-        inputs.push(Input::Tick);
-        for input in inputs {
-            actions.extend(self.local.rules.step(now(), input));
-        }
-        actions.extend(better_leader(self.local.rules.view()).map(Action::TransferLeadership));
-    }
-
-    fn perform(&mut self, action: Action) -> Result<(), End> {
-        match action {
-            Action::Send { to, message } => self.outbox.push(to, &message),
-            Action::Propose(command) => check(self.local.core.propose(&command))?,
-            Action::TransferLeadership(node) => check(self.local.core.transfer_leadership(node))?,
-            Action::Order { ticket, .. } | Action::Fence { ticket, .. } => self.done = self.done.max(ticket),
-            Action::Log(text) => {
-                pgrx::log!("pg_ha controller: {text}");
-                events::record("failover", Severity::Warning, &text, json!({}));
+    /// Performs the loop's outputs.
+    fn drive(&mut self) -> Result<(), End> {
+        while let Some(output) = self.local.poll().map_err(end_of)? {
+            match output {
+                Output::Applied(applied) => {
+                    for decided in &applied {
+                        applied_events::record_event(decided, &mut self.names);
+                    }
+                    self.members_changed();
+                }
+                Output::Order { ticket, .. } | Output::Fence { ticket, .. } => {
+                    self.done = self.done.max(ticket)
+                }
+                Output::Event(text) => {
+                    pgrx::log!("pg_ha controller: {text}");
+                    events::record("failover", Severity::Warning, &text, json!({}));
+                }
+                Output::Warning(text) => log_once(text),
+                Output::Stale(Stale { why, .. }) | Output::Dropped(why) => return Err(End::NoVote(why)),
+                Output::Damaged(error) => return Err(end_of(error.into())),
+                Output::Proposed(_) | Output::Checkpoint | Output::Open { .. } => {}
             }
-            // The others are a primary's.
-            _ => {}
         }
         Ok(())
     }
@@ -286,7 +224,7 @@ impl Voter {
         };
         let advice = match self
             .source
-            .advise(self.local.rules.view(), update.is_intact, is_ready)
+            .advise(self.local.core.view(), update.is_intact, is_ready)
         {
             SourceAdvice::Primary(node) => self
                 .local
@@ -315,38 +253,21 @@ impl Voter {
                 .map(|member| member.id.node)
         };
         let may_use = |node: NodeId| !update.failed_sources.iter().any(|name| named(name) == Some(node));
-        let node = nearby_source_after(self.local.rules.view(), named(&update.source), may_use)?;
+        let node = nearby_source_after(self.local.core.view(), named(&update.source), may_use)?;
         application_name::rejoin_source(state, self.local.me, node)
     }
 
-    /// Sends a request to each idle peer that has queued messages, or was last polled `interval` ago.
-    fn send_pending(&mut self, interval: Duration) {
-        let status = self.status();
-        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_idle()) {
-            let is_due = self
-                .last_request
-                .get(node)
-                .is_none_or(|at| at.elapsed() >= interval);
-            if !is_due && !self.outbox.has_messages(*node) && !self.local.core.has_messages(peer.id) {
-                continue;
-            }
-            let known = self.peer_status.get(node);
-            let reassembles = known.is_some_and(|status| status.reassembles);
-            let can_read = known
-                .zip(self.local.state())
-                .is_none_or(|(status, state)| status.can_read(state));
-            let consensus = self.local.core.take_messages(peer.id, reassembles);
-            let consensus = consensus.filter(|_| can_read);
-            let failover = self.outbox.take(*node);
+    /// Sends the requests that are due.
+    fn send_pending(&mut self) {
+        for id in self.local.due_peers(&self.peers) {
+            let contents = self.local.core.request_to(now(), id);
             let packet = Packet {
                 archive: Some(ArchiveReport::pending()),
-                life: self.boot_id,
-                ..self
-                    .local
-                    .packet_to(peer.id, &consensus.unwrap_or_default(), &failover, status.clone())
+                ..self.local.wrap(contents, self.status())
             };
-            self.last_request.insert(*node, Instant::now());
-            peer.send_request(&packet.encode());
+            if let Some(peer) = self.peers.get_mut(&id.node) {
+                peer.send_request(&packet.encode());
+            }
         }
     }
 

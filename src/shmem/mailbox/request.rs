@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_failover::Impairment;
+use pg_ha_failover::request::RequestError;
 use pg_ha_router_api::topology::Guest;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
@@ -173,37 +174,6 @@ pub(crate) enum Request {
         node_id: u32,
         dsn: String,
     },
-}
-
-/// An error from the controller, for the session to raise.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RequestError {
-    /// Five characters.
-    pub(crate) sqlstate: String,
-    pub(crate) message: String,
-    pub(crate) detail: String,
-    pub(crate) hint: String,
-}
-
-impl RequestError {
-    pub(crate) fn new(sqlstate: &str, message: impl Into<String>) -> RequestError {
-        RequestError {
-            sqlstate: sqlstate.to_owned(),
-            message: message.into(),
-            detail: String::new(),
-            hint: String::new(),
-        }
-    }
-
-    pub(crate) fn detail(mut self, detail: impl Into<String>) -> RequestError {
-        self.detail = detail.into();
-        self
-    }
-
-    pub(crate) fn hint(mut self, hint: impl Into<String>) -> RequestError {
-        self.hint = hint.into();
-        self
-    }
 }
 
 /// The answer.

@@ -83,7 +83,7 @@ fn describe_slow_widening(failover: &FailoverView<'_>, target: NodeId) -> String
 }
 
 /// Why a switch of regions was abandoned before its switchover began, as far as this member can tell.
-pub fn why_switch_failed(view: &MemberView, target: NodeId) -> String {
+pub(crate) fn why_switch_failed(view: &MemberView, target: NodeId) -> String {
     let start = switchover_start(view, Some(target), WIDENING_TIMEOUT);
     match start {
         SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) => why,

@@ -2,13 +2,12 @@
 //! extension gives to the pure crates, or one of their own rules.
 
 use pg_ha_consensus::{CommandError, apply};
-use pg_ha_model::group::{Command, GroupState};
+use pg_ha_failover::member::Options;
+use pg_ha_model::Lsn;
+use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncPolicy, SyncRule, WalEnd};
 
 /// The state machine of [`Breakage::DemotesSyncStandby`], in which a demotion does not see the sync rules' standbys.
-pub(super) fn apply_without_sync_condition(
-    state: &mut GroupState,
-    command: &Command,
-) -> Result<(), CommandError> {
+fn apply_without_sync_condition(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
     if !matches!(command, Command::DemoteVoter(_)) {
         return apply(state, command);
     }
@@ -17,6 +16,30 @@ pub(super) fn apply_without_sync_condition(
     let outcome = apply(state, command);
     state.coverage = coverage;
     outcome
+}
+
+fn apply_without_fetching(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
+    let mut command = command.clone();
+    if let Command::Choose { at_least, source, .. } = &mut command {
+        (*at_least, *source) = (WalEnd::default(), None);
+    }
+    apply(state, &command)
+}
+
+fn apply_without_fence_position(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
+    let mut command = command.clone();
+    if let Command::FenceSwitchover { end, .. } = &mut command {
+        end.lsn = Lsn(0);
+    }
+    apply(state, &command)
+}
+
+fn hide_coverage(state: &mut GroupState) {
+    if matches!(state.primary_state, PrimaryState::Vacant { .. }) {
+        for rule in &mut state.coverage {
+            *rule = SyncRule::alone(SyncPolicy::Async, rule.primary);
+        }
+    }
 }
 
 /// A rule to break.
@@ -66,6 +89,29 @@ pub enum Breakage {
 }
 
 impl Breakage {
+    /// Breaks the rules that are in the state machine, or that read its state.
+    pub(super) fn configure(self, options: &mut Options) {
+        match self {
+            Breakage::DemotesSyncStandby => options.raft.apply = apply_without_sync_condition,
+            Breakage::NoFetching => options.raft.apply = apply_without_fetching,
+            Breakage::AlwaysDrained => options.raft.apply = apply_without_fence_position,
+            Breakage::AnyReport => options.distort = hide_coverage,
+            _ => {}
+        }
+    }
+
+    /// What a leader proposes although the rules would not.
+    pub(super) fn premature_proposal(self, state: &GroupState) -> Option<Command> {
+        match self {
+            Breakage::UnconfirmedVotes => state.confirm_voters(),
+            Breakage::DemotesSyncStandby => {
+                let mut surplus = state.voters().filter(|member| !state.should_vote(member));
+                let member = surplus.find(|member| state.is_in_sync_rule(member.id.node))?;
+                Some(Command::DemoteVoter(member.id))
+            }
+            _ => None,
+        }
+    }
     /// Those that only a history on two sites can show.
     pub const OF_SITES: [Breakage; 2] = [Breakage::UnconfirmedVotes, Breakage::DemotesSyncStandby];
 

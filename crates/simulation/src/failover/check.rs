@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use pg_ha_consensus::Record;
-use pg_ha_model::group::{GroupState, MemberId, MemberKind, PrimaryState, SyncRule};
+use pg_ha_model::group::{Generation, GroupState, MemberId, MemberKind, PrimaryState, SyncRule};
 use pg_ha_model::{Epoch, NodeId};
 
 use super::server::Server;
@@ -23,6 +23,8 @@ pub(super) struct Ack {
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
+    /// The generation that is checked. None: the first.
+    pub(super) generation: Option<Generation>,
     pub(super) acks: Vec<Ack>,
     /// Commits that were never acknowledged, but that clients could read on an open primary.
     pub(super) read: Vec<Ack>,
@@ -46,7 +48,7 @@ impl Checks {
     }
 
     /// Adds a member's action to the trace.
-    pub(super) fn trace(&mut self, now: u64, node: NodeId, action: &[u8]) {
+    pub(super) fn trace(&mut self, now: u64, node: NodeId, action: impl Hash) {
         let mut hasher = DefaultHasher::new();
         (self.trace, now, node, action).hash(&mut hasher);
         self.trace = hasher.finish();
@@ -111,6 +113,11 @@ impl Checks {
         }
     }
 
+    /// A member starts as a learner with an empty log. Another generation may have given it the same incarnation.
+    pub(super) fn invited(&mut self, member: MemberId) {
+        self.promised.remove(&member);
+    }
+
     /// Records that a member counts on from now on.
     pub(super) fn durable(&mut self, member: MemberId, records: &[Record]) {
         for record in records {
@@ -130,8 +137,16 @@ impl Checks {
         }
     }
 
+    /// Whether a state is of the generation that is checked.
+    pub(super) fn is_of(&self, state: &GroupState) -> bool {
+        self.generation == Some(state.generation()).filter(|generation| generation.number > 1)
+    }
+
     /// A member has applied more of the log.
     pub(super) fn applied(&mut self, member: MemberId, index: u64, state: &GroupState) {
+        if !self.is_of(state) {
+            return;
+        }
         for rule in &state.coverage {
             let bad = rule.standbys.iter().find(|node| {
                 state

@@ -41,6 +41,10 @@ impl Disk {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.file.is_empty()
+    }
+
     pub(super) fn flush(&mut self) {
         if let Some(next) = self.next.take() {
             self.file = next;

@@ -7,6 +7,7 @@ use super::World;
 use super::breakage::Breakage;
 use super::node::{Environment, Node};
 use super::server::Role;
+use super::sessions::Call;
 use super::sites::has_settled_votes;
 
 /// The active and scheduled faults.
@@ -253,7 +254,7 @@ impl World {
         let due: Vec<(u64, NodeId)> = due;
         for (_, id) in due {
             self.with(id, |node, env| {
-                if node.up() && node.consensus.is_none() && node.orphaned_until.is_none() {
+                if node.up() && node.boot_id.is_none() && node.orphaned_until.is_none() {
                     node.boot_controller(env);
                 }
             });
@@ -358,6 +359,13 @@ impl World {
         }
     }
 
+    /// An operator begins a session on a member.
+    pub(super) fn call(&mut self, id: NodeId, call: Call) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.call(call, self.now);
+        }
+    }
+
     fn operate(&mut self) {
         let ids = self.ids();
         let (target, at) = (self.any(), self.any());
@@ -371,7 +379,12 @@ impl World {
         };
         let change = |change| Command::SetMember { node: target, change };
         let command = match self.random.below(10) {
-            0..=2 => Command::BeginSwitchover {
+            0 | 1 => {
+                let call = Call::Switchover(Some(target).filter(|_| self.random.percent(50)));
+                return self.call(at, call);
+            }
+            // A proposal may arrive when its checks no longer hold.
+            2 => Command::BeginSwitchover {
                 epoch,
                 target: Some(target).filter(|_| self.random.percent(50)),
             },

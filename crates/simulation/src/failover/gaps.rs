@@ -1,7 +1,6 @@
 //! Write gaps: for how long a healthy group of three acknowledges no commit when its primary changes.
 
-use pg_ha_model::group::Command;
-
+use super::sessions::Call;
 use super::{Breakage, STEP, Settings, World, node_id};
 use crate::random::Random;
 
@@ -50,13 +49,7 @@ impl World {
                     self.partition(other, primary, u64::MAX);
                 }
             }
-            Cause::Switchover => {
-                if let Some(node) = self.nodes.get_mut(&primary)
-                    && let Some(epoch) = node.state().map(|state| state.epoch)
-                {
-                    node.propose(Command::BeginSwitchover { epoch, target: None });
-                }
-            }
+            Cause::Switchover => self.call(primary, Call::Switchover(None)),
         }
     }
 }

@@ -1,17 +1,13 @@
 //! Members that cannot serve although their controllers run, as with a full disk. One history in four has them.
 
-use pg_ha_failover::{Impairment, Impairments, Input};
+use pg_ha_failover::Impairment;
 use pg_ha_model::{Millis, NodeId};
 
 use super::{BOUND, STEP, World};
 use crate::random::Random;
 
-/// The time between two reports to a member.
-const REPORT_INTERVAL: Millis = Millis(100);
 /// The time for which the same members are impaired.
 const PERIOD: Millis = Millis(4_000);
-/// How much later each further member hears of a change, so that they disagree for a while.
-const HEARSAY_DELAY: Millis = Millis(150);
 
 impl World {
     fn has_impairments(&self) -> bool {
@@ -20,38 +16,22 @@ impl World {
 
     /// Impairs some members beside the other faults, until `calm_from`.
     pub(super) fn impair_at_random(&mut self, calm_from: u64) {
-        if !self.has_impairments() {
-            return;
+        if self.has_impairments() {
+            let mut random = Random::new(self.settings.faults_for << 16 | (self.now / PERIOD.0));
+            let mut failing = self.ids();
+            failing.retain(|_| self.now < calm_from && random.percent(30));
+            self.impair(&failing);
         }
-        let (now, seed, ids) = (self.now, self.settings.faults_for, self.ids());
-        self.report_impairments(|hearer| {
-            let time = now.saturating_sub(HEARSAY_DELAY.0 * u64::from(hearer.get()));
-            let mut random = Random::new(seed << 16 | (time / PERIOD.0));
-            let ids = ids.iter().copied();
-            ids.filter(|_| now < calm_from && random.percent(30)).collect()
-        });
     }
 
-    /// Tells each member which ones cannot serve.
-    fn report_impairments(&mut self, failing: impl Fn(NodeId) -> Vec<NodeId>) {
-        if !self.now.is_multiple_of(REPORT_INTERVAL.0) {
-            return;
-        }
-        for id in self.ids() {
-            let impairment = Impairment {
+    /// These members find that they cannot serve, and the others that they can.
+    fn impair(&mut self, failing: &[NodeId]) {
+        for node in self.nodes.values_mut() {
+            node.impairment = failing.contains(&node.id).then(|| Impairment {
                 reason: "its disk is full".to_owned(),
                 cannot_vote: false,
                 cannot_serve: true,
                 stalled: false,
-            };
-            let impairments: Impairments = failing(id)
-                .into_iter()
-                .map(|node| (node, impairment.clone()))
-                .collect();
-            self.with(id, |node, env| {
-                if node.runs(env.now) && node.controller_paused_until <= env.now && node.pending.is_none() {
-                    node.step(Input::Impaired(impairments), env);
-                }
             });
         }
     }
@@ -104,7 +84,7 @@ impl World {
             self.now += STEP.0;
             self.revert_operator_changes();
             self.expire_faults();
-            self.report_impairments(|_| failing.to_vec());
+            self.impair(failing);
             self.step();
             if let Some(what) = self.checks.violation.take() {
                 return Err(what);

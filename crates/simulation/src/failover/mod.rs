@@ -1,7 +1,7 @@
 //! A group under faults: members with clocks that drift, disks that lose or tear what was not flushed, a network that
 //! loses, repeats, reorders and is cut one way, processes that are paused or die, servers with WAL, timelines, streaming
 //! and synchronous commit, settings that are edited, and foreign standbys with a member's name.
-//! `pg_ha_consensus` and `pg_ha_failover` make all decisions, as in the extension.
+//! Each member runs the loop and the requests of `pg_ha_failover`, as in the extension.
 //!
 //! [`run`] makes a history from a seed. At every step it is checked that
 //!
@@ -24,10 +24,13 @@ mod disk;
 mod faults;
 pub mod gaps;
 mod impairments;
+mod links;
 mod network;
 mod node;
+mod orders;
 pub mod partial;
 mod server;
+mod sessions;
 mod settings;
 pub mod sites;
 pub mod takeover;
@@ -36,7 +39,7 @@ mod tampering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_consensus::{Bootstrap, apply, bootstrap, bootstrap_records};
-use pg_ha_failover::{Probe, Upstream};
+use pg_ha_failover::Upstream;
 use pg_ha_model::group::{Command, GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp, Timeline};
 
@@ -47,6 +50,7 @@ use crate::random::Random;
 use check::{Ack, Checks};
 use disk::Disk;
 use faults::Faults;
+use links::Port;
 use network::{Network, Packet, Payload};
 use node::{Environment, Node};
 use server::{Commit, Rec, Role, Server};
@@ -130,6 +134,8 @@ pub struct World {
     next_id: u64,
     summary: Summary,
     streams: BTreeSet<(NodeId, NodeId)>,
+    /// How each member looked at the start of this step, also those of other generations.
+    ports: BTreeMap<NodeId, Port>,
 }
 
 /// Runs the history of a seed. An error describes the violation and its time.
@@ -268,13 +274,13 @@ impl World {
             next_id: 0,
             summary: Summary::default(),
             streams: BTreeSet::new(),
+            ports: BTreeMap::new(),
             settings,
         }
     }
 
     /// Runs `act` on a member, with access to the rest of the world.
     fn with<T>(&mut self, id: NodeId, act: impl FnOnce(&mut Node, &mut Environment<'_>) -> T) -> Option<T> {
-        let probe = self.probe(id);
         let mut node = self.nodes.remove(&id)?;
         let mut env = Environment {
             now: self.now,
@@ -283,38 +289,12 @@ impl World {
             checks: &mut self.checks,
             broken: self.broken,
             streams: &self.streams,
-            probe,
+            ports: &self.ports,
             next_id: &mut self.next_id,
         };
         let result = act(&mut node, &mut env);
         self.nodes.insert(id, node);
         Some(result)
-    }
-
-    /// The result of a member's probe of the primary.
-    fn probe(&self, from: NodeId) -> Option<(NodeId, Probe)> {
-        let (primary, _, _) = self.nodes.get(&from)?.primary()?;
-        let target = self.nodes.get(&primary)?;
-        let server = target.server.as_ref()?;
-        let probe = if target.orphaned_until.is_some() {
-            Probe::Refused
-        } else if !self.net.connects(from, primary) || (target.up() && !target.runs(self.now)) {
-            Probe::Silent
-        } else if !target.up() {
-            // A host that is down does not even refuse.
-            if target.paused_until == u64::MAX {
-                Probe::Silent
-            } else {
-                Probe::Refused
-            }
-        } else {
-            match server.role {
-                Role::Down { .. } | Role::Stopping { .. } => Probe::Starting,
-                Role::Rejoining { .. } => Probe::Refused,
-                Role::Standby | Role::Primary => Probe::Accepting,
-            }
-        };
-        Some((primary, probe))
     }
 
     fn ids(&self) -> Vec<NodeId> {
@@ -361,6 +341,8 @@ impl World {
     }
 
     fn step(&mut self) {
+        self.ports
+            .extend(self.nodes.iter().map(|(id, node)| (*id, node.port(self.now))));
         self.streams = self
             .nodes
             .iter()
@@ -372,16 +354,7 @@ impl World {
             let Some(packet) = self.net.arrived(now, listens) else {
                 break;
             };
-            let frozen = matches!(
-                packet.payload,
-                Payload::Raft(..) | Payload::Policy(_) | Payload::Stateless(_)
-            ) && nodes
-                .get(&packet.to)
-                .is_some_and(|node| node.controller_paused_until > now || node.pending.is_some());
-            if frozen {
-                self.net.defer(now + STEP.0, packet);
-                continue;
-            }
+
             self.with(packet.to, |node, env| node.receive(packet, env));
         }
         for id in self.ids() {
@@ -390,6 +363,7 @@ impl World {
                 continue;
             }
             self.with(id, |node, env| {
+                node.follow_server(env);
                 node.iterate(env);
                 node.serve(env);
             });
@@ -408,7 +382,7 @@ impl World {
         let (Some(open), Some(state)) = (node.open_for(now).filter(|open| *open > 0), node.state()) else {
             return;
         };
-        if self.settings.jumps || node.controller.is_none() {
+        if self.settings.jumps || node.core.is_none() {
             return;
         }
         let vouching = state
@@ -705,7 +679,7 @@ impl World {
                     server.done
                 )
             });
-            let policy = node.controller.as_ref().map(|controller| {
+            let policy = node.core.as_ref().map(|controller| {
                 format!(
                     "{:?} x {:?} = {:?}, fence {:?}, primary health {:?}",
                     controller.view().condition(),
@@ -715,7 +689,8 @@ impl World {
                     controller.view().primary_health()
                 )
             });
-            let raft = node.consensus.as_ref().map(|consensus| {
+            let raft = node.core.as_ref().map(|core| {
+                let consensus = core.consensus();
                 format!(
                     "term {} leader {:?} leads {} applied {}",
                     consensus.term(),

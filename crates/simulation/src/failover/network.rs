@@ -2,19 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pg_ha_failover::packet::{self, PeerReport, Response};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::MemberId;
 
 use crate::random::Random;
 
+/// Identifies a request and its response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Exchange {
+    /// The number of the sender's loop, and the member that it has connected to.
+    pub(super) sender: u64,
+    pub(super) addressee: MemberId,
+    /// The boot id of the process at the other end of the connection.
+    pub(super) receiver: u64,
+    pub(super) sent: u64,
+}
+
 /// The content of a packet.
 #[derive(Debug, Clone)]
 pub(super) enum Payload {
-    /// For this member.
-    Raft(MemberId, Vec<u8>),
-    /// The sender has no state of this member.
-    Stateless(MemberId),
-    Policy(Vec<u8>),
+    Request(Exchange, Box<packet::Packet>, PeerReport),
+    Response(Exchange, Response),
     /// A standby's flush position, on its stream.
     Flushed(usize),
 }
@@ -72,8 +81,14 @@ impl Network {
         }
     }
 
-    /// Delays a packet whose recipient is not reading its socket.
-    pub(super) fn defer(&mut self, until: u64, packet: Packet) {
+    /// Takes the packets whose recipient `is_elsewhere`, each with the time of its arrival.
+    pub(super) fn take_packets(&mut self, is_elsewhere: impl Fn(NodeId) -> bool) -> Vec<(u64, Packet)> {
+        let taken = self.queue.extract_if(.., |_, packet| is_elsewhere(packet.to));
+        taken.map(|((due, _), packet)| (due, packet)).collect()
+    }
+
+    /// Adds a packet that arrives at this time.
+    pub(super) fn insert(&mut self, until: u64, packet: Packet) {
         self.sequence += 1;
         self.queue.insert((until, self.sequence), packet);
     }

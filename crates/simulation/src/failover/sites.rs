@@ -14,6 +14,7 @@ use pg_ha_model::group::{
     Command, FailoverScope, GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole, SyncRegion,
 };
 
+use super::sessions::Call;
 use super::{Breakage, Settings, Summary, World};
 use crate::random::Random;
 
@@ -97,10 +98,10 @@ pub(super) fn has_settled_votes(state: &GroupState) -> bool {
 
 /// Whether a voter has yet to apply a move of a vote that the primary has applied. It assumes the longest lease then.
 pub(super) fn lacks_move(voter: &super::Node, primary: &super::Node) -> bool {
-    let both = voter.consensus.as_ref().zip(primary.consensus.as_ref());
+    let both = voter.core.as_ref().zip(primary.core.as_ref());
     both.is_some_and(|(voter, primary)| {
-        let states = voter.state().zip(primary.state());
-        voter.applied() < primary.applied()
+        let states = voter.view().state().zip(primary.view().state());
+        voter.consensus().applied() <= primary.consensus().applied()
             && states.is_some_and(|(old, new)| new.uses_regions() && voters(old) != voters(new))
     })
 }
@@ -234,6 +235,7 @@ impl World {
             1 => Command::CancelSwitchover { epoch: state.epoch },
             // A command of the leader may arrive late.
             2 | 3 if !has_settled_votes(state) => Command::DemoteVoter(any),
+            4..=7 => return self.call(at.node, Call::Switchover(Some(target.node))),
             _ => begin_switchover(state, Some(target.node)),
         };
         if let Some(node) = self.nodes.get_mut(&at.node) {

@@ -1,5 +1,5 @@
 //! Histories in which the west takes over by force. Each generation is a [`World`] of its own, with the checks of every
-//! history. A member moves to another when it starts that generation or is readmitted. It is also checked that
+//! history. A member moves to the one whose log it has, and packets travel between them. It is also checked that
 //!
 //! - no takeover begins while a member that can be reached hears a working primary;
 //! - of two operators only one succeeds, if their members can reach each other;
@@ -8,16 +8,16 @@
 //! - every acknowledged commit is on the last primary, or among the lost commits of a member that waits;
 //! - no other member waits, and the group is whole again after `ha.rejoin`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use pg_ha_consensus::{bootstrap_records, force};
-use pg_ha_failover::returning::{Encounter, confirmed_history, divergence, encounter, may_return};
-use pg_ha_failover::{AssignedRole, Input, TakeoverProgress};
-use pg_ha_model::group::{Generation, GroupState, MemberId, Readmission, WalEnd};
-use pg_ha_model::{Millis, NodeId, Timeline};
+use pg_ha_consensus::force;
+use pg_ha_failover::member::MemberLoop;
+use pg_ha_failover::request::force::NewGeneration;
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Generation, GroupState};
 
-use super::disk::Disk;
 use super::node::Node;
+use super::sessions::Call;
 use super::sites::Sites;
 use super::{Breakage, STEP, Settings, World, node_id};
 use crate::random::Random;
@@ -30,8 +30,6 @@ const STOPS_WITHIN: u64 = 3_000;
 /// When the waiting members are checked and ordered back, and when the group must be whole.
 const REJOIN_AT: u64 = HEAL_AT + 8_000;
 const END: u64 = REJOIN_AT + 60_000;
-/// The time between two contacts of members of different generations.
-const ROUND: u64 = 100;
 
 /// A rule to break, to prove that it is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,14 +63,6 @@ enum Trouble {
     Split,
 }
 
-/// What a member of a stale generation has heard of the latest one.
-#[derive(Debug, Clone)]
-struct Stale {
-    by: Generation,
-    last_timeline: Timeline,
-    history: Option<Vec<WalEnd>>,
-}
-
 struct History {
     now: u64,
     random: Random,
@@ -84,7 +74,7 @@ struct History {
     /// The members on which operators try to force a promotion.
     operators: Vec<NodeId>,
     worlds: Vec<World>,
-    stale: BTreeMap<NodeId, Stale>,
+
     partitions: BTreeSet<(NodeId, NodeId)>,
     crash_at: Option<u64>,
     /// From when on the first generation must acknowledge nothing.
@@ -173,7 +163,7 @@ impl History {
                 .collect(),
             west: west_ids,
             worlds: vec![world],
-            stale: BTreeMap::new(),
+
             partitions: BTreeSet::new(),
             crash_at: None,
             silent_from: HEAL_AT + STOPS_WITHIN,
@@ -185,18 +175,6 @@ impl History {
     fn place(&self, id: NodeId) -> usize {
         let found = self.worlds.iter().position(|world| world.nodes.contains_key(&id));
         found.unwrap_or_default()
-    }
-
-    /// The index of the generation that supersedes all others.
-    fn latest(&self) -> usize {
-        let generation = |index: &usize| {
-            self.worlds[*index]
-                .checks
-                .global
-                .as_ref()
-                .map(|(_, state)| state.generation())
-        };
-        (0..self.worlds.len()).max_by_key(generation).unwrap_or_default()
     }
 
     fn node(&self, id: NodeId) -> Option<&Node> {
@@ -224,8 +202,8 @@ impl History {
             if (CUT_AT..HEAL_AT - 6_000).contains(&self.now) {
                 self.operate()?;
             }
-            if self.now.is_multiple_of(ROUND) {
-                self.meet()?;
+            if self.now > REJOIN_AT && self.now.is_multiple_of(1_000) {
+                self.order_back();
             }
             if self.now == REJOIN_AT {
                 self.check_commits()?;
@@ -284,31 +262,35 @@ impl History {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        let all = [self.east.as_slice(), &self.west].concat();
+        let nodes = self.worlds.iter().flat_map(|world| &world.nodes);
+        let ports: Vec<_> = nodes.map(|(id, node)| (*id, node.port(self.now))).collect();
+        let mut crossing = Vec::new();
         for world in &mut self.worlds {
             world.now = self.now;
             world.net.partitions.clone_from(&self.partitions);
             world.expire_faults();
-            for id in &all {
-                let Some(node) = world.nodes.get_mut(id) else {
-                    world.net.drop_packets_to(*id);
-                    continue;
-                };
-                let Some(controller) = &mut node.controller else {
-                    continue;
-                };
-                if self.flaw == Some(Flaw::NoStartDelay) {
-                    controller.skip_start_delay();
-                }
-                if self.stale.contains_key(id) && controller.view().assigned_role() != AssignedRole::Removed {
-                    world.with(*id, |node, env| node.step(Input::Superseded, env));
-                }
+            world.ports.extend(ports.iter().copied());
+            for node in world.nodes.values_mut() {
+                node.overlooks_lost_commits = self.flaw == Some(Flaw::NoLastCopy);
+                let hasty = node
+                    .core
+                    .iter_mut()
+                    .filter(|_| self.flaw == Some(Flaw::NoStartDelay));
+                hasty.for_each(MemberLoop::skip_start_delay);
             }
             world.step();
             world.checks.violation.take().map_or(Ok(()), Err)?;
         }
+        self.move_members()?;
+        for world in &mut self.worlds {
+            crossing.extend(world.net.take_packets(|id| !world.nodes.contains_key(&id)));
+        }
+        for (due, packet) in crossing {
+            let place = self.place(packet.to);
+            self.worlds[place].net.insert(due, packet);
+        }
         // A member of the west that has not heard of the takeover tells the east that there was none.
-        let is_unaware = |id: &NodeId| self.place(*id) == 0 && !self.stale.contains_key(id);
+        let is_unaware = |id: &NodeId| self.place(*id) == 0 && !self.is_stale(*id);
         if self.now == HEAL_AT - STEP.0 && self.west.iter().any(is_unaware) {
             self.silent_from = HEAL_AT + STOPS_WITHIN;
         }
@@ -332,39 +314,85 @@ impl History {
                 let is_up = |primary| world.nodes.get(&primary).is_some_and(|node| node.up());
                 primary.is_some_and(|primary| is_up(primary) && world.net.connects(id, primary))
             });
-            let (is_due, flaw) = (self.now.is_multiple_of(1_000) && !is_served, self.flaw);
-            let Some(controller) = self.node_mut(id).and_then(|node| node.controller.as_mut()) else {
+            let now = self.now;
+            let Some(node) = self.node_mut(id) else { continue };
+            if now.is_multiple_of(1_000) && !is_served && !node.has_open_session() {
+                node.call(Call::Force, now);
+            }
+            if !node.requests.is_forcing() {
                 continue;
-            };
-            match controller.takeover_progress() {
-                None if is_due && controller.takeover_plan().refusals.is_empty() => {
-                    controller.begin_takeover();
-                    if let (Trouble::Interrupted(after), None) = (self.trouble, self.crash_at) {
-                        self.crash_at = Some(self.now + STEP.0 + after / STEP.0 * STEP.0);
-                    }
-                }
-                Some(TakeoverProgress::Refused(_)) => controller.end_takeover(),
-                Some(TakeoverProgress::Ready) => self.start_generation(id)?,
-                Some(TakeoverProgress::Waiting) if flaw == Some(Flaw::NoClaim) => {
-                    self.start_generation(id)?
-                }
-                _ => {}
+            }
+            if let (Trouble::Interrupted(after), None) = (self.trouble, self.crash_at) {
+                self.crash_at = Some(now + STEP.0 + after / STEP.0 * STEP.0);
+            }
+            if self.flaw == Some(Flaw::NoClaim) {
+                self.force_at_once(id)?;
             }
         }
         Ok(())
     }
 
-    fn start_generation(&mut self, id: NodeId) -> Result<(), String> {
-        let node = self.node(id).ok_or("no such member")?;
-        let (Some(mut state), Some(server)) = (node.state().cloned(), &node.server) else {
-            return Err(format!("{id} cannot be promoted"));
+    fn force_at_once(&mut self, id: NodeId) -> Result<(), String> {
+        let known = self
+            .node(id)
+            .and_then(|node| node.state().zip(node.server.as_ref()));
+        let (state, server) = known.ok_or("it cannot be promoted")?;
+        let state = force(state, id, server.end(), "forced").map_err(|error| error.to_string())?;
+        let next = NewGeneration {
+            state,
+            outcome: String::new(),
         };
-        let is_ahead = |other: &&NodeId| {
-            let other = self.node(**other).filter(|other| other.up());
-            let other = other.and_then(|other| other.server.as_ref());
-            other.is_some_and(|other| other.end() > server.end())
-        };
-        match (self.disaster, self.trouble, self.west.iter().find(is_ahead)) {
+        let place = self.place(id);
+        self.worlds[place].with(id, |node, env| {
+            node.boot_controller(env);
+            node.start_generation(&next, env);
+        });
+        Ok(())
+    }
+
+    /// The operator calls `ha.rejoin` on each member that still waits.
+    fn order_back(&mut self) {
+        let nodes = self.worlds.iter_mut().flat_map(|world| world.nodes.values_mut());
+        for node in nodes.filter(|node| node.stale.is_some() && !node.has_open_session()) {
+            node.call(Call::Rejoin, self.now);
+        }
+    }
+
+    fn is_stale(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| node.stale.is_some())
+    }
+
+    /// Moves each member to the world of the generation whose log it has.
+    fn move_members(&mut self) -> Result<(), String> {
+        for id in [self.east.as_slice(), &self.west].concat() {
+            let from = self.place(id);
+            let state = self.node(id).and_then(|node| node.core.as_ref()?.state());
+            let Some(state) = state.filter(|state| !self.worlds[from].checks.is_of(state)) else {
+                continue;
+            };
+            let to = match self.worlds.iter().position(|world| world.checks.is_of(state)) {
+                Some(to) => to,
+                None => self.add_generation(state.generation())?,
+            };
+            // This turns off the check that a majority knows of each lease: its voters are leaving.
+            self.worlds[from].settings.jumps = true;
+            if let Some(mut node) = self.worlds[from].nodes.remove(&id) {
+                node.check_again();
+                self.worlds[to].nodes.insert(id, node);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a takeover that has just begun, and returns the index of its world.
+    fn add_generation(&mut self, generation: Generation) -> Result<usize, String> {
+        let id = generation.founder;
+        let end_of = |id| Some(self.node(id).filter(|node| node.up())?.server.as_ref()?.end());
+        match (
+            self.disaster,
+            self.trouble,
+            self.west.iter().find(|other| end_of(**other) > end_of(id)),
+        ) {
             (Disaster::FalseAlarm, ..) => return Err(format!("{id} takes over beside a working primary")),
             (_, Trouble::None, _) if self.worlds.len() > 1 => return Err(format!("{id} takes over too")),
             (_, Trouble::None, Some(other)) => {
@@ -372,139 +400,14 @@ impl History {
             }
             _ => {}
         }
-        if let Some(stale) = self.stale.get(&id) {
-            state.epoch.generation = state.epoch.generation.max(stale.by.number);
-            state.last_timeline = state.last_timeline.max(stale.last_timeline);
-        }
-        let next = force(&state, id, server.end(), "forced").map_err(|error| error.to_string())?;
         let random = Random::new(self.random.below(1 << 30) as u64);
         let mut world = World::new(random, self.worlds[0].settings.clone(), Breakage::None);
         world.nodes.clear();
+        world.net.loss = self.worlds[0].net.loss;
         (world.now, world.next_id) = (self.now, (self.worlds.len() as u64) << 32);
+        world.checks.generation = Some(generation);
         self.worlds.push(world);
-        self.transfer(
-            next.founder,
-            self.worlds.len() - 1,
-            Disk::of(&bootstrap_records(&next)),
-        );
-        if let Some(controller) = self.node_mut(id).and_then(|node| node.controller.as_mut()) {
-            controller.skip_start_delay();
-        }
-        Ok(())
-    }
-
-    /// A member goes on in another generation, with this log.
-    fn transfer(&mut self, member: MemberId, to: usize, disk: Disk) {
-        let (id, from) = (member.node, self.place(member.node));
-        let Some(mut node) = self.worlds[from].nodes.remove(&id) else {
-            return;
-        };
-        // This turns off the check that a majority knows of each lease: its voters are leaving.
-        self.worlds[from].settings.jumps = true;
-        self.stale.remove(&id);
-        node.end_controller();
-        (node.member, node.disk, node.fence) = (member, disk, None);
-        self.worlds[to].nodes.insert(id, node);
-        self.worlds[to].with(id, |node, env| node.boot_controller(env));
-    }
-
-    /// The packets between generations.
-    fn meet(&mut self) -> Result<(), String> {
-        let all = [self.east.as_slice(), &self.west].concat();
-        for (sender, receiver) in all
-            .iter()
-            .flat_map(|one| all.iter().map(move |other| (*one, *other)))
-        {
-            let is_apart = self.place(sender) != self.place(receiver);
-            if !is_apart || self.partitions.contains(&(sender, receiver)) || self.random.percent(50) {
-                continue;
-            }
-            let state = |id| self.node(id).and_then(Node::state);
-            let Some(theirs) = state(sender) else { continue };
-            let generation = Some(theirs.generation()).filter(|generation| generation.number > 1);
-            let invited = theirs.members.get(&receiver).map(|member| member.id);
-            let Some(own) = state(receiver) else {
-                // It has accepted an invitation and has received no log yet, so it takes another too.
-                let awaits = |member: &MemberId| {
-                    self.node(receiver).is_some_and(|node| {
-                        node.up() && node.member.incarnation > 1 && node.member <= *member
-                    })
-                };
-                if let Some(member) = invited
-                    .filter(awaits)
-                    .filter(|_| self.place(sender) == self.latest())
-                {
-                    self.transfer(member, self.place(sender), Disk::default());
-                }
-                continue;
-            };
-            match encounter(own, sender, generation, theirs.readmission(receiver)) {
-                Encounter::Ordinary => {
-                    return Err(format!("{receiver} admits {sender}, of another generation"));
-                }
-                Encounter::SenderIsStale => self.hear(sender, receiver),
-                Encounter::ReceiverIsStale(terms) => {
-                    self.hear(receiver, sender);
-                    if let Some(member) = invited.filter(|_| self.accepts(receiver, generation, terms)) {
-                        self.transfer(member, self.place(sender), Disk::default());
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// A member hears from one of a later generation.
-    fn hear(&mut self, id: NodeId, from: NodeId) {
-        let later = self.node(from).and_then(|node| {
-            Some(Stale {
-                by: node.state().map(GroupState::generation)?,
-                last_timeline: node.state()?.last_timeline,
-                history: confirmed_history(node.controller.as_ref()?.view()),
-            })
-        });
-        let Some(later) = later else { return };
-        let known = self.stale.entry(id).or_insert_with(|| later.clone());
-        if later.by > known.by || later.by == known.by && later.history.is_some() {
-            *known = later;
-        }
-        let now = self.now;
-        if let Some(node) = self.node_mut(id) {
-            let clock = Millis(node.clock(now));
-            node.controller
-                .iter_mut()
-                .for_each(|controller| controller.hear_later_generation(clock));
-        }
-    }
-
-    /// The ids of a stale member's records beyond the fork, once it can tell.
-    fn lost_commits(&self, id: NodeId) -> Option<Vec<u64>> {
-        let (node, history) = (self.node(id)?, self.stale.get(&id)?.history.as_ref()?);
-        let wal = divergence(node.controller.as_ref()?.view(), history)?;
-        let records = node
-            .server
-            .as_ref()?
-            .wal
-            .get(wal.fork.lsn.0 as usize..wal.end.lsn.0 as usize)?;
-        Some(
-            records
-                .iter()
-                .filter(|record| !record.shutdown)
-                .map(|record| record.id)
-                .collect(),
-        )
-    }
-
-    fn accepts(&self, id: NodeId, inviter: Option<Generation>, terms: Readmission) -> bool {
-        let is_ordered = self.now > REJOIN_AT || self.flaw == Some(Flaw::NoLastCopy);
-        let terms = if is_ordered { Readmission::Ordered } else { terms };
-        let is_latest = self.stale.get(&id).map(|stale| stale.by) == inviter;
-        let has_commits = self
-            .lost_commits(id)
-            .filter(|_| is_latest)
-            .map(|lost| !lost.is_empty());
-        let controller = self.node(id).and_then(|node| node.controller.as_ref());
-        controller.is_some_and(|controller| may_return(controller.view(), terms, has_commits))
+        Ok(self.worlds.len() - 1)
     }
 
     fn check_commits(&self) -> Result<(), String> {
@@ -520,8 +423,13 @@ impl History {
             .and_then(server)
             .ok_or("the latest generation has no primary")?;
         let mut listed = BTreeSet::new();
-        for id in self.stale.keys().copied() {
-            let lost = self.lost_commits(id).filter(|lost| !lost.is_empty());
+        let mut stale = [self.east.as_slice(), &self.west].concat();
+        stale.retain(|id| self.is_stale(*id));
+        for id in stale.iter().copied() {
+            let lost = self
+                .node(id)
+                .and_then(Node::lost_commits)
+                .filter(|lost| !lost.is_empty());
             listed.extend(lost.ok_or(format!("{id} waits without lost commits"))?);
             let covers = |other: &NodeId| {
                 let both = server(id).zip(server(*other));
@@ -529,13 +437,7 @@ impl History {
                     && self.place(*other) == self.place(id)
                     && both.is_some_and(|(own, other)| own.is_prefix_of(other))
             };
-            if self.east.contains(&id)
-                && self
-                    .stale
-                    .keys()
-                    .filter(|other| self.east.contains(other))
-                    .any(covers)
-            {
+            if self.east.contains(&id) && stale.iter().filter(|other| self.east.contains(other)).any(covers) {
                 return Err(format!("{id} waits, although another member keeps its WAL"));
             }
         }

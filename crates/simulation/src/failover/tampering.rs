@@ -106,7 +106,7 @@ impl World {
         let Some(mut foreign) = node.server.as_ref().and_then(|server| server.tampering.foreign) else {
             return;
         };
-        if node.controller.is_some() && node.controller_paused_until <= now {
+        if node.core.is_some() && node.controller_paused_until <= now {
             let member = self.nodes.get(&foreign.member);
             if member.is_some_and(|member| member.runs(now)) && self.net.connects(id, foreign.member) {
                 foreign.reply = reply_of(foreign.member, now);

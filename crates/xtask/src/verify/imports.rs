@@ -243,6 +243,8 @@ const FAILOVER_LAYERS: &[&str] = &[
     // Tasks.
     "relay rejoin::nearby returning takeover stale_data renewal regions heartbeat primary leader",
     "controller",
+    // The loop, and the requests that sessions make of it.
+    "packet queues member request::reply request::goal request::plan request::force request::pending request",
 ];
 
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.

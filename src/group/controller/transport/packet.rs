@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use pg_ha_compression::control::{self, PacketCodec};
+use pg_ha_failover::packet::{self, GenerationReport, PeerReport, RejectReason, Rejection};
 use pg_ha_failover::slots::SlotPosition;
-use pg_ha_model::group::{GroupState, MemberId};
-use pg_ha_model::{Lsn, Timeline};
+use pg_ha_model::group::MemberId;
+use pg_ha_model::{Lsn, NodeId, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::generation::GenerationReport;
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
@@ -95,13 +95,6 @@ pub(crate) struct MemberStatus {
     /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) port_probes: BTreeMap<u16, bool>,
-}
-
-impl MemberStatus {
-    /// Whether the member's release can read the log and the snapshots of a group in this state.
-    pub(crate) fn can_read(&self, state: &GroupState) -> bool {
-        (self.keeps_entries || !state.entries.in_use()) && (self.knows_regions || !state.uses_regions())
-    }
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.
@@ -242,17 +235,6 @@ pub(crate) struct SnapshotChunk {
     pub(crate) bytes: String,
 }
 
-/// The machine-readable reason for a rejected request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RejectReason {
-    /// The receiver could be the addressed member, but has no state.
-    Stateless,
-    /// The group has dropped the sender.
-    Removed,
-    /// The sender is of a stale generation, after a forced promotion.
-    LeftBehind,
-}
-
 /// One packet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Packet {
@@ -302,12 +284,40 @@ pub(crate) struct Packet {
 }
 
 impl Packet {
-    pub(crate) fn sender(&self) -> Option<MemberId> {
-        MemberId::from_u64(self.from)
+    /// The response that rejects a request.
+    pub(crate) fn rejecting(rejection: Rejection) -> Packet {
+        Packet {
+            version: VERSION,
+            refused: Some(rejection.why),
+            verdict: rejection.reason,
+            generation: rejection.generation,
+            ..Packet::default()
+        }
     }
 
-    pub(crate) fn addressee(&self) -> Option<MemberId> {
-        MemberId::from_u64(self.to)
+    /// What the member loop reads of this packet.
+    pub(crate) fn contents(&self) -> Result<(packet::Packet, PeerReport), Rejection> {
+        let generation = self.generation.clone();
+        if let Some(why) = self.refused.clone() {
+            return Err(Rejection {
+                why,
+                reason: self.verdict,
+                generation,
+            });
+        }
+        let contents = packet::Packet {
+            to: MemberId::from_u64(self.to).ok_or("the packet has no valid addressee")?,
+            to_name: self.to_name.clone(),
+            from: MemberId::from_u64(self.from).ok_or("the packet has no valid sender")?,
+            from_name: self.from_name.clone(),
+            boot_id: self.life,
+            consensus: self.consensus.iter().filter_map(|text| from_hex(text)).collect(),
+            failover: self.failover.iter().filter_map(|text| from_hex(text)).collect(),
+            generation,
+            invites: self.invitation.is_some(),
+            wants_back: self.wants_back,
+        };
+        Ok((contents, self.vitals.report()))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -334,6 +344,20 @@ impl Packet {
 }
 
 impl MemberStatus {
+    fn report(&self) -> PeerReport {
+        let probes = self.port_probes.iter();
+        PeerReport {
+            version: self.extension_version.clone(),
+            reassembles: self.reassembles,
+            keeps_entries: self.keeps_entries,
+            knows_regions: self.knows_regions,
+            impairment: self.fault.clone().map(Into::into),
+            port_probes: probes
+                .filter_map(|(node, result)| Some((NodeId::new(u32::from(*node)).ok()?, *result)))
+                .collect(),
+        }
+    }
+
     /// Without a checkpoint on its source's timeline, pg_rewind cannot detect the fork.
     pub(crate) fn can_be_rewound_to(&self) -> bool {
         self.checkpoint_timeline == self.timeline

@@ -1,6 +1,6 @@
 //! How a lasting failure acts on a simulated member, and what the members notice of it.
 
-use pg_ha_failover::{Impairment, Impairments, Input, Order, PortProbe, Upstream};
+use pg_ha_failover::{Impairment, Order, Upstream};
 use pg_ha_model::{Lsn, NodeId};
 
 use super::case::Failure;
@@ -87,7 +87,7 @@ impl Node {
     }
 
     /// What the member's own checks find.
-    fn impairment(&self, now: u64) -> Option<Impairment> {
+    fn check_itself(&self, now: u64) -> Option<Impairment> {
         use Failure::*;
         let server = self.server.as_ref()?;
         let stopped: &[Failure] = match server.role {
@@ -96,7 +96,7 @@ impl Node {
         };
         let is_frozen = self.has_failed_for(&[FrozenDisk], HANG_NOTICED, now);
         let stalled = is_frozen || self.has_failed_for(stopped, STOPPED_NOTICED, now);
-        let is_blocked = self.controller.as_ref()?.view().is_port_blocked();
+        let is_blocked = self.core.as_ref()?.view().is_port_blocked();
         (stalled || is_blocked).then(|| Impairment {
             reason: "it has failed".to_owned(),
             cannot_vote: is_frozen,
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// The results of a member's last probes of the others' ports.
-    fn port_probes<'w>(&'w self, from: &'w Node) -> impl Iterator<Item = PortProbe> + 'w {
+    fn port_probes<'w>(&'w self, from: &'w Node) -> impl Iterator<Item = (NodeId, bool)> + 'w {
         let targets = self
             .nodes
             .values()
@@ -151,49 +151,18 @@ impl World {
                 _ => STANDBY_PROBE_FAILED,
             };
             let is_blocked = to.has_failed_for(&[Failure::NewConnections, Failure::Port], delay, self.now);
-            PortProbe {
-                from: from.id,
-                to: to.id,
-                has_connected: !is_blocked && to.up() && self.net.connects(from.id, to.id),
-            }
+            (to.id, !is_blocked && to.up() && self.net.connects(from.id, to.id))
         })
     }
 
-    /// Tells each member what the others' packets say of their faults and their probes.
-    pub(super) fn exchange_findings(&mut self) {
-        let now = self.now;
-        let runs = |node: &Node| {
-            let is_busy = node.controller_paused_until > now || node.pending.is_some();
-            node.runs(now) && node.controller.is_some() && !is_busy
-        };
+    /// Lets each member check itself and probe the others' ports.
+    pub(super) fn check_members(&mut self) {
         for id in self.ids() {
-            let hangs = [Failure::Controller, Failure::Everything, Failure::FrozenDisk];
-            if self
-                .nodes
-                .get(&id)
-                .is_some_and(|node| node.fails(&hangs) && !runs(node))
-            {
-                // The others' requests time out, and are not kept.
-                self.net.drop_packets_to(id);
+            let Some(node) = self.nodes.get(&id) else { continue };
+            let found = (node.check_itself(self.now), self.port_probes(node).collect());
+            if let Some(node) = self.nodes.get_mut(&id) {
+                (node.impairment, node.port_probes) = found;
             }
-            let Some(node) = self.nodes.get(&id).filter(|node| runs(node)) else {
-                continue;
-            };
-            let heard = || {
-                let others = self.nodes.values();
-                others.filter(|other| runs(other) && self.net.connects(id, other.id))
-            };
-            let mut impairments: Impairments = node.impairments.clone();
-            for other in heard() {
-                impairments.remove(&other.id);
-                impairments.extend(other.impairment(now).map(|found| (other.id, found)));
-            }
-            let probes = heard().flat_map(|from| self.port_probes(from)).collect();
-            self.with(id, |node, env| {
-                node.impairments = impairments.clone();
-                node.step(Input::PortProbes(probes), env);
-                node.step(Input::Impaired(impairments), env);
-            });
         }
     }
 }

@@ -12,8 +12,8 @@ mod case;
 mod effects;
 mod operator;
 
+use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, SyncPolicy};
-use pg_ha_model::{Millis, NodeId};
 
 pub use case::{Activity, Case, Failure, Place};
 pub(super) use effects::Fault;
@@ -21,7 +21,6 @@ pub(super) use effects::Fault;
 use super::server::Role;
 use super::{Breakage, STEP, World, node_id};
 use crate::random::Random;
-use operator::Request;
 
 /// When the fault begins, and for how long it lasts after it and the activity have both begun.
 const FAULT_AT: u64 = 6_000;
@@ -59,7 +58,7 @@ pub fn run(seed: u64) -> Outcome {
     let world = World::new(random, case.settings.clone(), Breakage::None);
     let mut history = History {
         world,
-        request: Request::Pending,
+        has_begun: false,
         outcome: Outcome {
             case,
             allows_writes: false,
@@ -77,7 +76,7 @@ pub fn run(seed: u64) -> Outcome {
 
 struct History {
     world: World,
-    request: Request,
+    has_begun: bool,
     outcome: Outcome,
 }
 
@@ -114,11 +113,10 @@ impl History {
         while self.world.now < end {
             self.world.now += STEP.0;
             if self.world.now.is_multiple_of(ROUND) {
-                let waited = self.world.now.checked_sub(self.activity_at());
-                if let Some(waited) = waited.filter(|_| self.request == Request::Pending) {
-                    self.request = self.world.request(&self.outcome.case, Millis(waited));
+                if self.world.now >= self.activity_at() && !std::mem::replace(&mut self.has_begun, true) {
+                    self.world.begin_activity(&self.outcome.case);
                 }
-                self.world.exchange_findings();
+                self.world.check_members();
                 self.world.restart_as_planned();
             }
             self.world.expire_faults();
@@ -216,7 +214,7 @@ impl History {
         let primary = self.state()?.confirmed().and_then(|id| self.world.nodes.get(&id));
         let primary = primary.filter(|node| node.open(self.world.now).is_some());
         let Some((server, controller)) =
-            primary.and_then(|node| node.server.as_ref().zip(node.controller.as_ref()))
+            primary.and_then(|node| node.server.as_ref().zip(node.core.as_ref()))
         else {
             return Ok(());
         };

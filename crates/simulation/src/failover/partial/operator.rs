@@ -1,15 +1,12 @@
-//! The operator's planned operations, made as the extension makes them.
+//! The operator's planned operations, and the members' part in a planned restart.
 
-use pg_ha_failover::SwitchoverStart;
-use pg_ha_failover::restart::can_spare;
-use pg_ha_failover::restart::restart_action;
-use pg_ha_failover::restart::{RestartAction, RestartFacts};
-use pg_ha_failover::switchover::switchover_start;
+use pg_ha_failover::restart::{RestartAction, RestartFacts, restart_action};
+use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, RestartPlan};
-use pg_ha_model::{Millis, NodeId, PgTimestamp};
 
-use super::case::{Activity, Case};
+use super::case::{Activity, Case, Failure};
 use crate::failover::server::Role;
+use crate::failover::sessions::Call;
 use crate::failover::{World, node_id};
 
 /// The time that a shutdown takes, and the most that it waits for a walsender and for any other process.
@@ -17,58 +14,29 @@ const SHUTDOWN: u64 = 300;
 const SENDER_TIMEOUT: u64 = 3_000;
 const STOP_TIMEOUT: u64 = 60_000;
 
-/// How far the operator's request has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Request {
-    Pending,
-    Accepted,
-    Refused,
-}
-
 impl World {
-    /// Makes the request, which has been pending for `waited`, on a member whose controller answers.
-    pub(super) fn request(&mut self, case: &Case, waited: Millis) -> Request {
+    /// Begins the case's activity, on a member that the fault does not affect.
+    pub(super) fn begin_activity(&mut self, case: &Case) {
         let affected = case.affected();
-        let id = self.ids().into_iter().find(|id| !affected.contains(id));
-        let Some(node) = id.and_then(|id| self.nodes.get_mut(&id)) else {
-            return Request::Refused;
+        let Some(id) = self.ids().into_iter().find(|id| !affected.contains(id)) else {
+            return;
         };
-        let (Some(state), Some(controller)) = (node.state(), &node.controller) else {
-            return Request::Pending;
+        let Some(primary) = self.nodes.get(&id).and_then(|node| node.state()?.confirmed()) else {
+            return;
         };
-        let Some(primary) = state.confirmed() else {
-            return Request::Refused;
-        };
-        let command = match case.activity {
-            Activity::Nothing => return Request::Accepted,
-            Activity::Rebuild => {
-                self.rebuild(case.last_standby(), primary);
-                return Request::Accepted;
-            }
-            Activity::Switchover | Activity::AnySwitchover => {
-                let target = (case.activity == Activity::Switchover).then(|| node_id(1));
-                match switchover_start(controller.view(), target, waited) {
-                    SwitchoverStart::Now => Command::BeginSwitchover {
-                        epoch: state.epoch,
-                        target,
-                    },
-                    SwitchoverStart::Later => return Request::Pending,
-                    _ => return Request::Refused,
-                }
-            }
-            Activity::Restart if can_spare(controller.view(), primary, false).is_err() => {
-                return Request::Refused;
-            }
-            Activity::Restart => Command::SetEntry {
-                key: RestartPlan::KEY.to_owned(),
-                expected: None,
-                value: Some(
-                    RestartPlan::new(PgTimestamp(1), state.epoch.number, false, &[primary]).to_string(),
-                ),
-            },
-        };
-        node.propose(command);
-        Request::Accepted
+        match case.activity {
+            Activity::Nothing => {}
+            Activity::Rebuild => self.rebuild(case.last_standby(), primary),
+            Activity::Switchover => self.call(id, Call::Switchover(Some(node_id(1)))),
+            Activity::AnySwitchover => self.call(id, Call::Switchover(None)),
+            Activity::Restart => self.call(
+                id,
+                Call::Restart {
+                    node: primary,
+                    reinit: false,
+                },
+            ),
+        }
     }
 
     fn rebuild(&mut self, id: NodeId, source: NodeId) {
@@ -92,6 +60,8 @@ impl World {
             };
             if let Some(since) = node.stopping_since {
                 let takes = match (node.blocks_shutdown(), senders_hang) {
+                    // The process that watches the shutdown lets a stopped one continue.
+                    (true, _) if node.fails(&[Failure::Checkpointer]) => SENDER_TIMEOUT,
                     (true, _) => STOP_TIMEOUT,
                     (false, true) => SENDER_TIMEOUT,
                     (false, false) => SHUTDOWN,
@@ -108,7 +78,7 @@ impl World {
                 drained: true,
                 ..RestartFacts::default()
             };
-            let controller = node.controller.as_ref();
+            let controller = node.core.as_ref();
             let controller = controller.filter(|_| node.controller_paused_until <= now);
             match controller.and_then(|controller| restart_action(controller.view(), &facts)) {
                 Some(RestartAction::Update(plan)) => {

@@ -1,0 +1,385 @@
+//! Pending requests: the step that proposes a request's command, repeats it, and answers its session.
+
+use pg_ha_consensus::ConsensusError;
+use pg_ha_model::group::{Command, GroupState};
+use pg_ha_model::{Epoch, Millis, NodeId};
+
+use super::force::{self, NewGeneration};
+use super::goal::{Goal, Plan, reached};
+use super::reply::{Reply, RequestError, command_error, refused};
+use crate::member::MemberLoop;
+use crate::regions::switch::why_switch_failed;
+use crate::switchover::{SwitchoverStart, switchover_start, why_switchover_failed};
+use crate::takeover::TakeoverProgress;
+use crate::view::MemberView;
+
+/// How long a proposal is retried; the session waits no longer than that.
+const REQUEST_TIMEOUT: Millis = Millis(60_000);
+/// The same for a switchover that has begun.
+const SWITCHOVER_TIMEOUT: Millis = Millis(180_000);
+/// How long a switchover waits for the group to have a Raft leader.
+const ELECTION_TIMEOUT: Millis = Millis(10_000);
+/// Between two attempts to propose: a proposal may be lost, or the group may have no leader.
+const PROPOSAL_INTERVAL: Millis = Millis(500);
+/// The most proposals of a switchover that is not seen to begin: it may have been canceled at once.
+const MAX_PROPOSALS: u32 = 4;
+/// A switchover that is not in the log this long after its last proposal counts as canceled.
+const CANCELED_AFTER: Millis = Millis(2_000);
+
+/// The driver's name for a request. No two pending ones have the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestId(pub usize);
+
+/// What a driver must do for a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Progress {
+    /// Answer its session.
+    Finished(RequestId, Result<Reply, RequestError>),
+    /// Replace this member's log with that of a new generation, and start a loop on it. Then submit
+    /// [`NewGeneration::plan`] under the same id, or answer with the error.
+    StartGeneration(RequestId, Box<NewGeneration>),
+}
+
+/// The requests that wait for the group. They outlast the loop of an incarnation, which some of them end.
+#[derive(Debug, Default)]
+pub struct Requests {
+    pending: Vec<(RequestId, Pending)>,
+    /// The forced promotion that has not started its generation yet.
+    forcing: Option<RequestId>,
+}
+
+/// A request that waits for its goal.
+#[derive(Debug)]
+pub(super) struct Pending {
+    /// None: it is under way already.
+    command: Option<Command>,
+    goal: Goal,
+    since: Millis,
+    proposed_at: Option<Millis>,
+    proposals: u32,
+    /// The requested switchover was seen to begin.
+    begun: bool,
+    /// It was seen to get past the votes of a switch of regions, if it needs one.
+    widened: bool,
+}
+
+/// What the step of a request reads.
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub(super) now: Millis,
+    pub(super) state: &'a GroupState,
+    pub(super) view: &'a MemberView,
+    pub(super) has_leader: bool,
+    /// The server is about to stop, and the session with it.
+    pub(super) is_stopping: bool,
+    /// The session still waits.
+    pub(super) is_awaited: bool,
+}
+
+/// The next step of a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Wait,
+    Propose(Command),
+    Finish(Result<Reply, RequestError>),
+    /// Its session is gone. The command withdraws what the request has begun.
+    Abandon(Option<Command>),
+}
+
+impl Requests {
+    /// Begins to carry out a plan. Returns the reply if that takes nothing.
+    pub fn submit(
+        &mut self,
+        now: Millis,
+        member: &mut MemberLoop,
+        id: RequestId,
+        plan: Plan,
+    ) -> Option<Reply> {
+        debug_assert!(self.forcing != Some(id) && self.pending.iter().all(|(other, _)| *other != id));
+        let (command, goal) = match plan {
+            Plan::Done(reply) => return Some(reply),
+            Plan::Propose(command, goal) => (Some(command), goal),
+            Plan::Await(goal) => (None, goal),
+            Plan::Force => {
+                if member.view().takes_over_by_region() {
+                    member.rules_mut().begin_takeover();
+                }
+                self.forcing = Some(id);
+                return None;
+            }
+        };
+        if matches!(goal, Goal::Returned { after: Some(_), .. }) {
+            member.order_return();
+            member.hurry(now);
+        }
+        self.pending.push((id, Pending::new(now, command, goal)));
+        None
+    }
+
+    /// Whether no request is pending.
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.forcing.is_none()
+    }
+
+    /// Whether a forced promotion of this member has been requested, and has not started its generation yet.
+    pub fn is_forcing(&self) -> bool {
+        self.forcing.is_some()
+    }
+
+    /// The requests that wait for a change of primary.
+    pub fn awaiting_new_primary(&self) -> impl Iterator<Item = RequestId> {
+        let pending = self.pending.iter();
+        pending.filter_map(|(id, pending)| matches!(pending.goal, Goal::NewEpoch { .. }).then_some(*id))
+    }
+
+    /// Steps each request. It stops early at a proposal that leaves the loop with a pending write: call it again after
+    /// that. `is_awaited` says whether a request's session still waits.
+    pub fn step(
+        &mut self,
+        now: Millis,
+        member: &mut MemberLoop,
+        is_stopping: bool,
+        is_awaited: impl Fn(RequestId) -> bool,
+    ) -> Vec<Progress> {
+        if let Some(id) = self.forcing {
+            member.hurry(now);
+            if let Some(progress) = step_claim(member, id, is_awaited(id)) {
+                self.forcing = None;
+                member.rules_mut().end_takeover();
+                return vec![progress];
+            }
+        }
+        let mut finished = Vec::new();
+        self.pending.retain_mut(|(id, pending)| {
+            let Some(state) = member.state().filter(|_| member.pending_write().is_none()) else {
+                return true;
+            };
+            let step = pending.step(Situation {
+                now,
+                state,
+                view: member.view(),
+                has_leader: member.consensus().leader().is_some(),
+                is_stopping,
+                is_awaited: is_awaited(*id),
+            });
+            let Some(outcome) = pending.perform(now, member, step) else {
+                return true;
+            };
+            finished.push(Progress::Finished(*id, outcome));
+            false
+        });
+        finished
+    }
+}
+
+/// Ends a forced promotion's claim once it has succeeded or failed.
+fn step_claim(member: &MemberLoop, id: RequestId, is_awaited: bool) -> Option<Progress> {
+    let ended = match (member.rules().takeover_progress(), member.state()) {
+        _ if !is_awaited => Err(RequestError::new("57014", "the session stopped waiting")),
+        (Some(TakeoverProgress::Waiting), Some(_)) => return None,
+        (Some(TakeoverProgress::Refused(refusal)), Some(state)) => Err(force::takeover_error(refusal, state)),
+        (Some(TakeoverProgress::Ready), Some(_)) => NewGeneration::of(member),
+        (None, Some(_)) if !member.view().takes_over_by_region() => NewGeneration::of(member),
+        _ => Err(refused("cannot promote this server now")
+            .detail("Its membership has changed meanwhile.")
+            .hint("See ha.status.")),
+    };
+    Some(match ended {
+        Ok(generation) => Progress::StartGeneration(id, Box::new(generation)),
+        Err(error) => Progress::Finished(id, Err(error)),
+    })
+}
+
+impl Pending {
+    pub(super) fn new(now: Millis, command: Option<Command>, goal: Goal) -> Pending {
+        Pending {
+            command,
+            goal,
+            since: now,
+            proposed_at: None,
+            proposals: 0,
+            begun: false,
+            widened: false,
+        }
+    }
+
+    /// Notes that Raft has taken the command, which may still be lost.
+    pub(super) fn proposed(&mut self, now: Millis) {
+        self.proposed_at = Some(now);
+        self.proposals += 1;
+    }
+
+    /// Returns the outcome if the request has ended.
+    fn perform(
+        &mut self,
+        now: Millis,
+        member: &mut MemberLoop,
+        step: Step,
+    ) -> Option<Result<Reply, RequestError>> {
+        match step {
+            Step::Wait => None,
+            Step::Finish(outcome) => Some(outcome),
+            Step::Abandon(withdrawal) => {
+                if let Some(command) = withdrawal {
+                    member.propose(command);
+                }
+                Some(Err(RequestError::new(
+                    "57014",
+                    "the session stopped waiting for the group's decision",
+                )))
+            }
+            Step::Propose(command) => match member.try_propose(&command) {
+                Ok(()) => {
+                    self.proposed(now);
+                    None
+                }
+                Err(ConsensusError::Rejected(error)) => Some(Err(command_error(&error))),
+                // No leader now: try again.
+                Err(_) => None,
+            },
+        }
+    }
+
+    pub(super) fn step(&mut self, situation: Situation<'_>) -> Step {
+        let Situation { now, state, .. } = situation;
+        let switchover = self.command.as_ref().and_then(switchover_of);
+        if let Some(reply) = reached(&self.goal, state) {
+            return Step::Finish(
+                check_target(switchover.and_then(|(_, target)| target), state).map(|()| reply),
+            );
+        }
+        if let Goal::NewEpoch { note, .. } = &self.goal
+            && situation.is_stopping
+        {
+            return Step::Finish(Ok(Reply::Message(match note.is_empty() {
+                true => "the switchover has begun; this server will become a standby".to_owned(),
+                false => format!("this server will restart as primary{note}"),
+            })));
+        }
+        if let Some((epoch, target)) = switchover
+            && let Err(error) = self.watch_switchover(situation, epoch, target)
+        {
+            return Step::Finish(Err(error));
+        }
+        let is_unproposed_switchover = switchover.is_some() && self.proposed_at.is_none();
+        let timeout = if self.begun {
+            SWITCHOVER_TIMEOUT
+        } else if is_unproposed_switchover && !situation.has_leader {
+            ELECTION_TIMEOUT
+        } else {
+            REQUEST_TIMEOUT
+        };
+        if now.since(self.since) > timeout {
+            return Step::Finish(Err(RequestError::new(
+                "57014",
+                "timed out waiting for the group's decision",
+            )
+            .detail("A majority of the members must be able to reach each other.")
+            .hint("Check ha.status.")));
+        }
+        if let Some((_, target)) = switchover.filter(|_| is_unproposed_switchover) {
+            match may_begin(situation.view, target, now.since(self.since)) {
+                Ok(true) => {}
+                Ok(false) => return Step::Wait,
+                Err(error) => return Step::Finish(Err(error)),
+            }
+        }
+        let Some(command) = &self.command else {
+            return Step::Wait;
+        };
+        if !situation.is_awaited {
+            // A client that has received an error does not expect the change to happen later.
+            return Step::Abandon(match *command {
+                Command::BeginRegionSwitch { epoch, .. } if self.proposed_at.is_some() && !self.widened => {
+                    Some(Command::CancelSwitchover { epoch })
+                }
+                _ => None,
+            });
+        }
+        // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
+        let may_repeat = switchover.is_none() || !self.begun && self.proposals < MAX_PROPOSALS;
+        match self
+            .proposed_at
+            .is_none_or(|at| may_repeat && now.since(at) > PROPOSAL_INTERVAL)
+        {
+            true => Step::Propose(command.clone()),
+            false => Step::Wait,
+        }
+    }
+
+    /// Notes how far the switchover has come. Fails if the primary has declined it, or could not complete it.
+    fn watch_switchover(
+        &mut self,
+        situation: Situation<'_>,
+        epoch: Epoch,
+        target: Option<NodeId>,
+    ) -> Result<(), RequestError> {
+        let Situation { now, state, view, .. } = situation;
+        self.widened |= state.switchover.is_some();
+        self.begun |= self.widened || state.switch_target().is_some();
+        let is_canceled = self.proposed_at.is_some_and(|at| now.since(at) > CANCELED_AFTER)
+            && (self.begun || self.proposals >= MAX_PROPOSALS)
+            && epoch == state.epoch
+            && state.switchover.is_none()
+            && state.switch_target().is_none();
+        if !is_canceled {
+            return Ok(());
+        }
+        let why = match target.filter(|target| state.is_remote(*target) && !self.widened) {
+            Some(target) => why_switch_failed(view, target),
+            None => why_switchover_failed(view, target),
+        };
+        Err(refused("the switchover was canceled")
+            .detail(format!("The primary has not changed: {why}."))
+            .hint("Check ha.events and ha.explain_failover(), and try again."))
+    }
+}
+
+/// Whether a switchover may be proposed after its session has waited so long. Fails if it never may.
+fn may_begin(view: &MemberView, target: Option<NodeId>, waited: Millis) -> Result<bool, RequestError> {
+    match switchover_start(view, target, waited) {
+        SwitchoverStart::Now => Ok(true),
+        SwitchoverStart::Later => Ok(false),
+        SwitchoverStart::NoTarget(why) => {
+            let message = match target {
+                Some(_) => "the target node cannot take over",
+                None => "no standby can take over",
+            };
+            Err(refused(message).detail(format!("{why}.")).hint("See ha.status for the reachable members and ha.explain_failover() for the eligible ones."))
+        }
+        SwitchoverStart::NoSlotCopies(why) => Err(refused("switchover would lose logical replication slots")
+            .detail(format!("{why}."))
+            .hint(
+                "See copied_to in ha.status_slots for the missing copies, and the standby's log for the cause. Try \
+                 again on the primary, which waits longer for them, name another standby, or drop unused slots.",
+            )),
+    }
+}
+
+/// The epoch and the target of a command that begins a planned change of primary.
+fn switchover_of(command: &Command) -> Option<(Epoch, Option<NodeId>)> {
+    match command {
+        Command::BeginSwitchover { epoch, target } => Some((*epoch, *target)),
+        Command::BeginRegionSwitch { epoch, target } => Some((*epoch, Some(*target))),
+        _ => None,
+    }
+}
+
+/// Checks that a switchover which has ended has made its target the primary.
+fn check_target(target: Option<NodeId>, state: &GroupState) -> Result<(), RequestError> {
+    let Some(target) = target else { return Ok(()) };
+    let Some(primary) = state.confirmed().filter(|primary| *primary != target) else {
+        return Ok(());
+    };
+    let name = |node: NodeId| state.members.get(&node).map_or("", |member| member.name.as_str());
+    Err(RequestError::new(
+        "55000",
+        format!("node \"{}\" did not become the primary", name(target)),
+    )
+    .detail(format!(
+        "Node \"{}\" has taken over instead: {}.",
+        name(primary),
+        state.reason
+    ))
+    .hint("See ha.status and ha.explain_failover() for the cause."))
+}
