@@ -101,6 +101,18 @@ impl View {
         Some(self.local.as_ref()?.core.view())
     }
 
+    /// The heartbeat interval.
+    fn heartbeat(&self) -> Duration {
+        let local = self.local.as_ref();
+        let default = || Duration::from_millis(GroupSettings::default().heartbeat_interval.0);
+        local.map_or_else(default, LocalMember::heartbeat)
+    }
+
+    /// Whether this server is about to shut down.
+    fn is_stopping(&self) -> bool {
+        self.status.role == ServerRole::Stopping
+    }
+
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
     fn is_responsive(&self, node: NodeId) -> bool {
         let lease = self.state().map_or(2000, |state| state.settings.lease_duration.0);
@@ -142,6 +154,7 @@ struct Controller {
     /// Identifies this run of the controller.
     boot_id: u64,
     monitor: impairment::Monitor,
+    ports: port_probes::PortProbes,
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
     routers: routers::Routers,
@@ -208,6 +221,7 @@ impl Controller {
             lost_state: false,
             boot_id: run_id::new_boot_id(),
             monitor: impairment::Monitor::default(),
+            ports: port_probes::PortProbes::default(),
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
             routers: routers::Routers::default(),
@@ -216,13 +230,6 @@ impl Controller {
             renewal: certificate::RenewalTask::default(),
             proposed_entries: BTreeMap::new(),
         }
-    }
-
-    /// The heartbeat interval.
-    fn heartbeat(&self) -> Duration {
-        let local = self.view.local.as_ref();
-        let default = || Duration::from_millis(GroupSettings::default().heartbeat_interval.0);
-        local.map_or_else(default, LocalMember::heartbeat)
     }
 
     /// Polls fast for a while, because an action that others wait for will take effect soon.
@@ -247,7 +254,7 @@ impl Controller {
         }
         let others = self.view.local.as_ref().is_some_and(LocalMember::has_others);
         let interval = if others || self.sessions.is_waiting() {
-            self.heartbeat() / 3
+            self.view.heartbeat() / 3
         } else {
             IDLE_INTERVAL
         };
@@ -279,7 +286,10 @@ impl Controller {
             .filter_map(|index| order.get(*index).copied())
             .collect();
         self.step_peers(&ready);
-        self.probe_sessions(woken.sockets.contains(&order.len()));
+        let is_ready = woken.sockets.contains(&order.len());
+        self.monitor
+            .sessions
+            .step(&self.view, &self.repairs, &mut self.resolver, is_ready);
         self.leave_if_dropped();
         if self.view.local.is_none() {
             self.load_or_bootstrap();
@@ -287,7 +297,8 @@ impl Controller {
         self.handle_mailbox();
         let observation = self.observe();
         self.with_core(|core| core.iterate(observation));
-        self.watch_recovery_commands();
+        let must_restart = self.recovery_commands.step(&self.view);
+        self.restart_if(must_restart);
         if let Some(lost) = self.listing.step(&self.view) {
             self.with_core(|core| core.note_lost_commits(lost));
         }
@@ -542,8 +553,13 @@ impl Controller {
         self.finish_promotion();
         self.blocked_replay.step(&self.view, self.promoting.is_some());
         self.streams.step(&self.view);
-        let port_probes = self.probe_ports();
-        self.check_impairments();
+        let port_probes = self.ports.step(&self.view, &self.peers);
+        self.observer.port_probes = port_probes
+            .iter()
+            .map(|(node, result)| (node.get(), *result))
+            .collect();
+        let must_restart = self.monitor.step(&self.view, &mut self.observer);
+        self.restart_if(Ok(must_restart));
         let routers_drained = self.routers.allow_switchover(&self.view);
         let local = self.view.local.as_ref();
         let known = local.and_then(|local| Some((local.state()?, local.me)));
@@ -557,11 +573,6 @@ impl Controller {
             routers_drained,
             shortest_lease: guc::min_lease_duration(),
         }
-    }
-
-    /// Whether this server is about to shut down.
-    fn is_stopping(&self) -> bool {
-        self.observer.stopping || self.view.status.role == ServerRole::Stopping
     }
 }
 

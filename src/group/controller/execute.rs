@@ -375,6 +375,20 @@ impl Controller {
         self.restart_server(&[])
     }
 
+    /// Restarts the server if a task has asked for that.
+    pub(super) fn restart_if(&mut self, is_needed: SqlResult<bool>) {
+        let restarted = is_needed.and_then(|is_needed| {
+            if is_needed {
+                self.restart_server(&[])
+            } else {
+                Ok(())
+            }
+        });
+        if let Err(report) = restarted {
+            log_once(report.message().to_owned());
+        }
+    }
+
     /// Schedules a restart. Walsenders that are not in `kept` are terminated first, or the shutdown would wait until
     /// their clients have received all WAL.
     pub(super) fn restart_server(&mut self, kept: &[i32]) -> SqlResult<()> {

@@ -2,20 +2,19 @@
 //! written, sessions that cannot start, a blocked port, stalled processes, and paused replay. The result travels with
 //! every packet.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::Standstill;
 use pg_ha_failover::{BLOCKED_PORT, ServerRole};
-use pg_ha_model::NodeId;
+
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
-use super::port_probes::PortProber;
+use super::observe::Observer;
 use super::session_probe::SessionProbe;
 use super::stalled_processes::StalledProcesses;
-use super::{Controller, View, now};
+use super::{View, now};
 use crate::group::recovery_settings;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
@@ -39,7 +38,7 @@ pub(super) struct Monitor {
     state_directory: DiskProbe,
     data_directory: DiskProbe,
     pub(super) sessions: SessionProbe,
-    pub(super) ports: BTreeMap<NodeId, PortProber>,
+
     processes: StalledProcesses,
     replay: Standstill,
     /// Since when replay has been waiting for higher settings.
@@ -110,63 +109,59 @@ impl Monitor {
             None => Some(format!("it cannot start sessions: {}", self.sessions.error()?)),
         }
     }
-}
 
-impl Controller {
-    /// Checks this member.
-    pub(super) fn check_impairments(&mut self) {
-        if !self.view.local.as_ref().is_some_and(|local| local.has_others()) {
-            self.observer.fault = None;
-            return;
+    /// Checks this member, and returns whether its server must restart.
+    pub(super) fn step(&mut self, view: &View, observer: &mut Observer) -> bool {
+        if !view.local.as_ref().is_some_and(|local| local.has_others()) {
+            observer.fault = None;
+            return false;
         }
-        self.monitor.state_directory.poll(|| {
+        self.state_directory.poll(|| {
             let directory = state_dir::directory();
             move || state_dir::probe_at(&directory).map_err(|error| error.to_string())
         });
         let paused = recovery_settings::is_replay_paused();
-        self.restart_for_settings(paused);
-        let mut fault = match &self.monitor.state_directory.error {
+        let must_restart = self.must_restart_for_settings(view, paused);
+        let mut fault = match &self.state_directory.error {
             Some(error) => Some(MemberFault::state_directory(error)),
             None => paused.then(MemberFault::paused_replay),
         };
-        if !self.observer.witness {
-            if let Some(reason) = self.monitor.check_progress(&self.view, paused) {
+        if !observer.witness {
+            if let Some(reason) = self.check_progress(view, paused) {
                 fault = Some(MemberFault::stall(reason, fault.as_ref()));
             }
-            if let Some(reason) = self.monitor.check_server(&self.view) {
+            if let Some(reason) = self.check_server(view) {
                 fault = Some(MemberFault::not_serving(reason, fault.as_ref()));
             }
         }
-        if let Some(fault) = fault.as_ref().filter(|_| fault != self.observer.fault) {
+        if let Some(fault) = fault.as_ref().filter(|_| fault != observer.fault) {
             log_once(match fault.cannot_serve {
                 true => format!("this member cannot serve: {}", fault.reason),
                 false if fault.stalled => format!("this member is stalled: {}", fault.reason),
                 false => format!("this member may be unable to take over: {}", fault.reason),
             });
         }
-        self.observer.fault = fault;
+        observer.fault = fault;
+        must_restart
     }
 
-    /// Restarts a standby whose replay waits for higher settings. It gets them as it starts.
-    fn restart_for_settings(&mut self, paused: bool) {
+    /// A standby whose replay waits for higher settings gets them as it starts.
+    fn must_restart_for_settings(&mut self, view: &View, paused: bool) -> bool {
         let shortfalls = if paused {
             recovery_settings::shortfalls()
         } else {
             Vec::new()
         };
         if shortfalls.is_empty() {
-            self.monitor.shortfall_since = None;
-            return;
+            self.shortfall_since = None;
+            return false;
         }
-        let since = *self.monitor.shortfall_since.get_or_insert_with(Instant::now);
-        let just_tried = self
-            .monitor
-            .restarted_at
-            .is_some_and(|at| at.elapsed() < RESTART_RETRY);
-        if self.is_stopping() || just_tried || since.elapsed() < self.restart_delay() {
-            return;
+        let since = *self.shortfall_since.get_or_insert_with(Instant::now);
+        let just_tried = self.restarted_at.is_some_and(|at| at.elapsed() < RESTART_RETRY);
+        if view.is_stopping() || just_tried || since.elapsed() < self.restart_delay(view) {
+            return false;
         }
-        self.monitor.restarted_at = Some(Instant::now());
+        self.restarted_at = Some(Instant::now());
         let shortfalls: Vec<String> = shortfalls.iter().map(ToString::to_string).collect();
         let message = format!("restarting to resume recovery: {}", shortfalls.join("; "));
         log!("pg_ha controller: {message}");
@@ -176,21 +171,16 @@ impl Controller {
             &message,
             serde_json::json!({}),
         );
-        if let Err(report) = self.restart_server(&[]) {
-            log_once(report.message().to_owned());
-        }
+        true
     }
 
     /// Standbys restart in the order of their ids. Without a working primary there is no majority to protect.
-    fn restart_delay(&self) -> Duration {
-        let me = self.view.local.as_ref().map(|local| local.me.node);
-        let Some(state) = self.view.state() else {
+    fn restart_delay(&self, view: &View) -> Duration {
+        let me = view.local.as_ref().map(|local| local.me.node);
+        let Some(state) = view.state() else {
             return Duration::ZERO;
         };
-        let Some(primary) = state
-            .confirmed()
-            .filter(|primary| self.view.is_responsive(*primary))
-        else {
+        let Some(primary) = state.confirmed().filter(|primary| view.is_responsive(*primary)) else {
             return Duration::ZERO;
         };
         let earlier = state.members.iter().filter(|(node, member)| {

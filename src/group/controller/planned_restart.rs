@@ -175,7 +175,7 @@ impl Controller {
     }
 
     fn stop_as_planned(&mut self, reinit: bool) {
-        if !self.routers.drain(&self.view) || self.is_stopping() {
+        if !self.routers.drain(&self.view) || self.view.is_stopping() {
             return;
         }
         if std::mem::replace(&mut self.restart.stopped, true) {

@@ -11,7 +11,7 @@ use pg_ha_failover::Upstream;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::MemberKind;
 
-use super::Controller;
+use super::View;
 use super::transport::{Peer, PeerHealth};
 use crate::pg::thread::Job;
 use crate::pg::{peek, tcp, wal};
@@ -25,9 +25,13 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 /// A probe that has taken this long counts as failed until it succeeds.
 const OVERDUE: Duration = Duration::from_millis(500);
 
+/// The probes of all other members with data.
+#[derive(Default)]
+pub(super) struct PortProbes(BTreeMap<NodeId, PortProber>);
+
 /// The probes of one member.
 #[derive(Default)]
-pub(super) struct PortProber {
+struct PortProber {
     dsn: String,
     /// Where the control connection last led. It is not known for a Unix socket.
     address: Option<SocketAddr>,
@@ -75,32 +79,28 @@ impl PortProber {
     }
 }
 
-impl Controller {
-    /// Advances this member's probes, and returns their last results.
-    pub(super) fn probe_ports(&mut self) -> BTreeMap<NodeId, bool> {
-        let Some(state) = self.view.state() else {
+impl PortProbes {
+    /// Advances the probes, and returns their last results.
+    pub(super) fn step(&mut self, view: &View, peers: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, bool> {
+        let Some(state) = view.state() else {
             return BTreeMap::new();
         };
         let has_data = |node: &NodeId| {
-            let member = state.members.get(node);
-            member.is_some_and(|member| member.kind == MemberKind::Data)
+            state
+                .members
+                .get(node)
+                .is_some_and(|member| member.kind == MemberKind::Data)
         };
-        let probes = &mut self.monitor.ports;
-        probes.retain(|node, _| has_data(node));
-        for (node, peer) in self.peers.iter().filter(|(node, _)| has_data(node)) {
+        self.0.retain(|node, _| has_data(node));
+        for (node, peer) in peers.iter().filter(|(node, _)| has_data(node)) {
             let is_primary = state.primary() == Some(*node);
-            let status = &self.view.status;
-            let lacks_stream = status.upstream == Upstream::Node(*node) && !status.streams;
-            probes
+            let lacks_stream = view.status.upstream == Upstream::Node(*node) && !view.status.streams;
+            self.0
                 .entry(*node)
                 .or_default()
                 .poll(peer, is_primary, lacks_stream);
         }
-        self.observer.port_probes = probes
-            .iter()
-            .filter_map(|(node, probe)| Some((node.get(), probe.has_connected?)))
-            .collect();
-        probes
+        self.0
             .iter()
             .filter_map(|(node, probe)| Some((*node, probe.has_connected?)))
             .collect()

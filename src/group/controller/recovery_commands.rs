@@ -6,8 +6,7 @@ use pg_ha_failover::{ServerRole, Upstream};
 use pgrx::prelude::*;
 use serde_json::json;
 
-use super::log_throttle::log_once;
-use super::{Controller, now};
+use super::{View, now};
 use crate::group::{restart, settings};
 use crate::node::events::{self, Severity};
 use crate::pg::error::SqlResult;
@@ -20,27 +19,22 @@ pub(super) struct RecoveryCommands {
     uses_archive: Option<bool>,
 }
 
-impl Controller {
-    pub(super) fn watch_recovery_commands(&mut self) {
-        let local = self.view.local.as_ref();
-        if local.is_some_and(|local| local.has_others() && !local.is_witness())
-            && !self.is_stopping()
-            && let Err(report) = self.step_recovery_commands()
-        {
-            log_once(report.message().to_owned());
+impl RecoveryCommands {
+    /// Returns whether the server must restart.
+    pub(super) fn step(&mut self, view: &View) -> SqlResult<bool> {
+        let local = view.local.as_ref();
+        if !local.is_some_and(|local| local.has_others() && !local.is_witness()) || view.is_stopping() {
+            return Ok(false);
         }
-    }
-
-    fn step_recovery_commands(&mut self) -> SqlResult<()> {
         let is_empty = |name| server::setting(name).is_none_or(|value| value.is_empty());
-        let status = &self.view.status;
+        let status = &view.status;
         let is_detaching = is_empty("primary_conninfo");
         // A new primary's sync rule is not in force before the checkpointer has read it.
         if (is_detaching || status.role == ServerRole::Primary) && shell_commands::end_archive_cleanup() {
             log!("pg_ha controller: ended \"archive_cleanup_command\", which would delay a promotion");
         }
         let upstream = match status.upstream {
-            Upstream::Node(node) => self.view.peer_status.get(&node),
+            Upstream::Node(node) => view.peer_status.get(&node),
             _ => None,
         };
         let seen = Recovery {
@@ -50,21 +44,20 @@ impl Controller {
             runs_unwanted_command: is_empty("restore_command") && shell_commands::is_restoring(),
             is_detaching,
         };
-        let task = &mut self.recovery_commands;
-        let verdict = task.watch.step(now(), seen);
-        if task.uses_archive != Some(verdict.use_archive) {
+
+        let verdict = self.watch.step(now(), seen);
+        if self.uses_archive != Some(verdict.use_archive) {
             if settings::use_archive(verdict.use_archive)? {
                 restart::reload();
             }
-            task.uses_archive = Some(verdict.use_archive);
+            self.uses_archive = Some(verdict.use_archive);
         }
         if verdict.restart {
-            task.watch = RestoreWatch::default();
+            self.watch = RestoreWatch::default();
             let message = "restarting the server because \"restore_command\" does not return";
             log!("pg_ha controller: {message}");
             events::record("restore_command_hangs", Severity::Warning, message, json!({}));
-            self.restart_server(&[])?;
         }
-        Ok(())
+        Ok(verdict.restart)
     }
 }

@@ -184,7 +184,7 @@ impl Controller {
 
     /// Steps the pending requests, and answers those that have ended.
     pub(super) fn advance_requests(&mut self) {
-        let (is_stopping, mut finished) = (self.is_stopping(), Vec::new());
+        let (is_stopping, mut finished) = (self.view.is_stopping(), Vec::new());
         while let Some(local) = &mut self.view.local {
             let is_awaited = |id: RequestId| mailbox::is_awaited(Taken(id.0));
             let steps = self

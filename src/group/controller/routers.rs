@@ -313,7 +313,7 @@ fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> D
 
 impl Controller {
     pub(super) fn maintain_routers(&mut self) {
-        let (is_stopping, drain_ignores) = (self.is_stopping(), self.sessions.awaiting_new_primary());
+        let (is_stopping, drain_ignores) = (self.view.is_stopping(), self.sessions.awaiting_new_primary());
         self.routers.listeners.observe(&self.view);
         if let Some(until) = self.routers.listeners.held_lease() {
             self.open_fence(until);

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
-use super::Controller;
+use super::View;
+use super::dsn::Repairs;
 use super::transport::{Peer, PeerEvent, PeerHealth};
+use crate::node::peer::dns::DnsResolver;
 use crate::pg::libpq::nonblocking::SocketInterest;
 
 /// Between two probes, and after one that has found a fault.
@@ -33,44 +35,41 @@ impl SessionProbe {
         let error = self.peer.as_ref()?.last_error.as_deref();
         error.filter(|_| self.failures >= FAILED_PROBES)
     }
-}
 
-impl Controller {
     /// Advances the probe. `ready`: its socket is.
-    pub(super) fn probe_sessions(&mut self, ready: bool) {
-        let local = self
-            .view
+    pub(super) fn step(&mut self, view: &View, repairs: &Repairs, resolver: &mut DnsResolver, ready: bool) {
+        let local = view
             .local
             .as_ref()
             .filter(|local| local.has_others() && !local.is_witness());
         let member = local.and_then(|local| local.state()?.members.get(&local.me.node));
-        let probe = &mut self.monitor.sessions;
+
         let Some(member) = member.filter(|member| !member.dsn.is_empty()) else {
-            *probe = SessionProbe::default();
+            *self = SessionProbe::default();
             return;
         };
-        let dsn = self.repairs.dsn_of(member);
-        if probe.peer.as_ref().is_some_and(|peer| peer.dsn != dsn) {
-            *probe = SessionProbe::default();
+        let dsn = repairs.dsn_of(member);
+        if self.peer.as_ref().is_some_and(|peer| peer.dsn != dsn) {
+            *self = SessionProbe::default();
         }
-        let peer = probe.peer.get_or_insert_with(|| {
+        let peer = self.peer.get_or_insert_with(|| {
             let mut peer = Peer::new(member.id, &dsn);
             peer.connect_timeout = CONNECT_TIMEOUT;
             peer.hang_up(RETRY_INTERVAL);
             peer
         });
         let mut events = Vec::new();
-        peer.step(&mut self.resolver, ready, &mut events);
+        peer.step(resolver, ready, &mut events);
         for event in events {
-            probe.has_connected |= matches!(event, PeerEvent::Connected(_));
+            self.has_connected |= matches!(event, PeerEvent::Connected(_));
             let is_fault = match event {
                 PeerEvent::Down(_, PeerHealth::Failing) => true,
-                PeerEvent::Down(_, PeerHealth::Refused | PeerHealth::Silent) => probe.has_connected,
+                PeerEvent::Down(_, PeerHealth::Refused | PeerHealth::Silent) => self.has_connected,
                 // A wrong password or too many clients would meet the next primary as well.
                 _ => false,
             };
-            probe.failures = if is_fault {
-                probe.failures.saturating_add(1)
+            self.failures = if is_fault {
+                self.failures.saturating_add(1)
             } else {
                 0
             };

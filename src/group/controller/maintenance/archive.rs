@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use super::super::log_throttle::log_once;
-use crate::group::controller::{Controller, LocalMember, now};
+use crate::group::controller::{LocalMember, View, now};
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
@@ -222,25 +222,24 @@ impl ArchiveTask {
         self.at_limit = at_limit;
         Ok(from - needed)
     }
-}
 
-impl Controller {
-    /// Runs a step if one is due. The first one after a promotion comes before the fence opens.
-    pub(super) fn maintain_archive(&mut self) {
-        let (role, timeline) = (self.view.status.role, self.view.status.end.timeline);
+    /// Runs a step if one is due. The first one after a promotion comes before the fence opens. Returns whether
+    /// the next should follow soon.
+    pub(super) fn step(&mut self, view: &View) -> bool {
+        let (role, timeline) = (view.status.role, view.status.end.timeline);
         let not_due = |(was, on, due): (ServerRole, Timeline, Instant)| {
             (was, on) == (role, timeline) && Instant::now() < due
         };
-        let member = self.view.state().is_some();
+        let member = view.state().is_some();
         if !member
             || !matches!(role, ServerRole::Primary | ServerRole::Standby)
-            || self.maintenance.archive.stepped.is_some_and(not_due)
+            || self.stepped.is_some_and(not_due)
         {
-            return;
+            return false;
         }
-        let started = Instant::now();
-        let pause = match self.step_archive() {
-            Ok(()) if self.maintenance.archive.is_busy() => {
+        let (started, mut is_urgent) = (Instant::now(), false);
+        let pause = match self.track(view, &mut is_urgent) {
+            Ok(()) if self.is_busy() => {
                 (started.elapsed() * BUSY_TIME_SHARE).clamp(BUSY_INTERVAL, MAX_INTERVAL)
             }
             Ok(()) => (started.elapsed() * TIME_SHARE).clamp(INTERVAL, MAX_INTERVAL),
@@ -249,38 +248,28 @@ impl Controller {
                 MAX_INTERVAL
             }
         };
-        self.maintenance.archive.stepped = Some((role, timeline, Instant::now() + pause));
+        self.stepped = Some((role, timeline, Instant::now() + pause));
+        is_urgent
     }
 
-    fn step_archive(&mut self) -> SqlResult<()> {
+    fn track(&mut self, view: &View, is_urgent: &mut bool) -> SqlResult<()> {
         if !archiver::is_enabled() {
             // archive_mode changes only with a restart.
-            let first = self
-                .maintenance
-                .archive
-                .report
-                .replace(ArchiveReport::default())
-                .is_none();
-            return if first {
-                self.maintenance.archive.clear()
-            } else {
-                Ok(())
-            };
+            let first = self.report.replace(ArchiveReport::default()).is_none();
+            return if first { self.clear() } else { Ok(()) };
         }
-        let primary = self.view.status.role == ServerRole::Primary;
-        let has_others = self.view.local.as_ref().is_some_and(LocalMember::has_others);
-        let mut tracker = match self.maintenance.archive.tracker.take() {
+        let primary = view.status.role == ServerRole::Primary;
+        let has_others = view.local.as_ref().is_some_and(LocalMember::has_others);
+        let mut tracker = match self.tracker.take() {
             Some(tracker) => tracker,
             None => {
-                self.maintenance.archive.saved = ArchiveState::load();
+                self.saved = ArchiveState::load();
                 // A server that was never in a group of several inherits nothing.
-                if self.maintenance.archive.saved.is_none() && !has_others {
+                if self.saved.is_none() && !has_others {
                     return Ok(());
                 }
                 Tracker::new(
-                    self.maintenance
-                        .archive
-                        .saved
+                    self.saved
                         .as_ref()
                         .map(ArchiveState::progress)
                         .unwrap_or_default(),
@@ -288,16 +277,16 @@ impl Controller {
             }
         };
         let history = TimelineHistory {
-            current: self.view.status.end.timeline,
-            past: self.view.status.timelines.clone(),
+            current: view.status.end.timeline,
+            past: view.status.timelines.clone(),
             segment_size: wal::segment_size(),
         };
-        if let Some(report) = self.primary_archive_report().filter(|_| !primary) {
+        if let Some(report) = self.primary_report(view).filter(|_| !primary) {
             tracker.follow(report.watermark(), &report.gaps(), &history);
         }
         // After an error the next step starts from here.
-        self.maintenance.archive.tracker = Some(Tracker::new(tracker.progress().clone()));
-        self.maintenance.archive.collect_threads(&mut tracker)?;
+        self.tracker = Some(Tracker::new(tracker.progress().clone()));
+        self.collect_threads(&mut tracker)?;
         let stats = archiver::stats();
         let files = archiver::files().map_err(Report::io)?;
         let observation = Observation {
@@ -305,7 +294,7 @@ impl Controller {
             primary,
             always: archiver::runs_always(),
             history: &history,
-            end: self.view.status.end.lsn.0 / history.segment_size,
+            end: view.status.end.lsn.0 / history.segment_size,
             files: &files,
             stats,
             backup_timeline: (!tracker.progress().gaps.is_empty())
@@ -314,86 +303,68 @@ impl Controller {
         };
         let role = tracker.progress().role;
         for task in tracker.step(&observation) {
-            self.poll_fast();
-            self.maintenance.archive.perform(task, &observation)?;
+            *is_urgent = true;
+            self.perform(task, &observation)?;
         }
         if role != tracker.progress().role {
             archiver::sync_statuses().map_err(Report::io)?;
         }
         if tracker.is_busy() && !has_others {
             // A group of one, as after a forced promotion, would sleep for a second before the next step.
-            self.poll_fast();
+            *is_urgent = true;
         }
-        let stored = self.store_archive(&tracker, &observation, has_others);
-        self.maintenance.archive.tracker = Some(tracker);
+        let stored = self.store(view, &tracker, &observation, has_others);
+        self.tracker = Some(tracker);
         stored
     }
 
     /// Stores the progress, then releases the WAL before it.
-    fn store_archive(
+    fn store(
         &mut self,
+        view: &View,
         tracker: &Tracker,
         observation: &Observation<'_>,
         has_others: bool,
     ) -> SqlResult<()> {
-        let unretained = self
-            .maintenance
-            .archive
-            .report
-            .as_ref()
-            .map_or(0, |report| report.unretained);
+        let unretained = self.report.as_ref().map_or(0, |report| report.unretained);
         let report = ArchiveReport::new(tracker.progress(), archiver::is_configured(), unretained);
         let mut state = ArchiveState::new(report.clone(), tracker.progress().role);
-        self.maintenance.archive.report = Some(report);
+        self.report = Some(report);
         let name = |file: WalFile| file.name(observation.history.segment_size);
         state.damaged = tracker.damaged().into_iter().map(name).collect();
         if observation.primary {
-            state.unconfigured = self.standbys_where(|report| !report.configured);
-            state.incomplete = self.standbys_where(|report| report.unretained > 0);
+            state.unconfigured = self.standbys_where(view, |report| !report.configured);
+            state.incomplete = self.standbys_where(view, |report| report.unretained > 0);
         }
         let mut saved = Ok(());
-        if self.maintenance.archive.saved.as_ref() != Some(&state) {
+        if self.saved.as_ref() != Some(&state) {
             saved = state.save().map_err(state_dir::Error::into_brief_report);
-            self.maintenance.archive.saved = saved.is_ok().then_some(state);
+            self.saved = saved.is_ok().then_some(state);
         }
         // Also after a failed write: on a full disk the slot must not stay behind.
         let unretained = if has_others || !observation.primary {
-            self.maintenance.archive.retain(tracker, observation)?
+            self.retain(tracker, observation)?
         } else {
             wal::drop_slot(ARCHIVE_SLOT).map(|()| 0)?
         };
-        if let Some(report) = &mut self.maintenance.archive.report {
+        if let Some(report) = &mut self.report {
             report.unretained = unretained;
         }
         saved
     }
 
     /// The last report of the confirmed primary, if that is another member.
-    fn primary_archive_report(&self) -> Option<ArchiveReport> {
-        let primary = self.view.local.as_ref()?.state()?.confirmed()?;
-        self.view
-            .peer_status
+    fn primary_report(&self, view: &View) -> Option<ArchiveReport> {
+        let primary = view.local.as_ref()?.state()?.confirmed()?;
+        view.peer_status
             .get(&primary)
             .filter(|peer| !peer.member_status.in_recovery)?;
-        Some(
-            self.maintenance
-                .archive
-                .reports
-                .get(&primary)?
-                .clone()
-                .unwrap_or_default(),
-        )
+        Some(self.reports.get(&primary)?.clone().unwrap_or_default())
     }
 
-    fn standbys_where(&self, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
-        let members = self.view.state().map(|state| state.members.values());
-        let report = |node: NodeId| {
-            self.maintenance
-                .archive
-                .reports
-                .get(&node)
-                .and_then(Option::as_ref)
-        };
+    fn standbys_where(&self, view: &View, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
+        let members = view.state().map(|state| state.members.values());
+        let report = |node: NodeId| self.reports.get(&node).and_then(Option::as_ref);
         members
             .into_iter()
             .flatten()

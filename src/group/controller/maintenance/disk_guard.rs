@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 
 use super::super::log_throttle::log_once;
 use super::due;
-use crate::group::controller::{Controller, now};
+use crate::group::controller::{View, now, observe::Observer};
 use crate::group::slot_sync::archive::ARCHIVE_SLOT;
 use crate::group::slot_sync::physical::is_internal;
 use crate::group::wal_space;
@@ -35,46 +35,53 @@ pub(super) struct DiskGuardTask {
     rate: WalRate,
     /// A slot was given up since the last request for a checkpoint.
     has_released: bool,
+    /// This step has begun to give up a slot.
+    is_urgent: bool,
 }
 
-impl Controller {
-    pub(super) fn guard_disk(&mut self) {
-        let task = &mut self.maintenance.disk_guard;
-        let is_primary = self.view.status.role == ServerRole::Primary;
-        let has_wal = is_primary || self.view.status.role == ServerRole::Standby;
-        if !has_wal || self.view.local.is_none() || !due(&mut task.checked_at, INTERVAL) {
-            return;
+impl DiskGuardTask {
+    /// Returns whether the next step should follow soon.
+    pub(super) fn step(
+        &mut self,
+        view: &View,
+        observer: &mut Observer,
+        advance_slots: impl FnOnce(&Observer),
+    ) -> bool {
+        let is_primary = view.status.role == ServerRole::Primary;
+        let has_wal = is_primary || view.status.role == ServerRole::Standby;
+        if !has_wal || view.local.is_none() || !due(&mut self.checked_at, INTERVAL) {
+            return false;
         }
-        let rate = task.rate.update(now(), self.view.status.end.lsn);
+        let rate = self.rate.update(now(), view.status.end.lsn);
         if let Some(area) = shmem::area() {
             area.wal_rate.store(rate, Relaxed);
         }
-        let wants_checkpoint = self.relieve_disk();
+        let wants_checkpoint = self.relieve(view, observer, advance_slots);
         // A standby removes WAL at a restartpoint, and each one needs a new checkpoint of the primary.
-        self.observer.wants_checkpoint = wants_checkpoint && !is_primary;
-        let mut peers = self.view.peer_status.iter();
+        observer.wants_checkpoint = wants_checkpoint && !is_primary;
+        let mut peers = view.peer_status.iter();
         let is_asked =
-            peers.any(|(node, peer)| peer.member_status.wants_checkpoint && self.view.is_responsive(*node));
-        let written = self
-            .view
-            .status
-            .end
-            .lsn
-            .bytes_since(self.observer.checkpoint().redo);
-        let task = &mut self.maintenance.disk_guard;
-        let helps = task.has_released || written >= wal::segment_size();
+            peers.any(|(node, peer)| peer.member_status.wants_checkpoint && view.is_responsive(*node));
+        let written = view.status.end.lsn.bytes_since(observer.checkpoint().redo);
+        let helps = self.has_released || written >= wal::segment_size();
         if (wants_checkpoint || is_primary && is_asked)
             && helps
-            && due(&mut task.checkpoint_at, CHECKPOINT_INTERVAL)
+            && due(&mut self.checkpoint_at, CHECKPOINT_INTERVAL)
         {
-            task.has_released = false;
+            self.has_released = false;
             wal::request_checkpoint();
-            self.observer.await_checkpoint();
+            observer.await_checkpoint();
         }
+        std::mem::take(&mut self.is_urgent)
     }
 
     /// Gives up a slot if that is due. Returns whether a checkpoint is needed.
-    fn relieve_disk(&mut self) -> bool {
+    fn relieve(
+        &mut self,
+        view: &View,
+        observer: &mut Observer,
+        advance_slots: impl FnOnce(&Observer),
+    ) -> bool {
         let Some(space) = crate::guc::min_free_space().and_then(|_| wal_space::space()) else {
             return false;
         };
@@ -82,8 +89,7 @@ impl Controller {
             return false;
         };
         // The members' slots must not look older than they are.
-        self.maintenance.advancing = None;
-        self.maintain_slots();
+        advance_slots(observer);
         let mut slots = holders::all();
         slots.retain(|slot| slot.name != ARCHIVE_SLOT);
         let hold = |slot: &Holder| SlotHold {
@@ -91,21 +97,24 @@ impl Controller {
             advances: wal_space::advances(slot),
         };
         let holds: Vec<SlotHold> = slots.iter().map(hold).collect();
-        match self.wal_extent().and_then(|wal| guard.relief(wal, &holds)) {
+        match self
+            .wal_extent(view, observer)
+            .and_then(|wal| guard.relief(wal, &holds))
+        {
             None => false,
             Some(Relief::Checkpoint) => true,
             Some(Relief::GiveUp(index)) => {
-                self.give_up(&slots.swap_remove(index), space.free);
+                self.give_up(view, observer, &slots.swap_remove(index), space.free);
                 false
             }
         }
     }
 
-    fn wal_extent(&self) -> Option<WalExtent> {
+    fn wal_extent(&self, view: &View, observer: &Observer) -> Option<WalExtent> {
         let segment = wal::segment_size();
-        let end = match self.view.status.role {
-            ServerRole::Primary => self.view.status.end.lsn,
-            _ => self.view.status.replayed,
+        let end = match view.status.role {
+            ServerRole::Primary => view.status.end.lsn,
+            _ => view.status.replayed,
         };
         let kept = Lsn(end
             .0
@@ -117,19 +126,20 @@ impl Controller {
         let archive_slot = Some(wal::slot_position(ARCHIVE_SLOT)).filter(|position| position.is_valid());
         Some(WalExtent {
             oldest: files::oldest(&server::data_directory().join("pg_wal"), segment)?,
-            redo: self.observer.checkpoint().redo,
+            redo: observer.checkpoint().redo,
             needed: unarchived.chain(archive_slot).fold(kept, Ord::min),
         })
     }
 
-    fn give_up(&mut self, holder: &Holder, free: u64) {
+    fn give_up(&mut self, view: &View, observer: &mut Observer, holder: &Holder, free: u64) {
         let name = &holder.name;
         if let Some(reader) = holder.reader {
             latch::terminate(reader);
             if !holder.temporary {
                 // The slot must be caught before its reader reconnects.
-                self.maintenance.disk_guard.checked_at = None;
-                return self.poll_fast();
+                self.checked_at = None;
+                self.is_urgent = true;
+                return;
             }
         } else if let Err(error) = slot::invalidate(name) {
             wal::release_after_error();
@@ -137,10 +147,10 @@ impl Controller {
                 "could not invalidate replication slot \"{name}\": {error}"
             ));
         }
-        self.maintenance.disk_guard.has_released = true;
-        self.observer.released = self.observer.released.max(Lsn(holder.restart.0 + 1));
-        self.poll_fast();
-        let retained = self.view.status.end.lsn.bytes_since(holder.restart);
+        self.has_released = true;
+        observer.released = observer.released.max(Lsn(holder.restart.0 + 1));
+        self.is_urgent = true;
+        let retained = view.status.end.lsn.bytes_since(holder.restart);
         let [shown_retained, shown_free] = [retained, free].map(|bytes| text::bytes(bytes.cast_signed()));
         let message = format!(
             "replication slot \"{name}\" was invalidated because it retained {shown_retained} of WAL, and only \

@@ -12,12 +12,18 @@ use pg_ha_model::group::{Member, MemberKind};
 
 use super::super::log_throttle::log_once;
 use super::due;
-use crate::group::controller::{Controller, application_name, observe};
+use crate::group::controller::{
+    View, application_name,
+    observe::{self, Observer},
+    slot_sync::SlotSync,
+};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::pg::error::SqlResult;
 use crate::pg::slot::{logical, physical};
 use crate::pg::wal;
 
+/// Between two checks.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Between two advances of the slots.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// A slot without a stream for this long is abandoned. A member that only reconnects keeps the rows of its queries.
@@ -28,6 +34,8 @@ pub(super) struct MemberSlotTask {
     /// Since when each member's slot has been without a stream.
     idle_since: BTreeMap<NodeId, Instant>,
     checkpoints: Checkpoints,
+    checked_at: Option<Instant>,
+    advanced_at: Option<Instant>,
 }
 
 impl MemberSlotTask {
@@ -43,13 +51,24 @@ impl MemberSlotTask {
             false => Ok(()),
         }
     }
-}
 
-impl Controller {
-    pub(in crate::group::controller) fn maintain_slots(&mut self) {
-        let role = self.view.status.role;
+    pub(super) fn step(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+        if due(&mut self.checked_at, INTERVAL) {
+            self.maintain(view, observer, sync);
+        }
+    }
+
+    /// Advances the slots now.
+    pub(super) fn advance(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+        self.advanced_at = None;
+        self.maintain(view, observer, sync);
+    }
+
+    /// Creates and drops slots now.
+    pub(super) fn maintain(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+        let role = view.status.role;
         let ready = matches!(role, ServerRole::Primary | ServerRole::Standby);
-        let Some(local) = self.view.local.as_ref().filter(|_| ready) else {
+        let Some(local) = view.local.as_ref().filter(|_| ready) else {
             return;
         };
         let Some(state) = local.state() else { return };
@@ -60,12 +79,12 @@ impl Controller {
             .filter(|member| member.id.node != me && member.kind == MemberKind::Data)
             .map(|member| member.id.node)
             .collect();
-        let advancing = due(&mut self.maintenance.advancing, ADVANCE_INTERVAL);
+        let advancing = due(&mut self.advanced_at, ADVANCE_INTERVAL);
         let mut last_error = None;
         for node in &others {
             let slot = application_name::slot_name(*node);
             if logical::is_lost(&slot) {
-                self.slots.release_member(*node);
+                sync.release_member(*node);
             }
             if let Err(error) = wal::ensure_slot(&slot) {
                 last_error = Some(format!("could not create replication slot \"{slot}\": {error}"));
@@ -73,18 +92,14 @@ impl Controller {
             // The slot is inactive here, so it advances to the position that its member reports.
             if advancing
                 && wal::slot_reader(&slot) == Some(0)
-                && let Some(peer) = self.view.peer_status.get(node)
+                && let Some(peer) = view.peer_status.get(node)
                 && let Err(error) = wal::advance_slot(&slot, observe::flushed(&peer.member_status))
             {
                 last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
             }
             // A standby of the primary's own region comes back to its slot there.
             let may_be_abandoned = role == ServerRole::Standby || state.is_remote(*node);
-            if let Err(error) = self
-                .maintenance
-                .member_slots
-                .release_rows(*node, &slot, may_be_abandoned)
-            {
+            if let Err(error) = self.release_rows(*node, &slot, may_be_abandoned) {
                 last_error = Some(format!(
                     "could not release the rows of replication slot \"{slot}\": {error}"
                 ));
@@ -104,7 +119,7 @@ impl Controller {
                     "could not drop replication slot \"{REWIND_SLOT}\": {error}"
                 ));
             }
-        } else if let Err(error) = self.keep_wal_for_rewinds(advancing) {
+        } else if let Err(error) = self.keep_wal_for_rewinds(view, observer, advancing) {
             last_error = Some(format!(
                 "could not maintain replication slot \"{REWIND_SLOT}\": {error}"
             ));
@@ -116,16 +131,16 @@ impl Controller {
 
     /// Retains the WAL that a rewind reads: from the last checkpoint shared with the next primary. Later checkpoints,
     /// made when this server starts as a standby, would remove it.
-    fn keep_wal_for_rewinds(&mut self, advancing: bool) -> SqlResult<()> {
+    fn keep_wal_for_rewinds(&mut self, view: &View, observer: &Observer, advancing: bool) -> SqlResult<()> {
         wal::ensure_slot(REWIND_SLOT)?;
-        let (Some(state), Some(rules), true) = (self.view.state(), self.view.rules(), advancing) else {
+        let (Some(state), Some(rules), true) = (view.state(), view.rules(), advancing) else {
             return Ok(());
         };
-        let checkpoint = self.observer.checkpoint();
-        let shared = match self.view.status.role {
+        let checkpoint = observer.checkpoint();
+        let shared = match view.status.role {
             // Every standby that may become primary by itself has it.
             ServerRole::Primary => {
-                let standbys = &self.view.status.standbys;
+                let standbys = &view.status.standbys;
                 let with_data = |member: &&Member| member.kind == MemberKind::Data;
                 let alone = state.members.values().filter(with_data).count() < 2;
                 let has_it =
@@ -135,7 +150,7 @@ impl Controller {
             // The checkpoint was received from the primary.
             _ => rules.condition() == Condition::Attached && wal::receiver_streams(),
         };
-        let checkpoints = &mut self.maintenance.member_slots.checkpoints;
+        let checkpoints = &mut self.checkpoints;
         if shared && checkpoint.redo.is_valid() {
             checkpoints.note(checkpoint.record, checkpoint.redo);
         }

@@ -11,7 +11,7 @@ use pg_ha_model::NodeId;
 use pgrx::prelude::*;
 
 use super::super::log_throttle::log_once;
-use crate::group::controller::{Controller, LocalMember};
+use crate::group::controller::{LocalMember, View, observe::Observer};
 use crate::group::slot_sync::physical::{self as stored, MAX_PHYSICAL_SLOTS, SlotReport, is_internal};
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
@@ -49,33 +49,22 @@ impl PhysicalSlotTask {
         }
         stored::save(&SharedSlots::new()).map_err(state_dir::Error::into_brief_report)
     }
-}
 
-impl Controller {
-    pub(super) fn maintain_physical_slots(&mut self) {
-        let has_wal = matches!(self.view.status.role, ServerRole::Primary | ServerRole::Standby);
-        let waits = self
-            .maintenance
-            .physical_slots
-            .due
-            .is_some_and(|due| Instant::now() < due);
-        if waits || !has_wal || !self.view.local.as_ref().is_some_and(LocalMember::has_others) {
+    pub(super) fn step(&mut self, view: &View, observer: &mut Observer) {
+        let has_wal = matches!(view.status.role, ServerRole::Primary | ServerRole::Standby);
+        let waits = self.due.is_some_and(|due| Instant::now() < due);
+        if waits || !has_wal || !view.local.as_ref().is_some_and(LocalMember::has_others) {
             return;
         }
-        self.maintenance.physical_slots.due = Some(Instant::now() + INTERVAL);
-        let primary = self.view.status.role == ServerRole::Primary;
+        self.due = Some(Instant::now() + INTERVAL);
+        let primary = view.status.role == ServerRole::Primary;
         let mut local = physical::physical_slots();
         local.retain(|slot| !is_internal(&slot.name));
-        let before = self
-            .maintenance
-            .physical_slots
-            .shared
-            .get_or_insert_with(stored::load)
-            .clone();
+        let before = self.shared.get_or_insert_with(stored::load).clone();
         let mut shared = before.clone();
-        let changes = self.plan_physical_slots(&local, &mut shared);
+        let changes = self.plan(view, observer, &local, &mut shared);
         let listed = local.iter().filter(|slot| shared.contains_key(&slot.name));
-        self.maintenance.physical_slots.report = Some(SlotReport::new(primary, listed));
+        self.report = Some(SlotReport::new(primary, listed));
         if primary && local.len() > MAX_PHYSICAL_SLOTS {
             log_once(format!(
                 "only {MAX_PHYSICAL_SLOTS} physical slots are copied to standbys"
@@ -83,7 +72,7 @@ impl Controller {
         }
         if shared != before {
             match stored::save(&shared) {
-                Ok(()) => self.maintenance.physical_slots.shared = Some(shared),
+                Ok(()) => self.shared = Some(shared),
                 Err(error) => log_once(error.to_string()),
             }
         }
@@ -93,7 +82,7 @@ impl Controller {
                 SlotChange::Drop(name) => (name, wal::drop_slot(name)),
             };
             let Err(error) = changed else { continue };
-            self.maintenance.physical_slots.due = Some(Instant::now() + RETRY_INTERVAL);
+            self.due = Some(Instant::now() + RETRY_INTERVAL);
             let text = format!("could not synchronize physical slot \"{name}\": {error}");
             if super::super::log_throttle::should_log(&text) {
                 log!("pg_ha controller: {text}");
@@ -107,14 +96,20 @@ impl Controller {
         }
     }
 
-    fn plan_physical_slots(&mut self, local: &[PhysicalSlot], shared: &mut SharedSlots) -> Vec<SlotChange> {
-        let received = core::mem::take(&mut self.maintenance.physical_slots.received);
-        if self.view.status.role == ServerRole::Primary {
+    fn plan(
+        &mut self,
+        view: &View,
+        observer: &mut Observer,
+        local: &[PhysicalSlot],
+        shared: &mut SharedSlots,
+    ) -> Vec<SlotChange> {
+        let received = core::mem::take(&mut self.received);
+        if view.status.role == ServerRole::Primary {
             let of_standbys = received.values().filter(|report| !report.primary);
             let slots: Vec<PhysicalSlot> = of_standbys.flat_map(SlotReport::slots).collect();
-            return follow_standbys(local, &slots, self.view.status.end.lsn, shared);
+            return follow_standbys(local, &slots, view.status.end.lsn, shared);
         }
-        let primary = self.view.state().and_then(|state| state.confirmed());
+        let primary = view.state().and_then(|state| state.confirmed());
         let Some(report) = primary
             .and_then(|node| received.get(&node))
             .filter(|report| report.primary)
@@ -125,7 +120,7 @@ impl Controller {
         follow_primary(
             local,
             &slots,
-            &(self.observer.oldest_wal().max(self.observer.released)..=wal::replayed()),
+            &(observer.oldest_wal().max(observer.released)..=wal::replayed()),
             shared,
         )
     }
