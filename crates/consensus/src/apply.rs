@@ -1,5 +1,6 @@
 //! The state machine: applies commands to the group's state. It is deterministic and knows neither sender nor time.
 
+mod invariants;
 mod regions;
 mod takeover;
 
@@ -195,8 +196,17 @@ pub fn force(
 }
 
 /// Applies a command. After an error the state is unchanged.
-#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub fn apply(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
+    let old = cfg!(debug_assertions).then(|| state.clone());
+    let outcome = change(state, command);
+    if let Some(old) = old {
+        invariants::check(&old, state, outcome.is_ok());
+    }
+    outcome
+}
+
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
+fn change(state: &mut GroupState, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::AddLearner(member) => add_learner(state, member),
         Command::PromoteLearner(id) => regions::promote_learner(state, *id),

@@ -1,6 +1,7 @@
 //! The controller's policy: the step from an input to actions. An input changes the member's view, and then each task
 //! takes its turn.
 
+mod invariants;
 pub(crate) mod observe;
 
 use pg_ha_model::group::{Command, GroupState, PrimaryState};
@@ -78,7 +79,11 @@ impl Controller {
         let target = self.target();
         self.steer_server(target);
         self.run_tasks(target);
-        self.outbox.take()
+        let actions = self.outbox.take();
+        if cfg!(debug_assertions) {
+            invariants::check(&self.view, &actions);
+        }
+        actions
     }
 
     /// Takes an observation. The next step acts on it.

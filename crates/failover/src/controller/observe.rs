@@ -20,6 +20,7 @@ pub(crate) fn set_state(view: &mut MemberView, state: GroupState) -> bool {
     let key = |state: &GroupState| (state.epoch, state.primary(), state.confirmed());
     let changed = old.as_ref().is_none_or(|old| key(old) != key(&state));
     if let Some(old) = &old {
+        debug_assert!(old.epoch <= state.epoch, "the log has gone back");
         record_change(view, old, &state);
     }
     if changed {
