@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use pg_ha_consensus::fragment::Reassembler;
 use pg_ha_consensus::{Applied, Consensus, ConsensusError, Persist, Record};
-use pg_ha_model::group::{Command, GroupState, MemberId, RaftRole};
+use pg_ha_model::group::{Command, Generation, GroupState, MemberId, RaftRole};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
 
 use crate::blocked_port::PortProbe;
@@ -175,6 +175,8 @@ pub struct MemberLoop {
     clones: BTreeMap<MemberId, CloneDetector>,
     /// Set if this member is of a stale generation.
     returning: Option<Return>,
+    /// Until it has a state: the latest generation that has spoken to it.
+    inviter: Option<Generation>,
     /// What is left to do, in order. It waits while `write` is set.
     work: VecDeque<Work>,
     write: Option<Persist>,
@@ -211,6 +213,7 @@ impl MemberLoop {
             peers: BTreeMap::new(),
             clones: BTreeMap::new(),
             returning: identity.stale.map(Return::new),
+            inviter: None,
             work: VecDeque::from([Work::Apply]),
             write: None,
             applied: Vec::new(),
@@ -286,6 +289,9 @@ impl MemberLoop {
 
     /// Takes a request that was admitted.
     pub fn receive(&mut self, now: Millis, packet: Packet, report: PeerReport) {
+        if self.is_from_earlier_inviter(&packet) {
+            return;
+        }
         let from = packet.from.node;
         self.peers.entry(from).or_default().report = Some((now, report));
         self.work

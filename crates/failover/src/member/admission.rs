@@ -180,6 +180,17 @@ impl MemberLoop {
         true
     }
 
+    /// Whether a member that waits for its snapshot must ignore a packet. Two generations with one number invite it as the
+    /// same incarnation, and the one that it has just left would rely on the entries that it acknowledged there.
+    pub(super) fn is_from_earlier_inviter(&mut self, packet: &Packet) -> bool {
+        let theirs = packet.generation.as_ref().and_then(GenerationReport::generation);
+        if self.state().is_some() || theirs.is_none() {
+            return false;
+        }
+        self.inviter = self.inviter.max(theirs);
+        theirs < self.inviter
+    }
+
     fn left_behind(&self, why: String) -> Rejection {
         Rejection {
             why,
