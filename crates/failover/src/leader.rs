@@ -300,6 +300,9 @@ impl Leader {
         if lacks_standbys(view, state, node) {
             // The timeout starts when the standbys are present.
             self.since = view.now;
+            if should_let_chosen_lead(view, state, node) {
+                outbox.push(Action::TransferLeadership(node));
+            }
             return;
         }
         let lease = state.settings.lease_duration;
@@ -351,6 +354,16 @@ fn lacks_standbys(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
         return false;
     };
     is(node, Condition::Primary) && !rule.satisfied_by(|standby| is(standby, Condition::Attached))
+}
+
+/// Whether a chosen node waits for a standby that this leader does not hear. That standby may reach the chosen node, but
+/// it learns of the choice only from a leader.
+fn should_let_chosen_lead(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
+    let lease = state.settings.lease_duration;
+    let is_unheard = |standby: &NodeId| view.status(*standby, lease).is_none();
+    node != view.me
+        && view.now.since(view.since) > lease
+        && matches!(&state.primary_state, PrimaryState::Chosen { rule, .. } if rule.standbys.iter().any(is_unheard))
 }
 
 #[cfg(test)]
@@ -566,6 +579,36 @@ pub(crate) mod tests {
             };
             assert_eq!(given_up(1..600, true), None);
             assert_eq!(given_up(600..900, false), Some(600 + CHOICE_LEASES * 2 + 1));
+        });
+    }
+
+    #[test]
+    fn a_chosen_node_leads_if_the_leader_does_not_hear_its_standby() {
+        let chosen = PrimaryState::Chosen {
+            node: node(3),
+            timeline: Timeline(2),
+            at_least: pg_ha_model::group::WalEnd::default(),
+            source: None,
+            rule: SyncRule::of(SyncPolicy::Quorum, node(3), &[node(1)], 1),
+        };
+        let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+        with_view(&group, chosen, &[], |view| {
+            let mut leader = MemberView::new(node(2), Millis(0));
+            (leader.state, leader.peers) = (Some(view.state.clone()), view.peers.clone());
+            leader.now = Millis(5000);
+            for (member, peer) in &mut leader.peers {
+                peer.at = leader.now;
+                peer.status.condition = match member.get() {
+                    3 => Condition::Primary,
+                    _ => Condition::Detached,
+                };
+            }
+            assert_eq!(step(&mut Leader::default(), &leader), []);
+            leader.peers.remove(&node(1));
+            assert_eq!(
+                step(&mut Leader::default(), &leader),
+                [Action::TransferLeadership(node(3))]
+            );
         });
     }
 
