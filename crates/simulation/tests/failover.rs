@@ -1,7 +1,8 @@
 //! Groups under faults, by the thousand.
 //!
 //! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
-//! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, `PG_HA_TAKEOVERS=N` how many with a forced promotion, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
+//! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, `PG_HA_TAKEOVERS=N` how many with a forced promotion,
+//! `PG_HA_STEP_FAULTS=N` how many for each step of an operation, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, gaps, partial, run, sites, takeover};
+use pg_ha_simulation::failover::{Breakage, Summary, gaps, partial, run, sites, steps, takeover};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -104,6 +105,61 @@ fn takeovers_keep_or_list_every_commit() {
     );
     let seeds: Vec<u64> = failed.iter().map(|(seed, _)| *seed).collect();
     assert!(seeds.is_empty(), "these seeds fail: {seeds:?}");
+}
+
+/// `PG_HA_STEP_FAULTS` histories for each step of an operation, which has fewer than `steps`.
+fn check_each_step(name: &str, steps: u64, run: impl Fn(u64) -> Result<bool, String> + Sync) {
+    let rounds = number("PG_HA_STEP_FAULTS").unwrap_or(2);
+    let seeds = seeds("", rounds * steps);
+    let outcomes = on_all_processors(seeds.clone(), run);
+    let failed: Vec<_> = outcomes
+        .iter()
+        .filter_map(|(seed, outcome)| Some((seed, outcome.as_ref().err()?)))
+        .collect();
+    for (seed, what) in failed.iter().take(3) {
+        println!("PG_HA_SEED={seed}: {what}");
+    }
+    let struck = outcomes.iter().filter(|(_, outcome)| *outcome == Ok(true));
+    let last = struck.map(|(seed, _)| seed % steps).max().unwrap_or_default();
+    println!(
+        "{name}: {} histories, with faults up to step {last}",
+        outcomes.len()
+    );
+    let failed: Vec<_> = failed
+        .iter()
+        .map(|(seed, what)| (seed, what.lines().next().unwrap_or_default()))
+        .collect();
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    assert!(
+        seeds.end - seeds.start < steps || last + 1 < steps,
+        "its last steps get no fault"
+    );
+}
+
+fn check_operation(operation: steps::Operation) {
+    check_each_step(&format!("{operation:?}"), operation.steps(), |seed| {
+        steps::run(seed, operation)
+    });
+}
+
+#[test]
+fn a_fault_at_each_step_of_a_switchover() {
+    check_operation(steps::Operation::Switchover);
+}
+
+#[test]
+fn a_fault_at_each_step_of_a_switch_of_regions() {
+    check_operation(steps::Operation::RegionSwitch);
+}
+
+#[test]
+fn a_fault_at_each_step_of_a_rebuild() {
+    check_operation(steps::Operation::Rebuild);
+}
+
+#[test]
+fn a_fault_at_each_step_of_a_takeover() {
+    check_each_step("Takeover", takeover::STEPS, takeover::run_with_fault);
 }
 
 #[test]

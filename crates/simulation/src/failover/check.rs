@@ -40,6 +40,8 @@ pub(super) struct Checks {
     pub(super) violation: Option<String>,
     /// A digest of all that the members did, and when.
     pub(super) trace: u64,
+    /// The number of [steps](super::steps) so far.
+    pub(super) steps: u64,
 }
 
 impl Checks {
@@ -175,6 +177,7 @@ impl Checks {
                     .is_some_and(|(_, old)| old.epoch != state.epoch);
                 self.clean += usize::from(clean && new);
                 self.global = Some((index, state.clone()));
+                self.steps += 1;
             }
         }
     }

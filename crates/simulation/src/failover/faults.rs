@@ -9,6 +9,7 @@ use super::node::{Environment, Node};
 use super::server::Role;
 use super::sessions::Call;
 use super::sites::has_settled_votes;
+use super::steps::Strike;
 
 /// The active and scheduled faults.
 #[derive(Debug, Default)]
@@ -61,30 +62,16 @@ impl World {
         let (node, now) = (self.any(), self.now);
         let until = now + 200 + self.random.below(6_000) as u64;
         match self.random.below(15) {
-            0 => self.crash(node, false, until),
-            1 => self.crash(node, true, until),
-            2 => {
-                if let Some(node) = self.nodes.get_mut(&node).filter(|node| node.up()) {
-                    node.paused_until = until;
-                }
-            }
+            0 => self.strike_member(Strike::Crash, node, until),
+            1 => self.strike_member(Strike::PowerLoss, node, until),
+            2 => self.strike_member(Strike::Pause, node, until),
             3 => {
                 if let Some(node) = self.nodes.get_mut(&node) {
                     node.controller_paused_until = until;
                 }
             }
-            4 => {
-                if let Some(ended) = self.nodes.get_mut(&node).filter(|node| node.up()) {
-                    ended.end_controller();
-                    self.faults.restarts.push((until.min(now + 1_000), node));
-                }
-            }
-            5 => {
-                for other in self.ids() {
-                    self.partition(node, other, until);
-                    self.partition(other, node, until);
-                }
-            }
+            4 => self.strike_member(Strike::ControllerExit, node, until),
+            5 => self.strike_member(Strike::Isolation, node, until),
             6 => {
                 for other in self.ids() {
                     let (from, to) = if self.random.percent(50) {
@@ -194,6 +181,14 @@ impl World {
         }) && self.nodes.values().all(|node| node.id == id || !node.stateless)
     }
 
+    /// The member's controller exits. The postmaster starts the next one within a second.
+    pub(super) fn end_controller(&mut self, id: NodeId, until: u64) {
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up()) {
+            node.end_controller();
+            self.faults.restarts.push((until.min(self.now + 1_000), id));
+        }
+    }
+
     /// The member crashes at `at` and is back at `until`.
     pub(super) fn crash_later(&mut self, at: u64, id: NodeId, until: u64) {
         self.faults.crashes.push((at, id, until));
@@ -209,6 +204,7 @@ impl World {
         self.summary.crashes += 1;
         node.end_controller();
         node.down_until = Some(until);
+        (node.run, node.stopping_since) = (node.run + 1, None);
         node.orphaned_until = None;
         node.paused_until = 0;
         // A disk that lies loses at any crash what it had only promised.

@@ -16,7 +16,7 @@
 //!
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
 //! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile. [`sites`] has histories
-//! on two sites, and [`takeover`] those with a forced promotion.
+//! on two sites, [`takeover`] those with a forced promotion, and [`steps`] a fault at each step of an operation.
 
 mod breakage;
 mod check;
@@ -29,10 +29,12 @@ mod network;
 mod node;
 mod orders;
 pub mod partial;
+mod restarts;
 mod server;
 mod sessions;
 mod settings;
 pub mod sites;
+pub mod steps;
 pub mod takeover;
 mod tampering;
 
@@ -455,6 +457,7 @@ impl World {
                         server.flushed = server.wal.len();
                         server.comparable = true;
                         server.rejoin_failures = 0;
+                        server.clones += u64::from(clone);
                         self.summary.rejoined += 1;
                     }
                     None => {

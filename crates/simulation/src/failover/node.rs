@@ -9,6 +9,7 @@ use pg_ha_failover::member::{
     Admission, Identity, LostCommits, MemberLoop, Observation, Options, Output, Stale,
 };
 use pg_ha_failover::packet::{self, PeerReport, Rejection, Response};
+use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch};
 use pg_ha_failover::request::Requests;
 use pg_ha_failover::{Impairment, Order, Probe, Upstream};
 use pg_ha_model::group::{Command, GroupState, MemberId, PrimaryState};
@@ -120,7 +121,9 @@ pub(super) struct Node {
     pub(super) port_probes: BTreeMap<NodeId, bool>,
     /// It finds no lost commits in its WAL, whatever that has.
     pub(super) overlooks_lost_commits: bool,
-    /// The number of its planned restarts, and since when it has been shutting down for the next.
+    /// The voter's choice of a source.
+    source: SourceWatch,
+    /// The number of its server's restarts, and since when it has been shutting down for a planned one.
     pub(super) run: u32,
     pub(super) stopping_since: Option<u64>,
 }
@@ -163,6 +166,7 @@ impl Node {
             impairment: None,
             port_probes: BTreeMap::new(),
             overlooks_lost_commits: false,
+            source: SourceWatch::default(),
             run: 0,
             stopping_since: None,
         }
@@ -264,6 +268,7 @@ impl Node {
     pub(super) fn start_loop(&mut self, env: &mut Environment<'_>) {
         self.starts += 1;
         self.links.clear();
+        env.checks.steps += 1;
         self.seen = (0, false);
         let identity = Identity {
             id: self.member,
@@ -325,7 +330,9 @@ impl Node {
                 self.end_controller();
             }
             Phase::Running | Phase::Rejoining if has_changed && self.orphaned_until.is_none() => {
-                self.boot_controller(env)
+                self.run += 1;
+                self.source = SourceWatch::default();
+                self.boot_controller(env);
             }
             _ => {}
         }
@@ -407,6 +414,7 @@ impl Node {
                 self.take_sessions(env);
                 self.observe(env);
             }
+            (Task::StepRequests, Some(_)) if self.phase == Phase::Rejoining => self.advise_rejoin(env.now),
             (Task::StepRequests, Some(_)) => self.step_requests(env),
             (Task::Send, Some(_)) => self.send_requests(env),
         }
@@ -451,6 +459,27 @@ impl Node {
         env.checks.invited(self.member);
         self.start_loop(env);
         Ok(())
+    }
+
+    /// The voter tells the rejoin where to copy from, and when to give up.
+    fn advise_rejoin(&mut self, now: u64) {
+        let (Some(core), Some(server)) = (&self.core, &mut self.server) else {
+            return;
+        };
+        let advice = self.source.advise(core.view(), server.comparable, |_| true);
+        // A rejoin without an end is a fault that lasts.
+        if let Role::Rejoining {
+            until: until @ ..u64::MAX,
+            source,
+            ..
+        } = &mut server.role
+        {
+            match advice {
+                SourceAdvice::Primary(node) => *source = node,
+                SourceAdvice::Wait => *until = (*until).max(now + 200),
+                SourceAdvice::NoPrimary { .. } => *until = now,
+            }
+        }
     }
 
     /// What it says of itself with every packet.
@@ -585,6 +614,10 @@ impl Node {
         if !matches!(output, Output::Applied(_)) {
             env.checks.trace(env.now, self.id, format!("{output:?}"));
         }
+        env.checks.steps += u64::from(matches!(
+            output,
+            Output::Order { .. } | Output::Fence { .. } | Output::Stale(_)
+        ));
         match output {
             Output::Proposed(Command::PlanSync { rule, .. }) if env.broken == Breakage::NamesBeforeLog => {
                 if let Some(server) = &mut self.server {

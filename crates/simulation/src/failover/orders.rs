@@ -102,21 +102,12 @@ impl Node {
             }
             Order::Demote if server.role == Role::Primary => {
                 let until = now + 50 + env.random.below(400) as u64;
-                server.commits.clear();
+                server.shut_down(can_stop, env.next_id);
                 server.role = Role::Stopping { until, drain: false };
                 self.fence = None;
             }
             Order::Switchover if server.role == Role::Primary => {
-                server.commits.clear();
-                if can_stop {
-                    *env.next_id += 1;
-                    server.wal.push(Rec {
-                        timeline: server.timeline(),
-                        id: *env.next_id,
-                        shutdown: true,
-                    });
-                    server.flushed = server.wal.len();
-                }
+                server.shut_down(can_stop, env.next_id);
                 let until = now + 100 + env.random.below(800) as u64;
                 server.role = Role::Stopping { until, drain: true };
                 self.fence = None;

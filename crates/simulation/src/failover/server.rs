@@ -69,6 +69,8 @@ pub(super) struct Server {
     pub(super) recovered: Option<Commit>,
     pub(super) tampering: Tampering,
     pub(super) rejoin_failures: u32,
+    /// How often a base backup has replaced its data.
+    pub(super) clones: u64,
     pub(super) comparable: bool,
     /// Orders with their tickets. None stands for closing the fence, which needs no work.
     pub(super) orders: VecDeque<(u64, Option<Order>)>,
@@ -97,6 +99,7 @@ impl Server {
             recovered: None,
             tampering: Tampering::default(),
             rejoin_failures: 0,
+            clones: 0,
             comparable: true,
             orders: VecDeque::new(),
             current: None,
@@ -161,6 +164,20 @@ impl Server {
             .checked_sub(1)
             .and_then(|index| self.wal.get(index))
             .is_some_and(|rec| rec.id == id)
+    }
+
+    /// Ends the sessions, and writes the shutdown checkpoint if the server `can_stop`.
+    pub(super) fn shut_down(&mut self, can_stop: bool, next_id: &mut u64) {
+        self.commits.clear();
+        if can_stop {
+            *next_id += 1;
+            self.wal.push(Rec {
+                timeline: self.timeline(),
+                id: *next_id,
+                shutdown: true,
+            });
+            self.flushed = self.wal.len();
+        }
     }
 
     /// Everything dies; a power failure loses what was not durable.

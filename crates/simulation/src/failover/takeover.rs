@@ -19,12 +19,15 @@ use pg_ha_model::group::{Generation, GroupState};
 use super::node::Node;
 use super::sessions::Call;
 use super::sites::Sites;
+use super::steps::Strike;
 use super::{Breakage, STEP, Settings, World, node_id};
 use crate::random::Random;
 
 /// When the link is cut, and for how long.
 const CUT_AT: u64 = 6_000;
 const HEAL_AT: u64 = CUT_AT + 22_000;
+/// A later fault would leave the operators no time to try again.
+const LAST_STRIKE_AT: u64 = CUT_AT + 9_000;
 /// A site that was cut off has stopped this long after the link has healed.
 const STOPS_WITHIN: u64 = 3_000;
 /// When the waiting members are checked and ordered back, and when the group must be whole.
@@ -61,6 +64,8 @@ enum Trouble {
     Interrupted(u64),
     /// The members of the west cannot reach each other.
     Split,
+    /// A fault strikes a member of the west at this step of the takeover.
+    AtStep(u64, Strike),
 }
 
 struct History {
@@ -77,30 +82,51 @@ struct History {
 
     partitions: BTreeSet<(NodeId, NodeId)>,
     crash_at: Option<u64>,
+    /// The number of steps before the first claim.
+    first_step: Option<u64>,
+    has_struck: bool,
+    /// The member that a fault has cut off from all others, and until when.
+    isolated: Option<(NodeId, u64)>,
     /// From when on the first generation must acknowledge nothing.
     silent_from: u64,
 }
 
 /// Runs the history of a seed, and returns the number of forced promotions and the trace. An error describes the violation.
 pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<(usize, u64), String> {
-    let mut history = History::draw(Random::new(seed), flaw);
-    history.play().map_err(|what| {
-        let worlds: Vec<String> = history.worlds.iter().map(World::describe).collect();
-        format!(
-            "{what}\nat {} ms, {:?}, {:?}, operators on {:?}\n{}",
-            history.now,
-            history.disaster,
-            history.trouble,
-            history.operators,
-            worlds.join("\n\n")
-        )
-    })?;
+    let mut history = History::draw(Random::new(seed), flaw, None);
+    history.play().map_err(|what| history.describe(&what))?;
     let traces = history.worlds.iter().map(|world| world.checks.trace);
     Ok((history.worlds.len() - 1, traces.fold(0, u64::wrapping_add)))
 }
 
+/// More steps than a takeover takes until the new site is whole.
+pub const STEPS: u64 = 50;
+
+/// The same with a fault at one step, as in [`steps`](super::steps). Returns whether the takeover got that far.
+pub fn run_with_fault(seed: u64) -> Result<bool, String> {
+    let (step, strike) = Strike::of(seed, STEPS);
+    let mut history = History::draw(Random::new(seed), None, Some(Trouble::AtStep(step, strike)));
+    history.play().map_err(|what| history.describe(&what))?;
+    Ok(history.has_struck)
+}
+
 impl History {
-    fn draw(mut random: Random, flaw: Option<Flaw>) -> History {
+    fn describe(&self, what: &str) -> String {
+        let worlds: Vec<String> = self.worlds.iter().map(World::describe).collect();
+        let History {
+            now,
+            disaster,
+            trouble,
+            operators,
+            ..
+        } = self;
+        format!(
+            "{what}\nat {now} ms, {disaster:?}, {trouble:?}, operators on {operators:?}\n{}",
+            worlds.join("\n\n")
+        )
+    }
+
+    fn draw(mut random: Random, flaw: Option<Flaw>, given: Option<Trouble>) -> History {
         let layouts = [
             (3, 3, false),
             (3, 3, false),
@@ -126,16 +152,16 @@ impl History {
             ..Settings::without_faults()
         };
         let disaster = match random.below(7) {
-            0 => Disaster::FalseAlarm,
+            0 if given.is_none() => Disaster::FalseAlarm,
             1 | 2 => Disaster::CutOff,
             _ => Disaster::Lost,
         };
-        let trouble = match random.below(5) {
+        let trouble = given.unwrap_or(match random.below(5) {
             _ if disaster == Disaster::FalseAlarm => Trouble::None,
             0 | 1 => Trouble::Interrupted(random.below(2_500) as u64),
             2 => Trouble::Split,
             _ => Trouble::None,
-        };
+        });
         let (first, is_alone) = (random.below(west), trouble == Trouble::None && random.percent(40));
         let count = if is_alone || disaster == Disaster::FalseAlarm {
             1
@@ -166,6 +192,9 @@ impl History {
 
             partitions: BTreeSet::new(),
             crash_at: None,
+            first_step: None,
+            has_struck: false,
+            isolated: None,
             silent_from: HEAL_AT + STOPS_WITHIN,
             random,
         }
@@ -259,6 +288,26 @@ impl History {
         if self.crash_at == Some(now) {
             self.crash(self.operators[0], HEAL_AT + 1_000);
         }
+        if let (Trouble::AtStep(step, strike), Some(first)) = (self.trouble, self.first_step)
+            && !self.has_struck
+            && self.steps() >= first + step
+            && now < LAST_STRIKE_AT
+        {
+            self.has_struck = true;
+            let (id, until) = (
+                west[self.random.below(west.len())],
+                now + 200 + self.random.below(4_000) as u64,
+            );
+            let place = self.place(id);
+            match strike {
+                Strike::Isolation => self.isolated = Some((id, until)),
+                _ => self.worlds[place].strike_member(strike, id, until),
+            }
+        }
+    }
+
+    fn steps(&self) -> u64 {
+        self.worlds.iter().map(|world| world.checks.steps).sum()
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -268,6 +317,12 @@ impl History {
         for world in &mut self.worlds {
             world.now = self.now;
             world.net.partitions.clone_from(&self.partitions);
+            if let Some((id, _)) = self.isolated.filter(|(_, until)| self.now < *until) {
+                world
+                    .net
+                    .partitions
+                    .extend(ports.iter().flat_map(|(other, _)| [(id, *other), (*other, id)]));
+            }
             world.expire_faults();
             world.ports.extend(ports.iter().copied());
             for node in world.nodes.values_mut() {
@@ -322,6 +377,7 @@ impl History {
             if !node.requests.is_forcing() {
                 continue;
             }
+            self.first_step = self.first_step.or(Some(self.steps()));
             if let (Trouble::Interrupted(after), None) = (self.trouble, self.crash_at) {
                 self.crash_at = Some(now + STEP.0 + after / STEP.0 * STEP.0);
             }

@@ -21,15 +21,19 @@ const FIRST_PARTIAL_FAULTS: u64 = 1_000;
 /// Groups on two sites: in all, and in the default tier.
 const TWO_SITES: u64 = 600;
 const FIRST_TWO_SITES: u64 = 50;
+/// Faults at each step of an operation: in all, and in the default tier.
+const STEP_FAULTS: u64 = 12;
+const FIRST_STEP_FAULTS: u64 = 1;
 
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
 /// The tests whose histories depend on the seeds.
-const SEEDED_TESTS: [&str; 4] = [
+const SEEDED_TESTS: [&str; 5] = [
     "all_nodes_converge",
     "groups_keep_their_promises",
     "groups_go_on",
     "two_sites_keep",
+    "a_fault_at_each_step",
 ];
 
 /// Which histories are simulated.
@@ -85,9 +89,14 @@ impl Run {
 }
 
 fn simulate(seeds: Seeds) -> Result<PartOutcome> {
-    let (failovers, partial, two_sites) = match seeds {
-        Seeds::First => (FIRST_FAILOVERS, FIRST_PARTIAL_FAULTS, FIRST_TWO_SITES),
-        _ => (FAILOVERS, PARTIAL_FAULTS, TWO_SITES),
+    let (failovers, partial, two_sites, step_faults) = match seeds {
+        Seeds::First => (
+            FIRST_FAILOVERS,
+            FIRST_PARTIAL_FAULTS,
+            FIRST_TWO_SITES,
+            FIRST_STEP_FAULTS,
+        ),
+        _ => (FAILOVERS, PARTIAL_FAULTS, TWO_SITES, STEP_FAULTS),
     };
     let mut command = plain_cargo(&["test", "--locked", "--profile", "simulation"]);
     command
@@ -95,7 +104,8 @@ fn simulate(seeds: Seeds) -> Result<PartOutcome> {
         .env("PG_HA_HISTORIES", HISTORIES.to_string())
         .env("PG_HA_FAILOVERS", failovers.to_string())
         .env("PG_HA_PARTIAL_FAULTS", partial.to_string())
-        .env("PG_HA_TWO_SITES", two_sites.to_string());
+        .env("PG_HA_TWO_SITES", two_sites.to_string())
+        .env("PG_HA_STEP_FAULTS", step_faults.to_string());
     let mut note = format!(
         "{HISTORIES} histories, {failovers} groups under faults, {partial} with a lasting fault, {two_sites} on two sites"
     );
