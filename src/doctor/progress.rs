@@ -1,6 +1,7 @@
 //! Checks that the members of the local group advance, and that its primary completes commits.
 
 use pg_ha_failover::BLOCKED_PORT;
+use pg_ha_failover::replay::HELD_BY_QUERY;
 
 use crate::node::prerequisites::Check;
 use crate::pg::server;
@@ -26,6 +27,10 @@ pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
             false => "Meanwhile it gets no reads from the routers, and is promoted last.",
         };
         ("failing", "a member that can serve", format!("{advice} {effect}"))
+    } else if row.is_stalled && reason.starts_with(HELD_BY_QUERY) {
+        let advice = "It starts a stream only when it has replayed its WAL. End the query, which pg_stat_activity shows there, \
+                      or lower max_standby_streaming_delay. pg_ha cancels it if commits or a change of primary depend on that.";
+        ("stalled", "a member that advances", advice.to_owned())
     } else if row.is_stalled {
         let advice = match is_primary {
             true => {

@@ -551,7 +551,7 @@ impl Controller {
     /// Observes the local server.
     fn observe(&mut self) -> Observation {
         self.finish_promotion();
-        self.blocked_replay.step(&self.view, self.promoting.is_some());
+        self.blocked_replay.step(&self.view);
         self.streams.step(&self.view);
         let port_probes = self.ports.step(&self.view, &self.peers);
         self.observer.port_probes = port_probes

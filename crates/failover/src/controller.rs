@@ -21,6 +21,7 @@ use crate::regions::switch::Widening;
 use crate::rejoin::choose_method;
 use crate::relay::Cascade;
 use crate::renewal::Leases;
+use crate::replay;
 use crate::returning::Returning;
 use crate::slots::Holdback;
 use crate::stale_data::DataCheck;
@@ -158,6 +159,11 @@ impl Controller {
     /// The holdbacks that keep logical consumers from getting ahead of the remote regions.
     pub fn relay_holdbacks(&self) -> Vec<Holdback> {
         self.cascade.holdbacks(&self.view)
+    }
+
+    /// What waits for this standby's WAL replay, so that queries must not hold that up.
+    pub fn awaits_replay(&self) -> Option<&'static str> {
+        replay::awaited_by(&self.view, self.takeover.source(&self.view).is_some())
     }
 
     /// The dry run of a takeover by this member.

@@ -51,6 +51,7 @@ mod regions;
 pub mod rejoin;
 pub mod relay;
 mod renewal;
+pub mod replay;
 pub mod request;
 pub mod restart;
 pub mod returning;

@@ -83,7 +83,7 @@ pub(crate) fn why_switchover_failed(view: &MemberView, target: Option<NodeId>) -
 }
 
 /// Whether a switchover is waiting for this standby's replay.
-pub fn is_awaited_by_switchover(view: &MemberView) -> bool {
+pub(crate) fn is_awaited_by_switchover(view: &MemberView) -> bool {
     view.failover_view().is_some_and(|failover| {
         let switchover = failover.state.switchover;
         switchover

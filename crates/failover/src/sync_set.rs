@@ -72,7 +72,7 @@ pub(crate) fn belongs_in(state: &GroupState, rule: &SyncRule, standby: NodeId) -
 }
 
 /// Whether commits wait, or are on fewer standbys than the group asks for, as long as this member does not stream.
-pub fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
+pub(crate) fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
     let rule = match &state.primary_state {
         PrimaryState::Chosen { rule, .. } => Some(rule),
         _ => state.confirmed().and(state.coverage.last()),

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::{switchover, sync_set};
 use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 
@@ -18,8 +17,8 @@ const CANCEL_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct BlockedReplay(Option<(Lsn, Instant)>);
 
 impl BlockedReplay {
-    /// Cancels the blocking queries if a promotion, a switchover or synchronous replication depends on replay.
-    pub(super) fn step(&mut self, view: &View, is_promoting: bool) {
+    /// Cancels the blocking queries if the group [depends on replay](pg_ha_failover::replay).
+    pub(super) fn step(&mut self, view: &View) {
         if !server::in_recovery() || !wal::recovery_waits_for_reads() {
             self.0 = None;
             return;
@@ -30,28 +29,15 @@ impl BlockedReplay {
         if since.elapsed() < CANCEL_AFTER {
             return;
         }
-        let what = if is_promoting {
-            "the promotion"
-        } else if view.rules().is_some_and(switchover::is_awaited_by_switchover) {
-            "the switchover"
-        } else if !wal::receiver_runs() && Self::is_needed_for_sync(view) {
-            "synchronous replication"
-        } else {
+        let Some(what) = view
+            .local
+            .as_ref()
+            .and_then(|local| local.core.rules().awaits_replay())
+        else {
             return;
         };
         log!("pg_ha controller: canceling queries that delay {what}");
         wal::cancel_reads();
         self.0 = None;
-    }
-
-    fn is_needed_for_sync(view: &View) -> bool {
-        let known = view
-            .local
-            .as_ref()
-            .and_then(|local| Some((local.me.node, local.state()?)));
-        known.is_some_and(|(me, state)| {
-            sync_set::needs_standby(state, me)
-                && state.primary().is_some_and(|primary| view.is_responsive(primary))
-        })
     }
 }

@@ -381,6 +381,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         wants_checkpoint: observer.wants_checkpoint,
         fenced: !in_recovery && shmem::area().is_some_and(|area| fence::closed(&area.fence).is_some()),
         port_probes: observer.port_probes.clone(),
+        held_by_query: in_recovery && wal::recovery_waits_for_reads(),
         pending_restart: Some(observer.pending_restart),
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::describe_stall;
+use pg_ha_failover::replay::HELD_BY_QUERY;
 use pg_ha_failover::{BLOCKED_PORT, RegionStatus, readiness};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule};
@@ -236,7 +237,14 @@ fn stall(input: &StatusInput<'_>, node: NodeId, status: &MemberStatus) -> Option
     let stream = input.rules.stall(node).filter(|_| status.state != "delayed");
     let own = status.fault.as_ref().filter(|fault| fault.stalled);
     let own = own.map(|fault| fault.reason.clone());
-    let reasons: Vec<String> = stream.map(describe_stall).into_iter().chain(own).collect();
+    let cause = stream
+        .filter(|_| status.held_by_query)
+        .map(|_| HELD_BY_QUERY.to_owned());
+    let reasons: Vec<String> = cause
+        .into_iter()
+        .chain(stream.map(describe_stall))
+        .chain(own)
+        .collect();
     (!reasons.is_empty()).then(|| reasons.join("; "))
 }
 

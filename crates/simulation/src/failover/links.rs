@@ -160,7 +160,7 @@ impl Node {
                     sent: env.now,
                 };
                 link.state = LinkState::Waiting(exchange);
-                let payload = Payload::Request(exchange, self.seal(request, env), self.report());
+                let payload = Payload::Request(exchange, self.seal(request, env), self.peer_report());
                 self.send(to, payload, env);
             }
         }

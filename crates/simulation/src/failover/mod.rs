@@ -29,6 +29,7 @@ mod network;
 mod node;
 mod orders;
 pub mod partial;
+mod reports;
 mod restarts;
 mod server;
 mod sessions;
@@ -371,6 +372,7 @@ impl World {
             });
             self.check_lease(id);
             self.verify_streams(id);
+            self.watch_report(id);
             self.pass_time(id);
             self.work(id);
             self.stream(id);

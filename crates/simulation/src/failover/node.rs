@@ -21,6 +21,7 @@ use super::disk::Disk;
 use super::links::{Link, Port};
 use super::network::{Exchange, Network, Packet, Payload};
 use super::partial::{Failure, Fault};
+use super::reports::Report;
 use super::server::{Role, Server};
 use super::sessions::Session;
 use crate::random::Random;
@@ -116,6 +117,7 @@ pub(super) struct Node {
     claimed_epoch: Option<Epoch>,
     /// A failure that lasts.
     pub(super) fault: Option<Fault>,
+    pub(super) report: Option<Report>,
     /// What its checks of itself, and its probes of the others' ports, have last found.
     pub(super) impairment: Option<Impairment>,
     pub(super) port_probes: BTreeMap<NodeId, bool>,
@@ -163,6 +165,7 @@ impl Node {
             compact_after,
             claimed_epoch: None,
             fault: None,
+            report: None,
             impairment: None,
             port_probes: BTreeMap::new(),
             overlooks_lost_commits: false,
@@ -400,7 +403,7 @@ impl Node {
                 let response = match (rejection, core.as_mut()) {
                     (None, Some(core)) => {
                         let packet = core.packet_to(to);
-                        Response::Accepted(self.seal(packet, env), self.report())
+                        Response::Accepted(self.seal(packet, env), self.peer_report())
                     }
                     (rejection, _) => Response::Rejected(rejection.unwrap_or_default()),
                 };
@@ -483,7 +486,7 @@ impl Node {
     }
 
     /// What it says of itself with every packet.
-    pub(super) fn report(&self) -> PeerReport {
+    pub(super) fn peer_report(&self) -> PeerReport {
         let is_voter = self.phase == Phase::Rejoining;
         PeerReport {
             version: String::new(),
@@ -509,7 +512,7 @@ impl Node {
             impairment,
             port_probes,
             ..
-        } = self.report();
+        } = self.peer_report();
         let observation = Observation {
             wall: PgTimestamp(env.now as i64 * 1000),
             server: self.server_status(env),

@@ -52,6 +52,7 @@ pub(super) enum Strike {
     ControllerExit,
     Pause,
     Isolation,
+    Report,
 }
 
 impl Strike {
@@ -61,6 +62,7 @@ impl Strike {
         Strike::ControllerExit,
         Strike::Pause,
         Strike::Isolation,
+        Strike::Report,
     ];
 
     /// Consecutive seeds strike at consecutive steps, and then go on with the next fault.
@@ -242,6 +244,7 @@ impl World {
         match strike {
             Strike::Crash | Strike::PowerLoss => self.crash(id, strike == Strike::PowerLoss, until),
             Strike::ControllerExit => self.end_controller(id, until),
+            Strike::Report => self.begin_report(id),
             Strike::Pause => {
                 if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up()) {
                     node.paused_until = until;

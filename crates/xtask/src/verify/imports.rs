@@ -241,7 +241,7 @@ const FAILOVER_LAYERS: &[&str] = &[
     // Questions about the view.
     "outbox readiness switchover handover lost_state force_promote restart pacing slots::rewind rejoin::source",
     // Tasks.
-    "relay rejoin::nearby returning takeover stale_data renewal regions heartbeat primary leader",
+    "relay replay rejoin::nearby returning takeover stale_data renewal regions heartbeat primary leader",
     "controller",
     // The loop, and the requests that sessions make of it.
     "packet queues member request::reply request::goal request::plan request::force request::pending request",

@@ -116,6 +116,20 @@ fn blocked_by_query(stage: &Stage) -> Result<()> {
         "SELECT wait_event_type FROM pg_stat_activity WHERE backend_type = 'startup'",
         "Lock",
     )?;
+    // Its stream cannot start again. The other standby confirms the commits, so the query stays.
+    two.exec("SELECT pg_terminate_backend(pid) FROM pg_stat_wal_receiver")?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
+    let blames_query = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%a query holds up%' \
+                         AND hint LIKE '%max_standby_streaming_delay%' AND hint NOT LIKE '%disk%'";
+    one.eventually(blames_query, "1")?;
+    reader.exec("COMMIT")?;
+    group::wait_complete(&cluster)?;
+    reader.exec("BEGIN; SELECT count(*) FROM acknowledged")?;
+    one.exec("TRUNCATE acknowledged")?;
+    two.eventually(
+        "SELECT wait_event_type FROM pg_stat_activity WHERE backend_type = 'startup'",
+        "Lock",
+    )?;
     group::switch_over(one, two)?;
     let new = group::other_primary(&cluster, one)?;
     ensure!(new.number == 2, "{} has become the primary", new.name);

@@ -95,6 +95,9 @@ pub(crate) struct MemberStatus {
     /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) port_probes: BTreeMap<u16, bool>,
+    /// Its WAL replay waits for a query. Releases before 0.6.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) held_by_query: bool,
 }
 
 /// A member's [`Limits`](pg_ha_failover::restart::Limits), from which the order of a restart follows.

@@ -51,7 +51,9 @@ impl Node {
 
     /// Where replay stands, if it does.
     pub(in crate::failover) fn replay_stands_at(&self) -> Option<Lsn> {
-        let fault = self.fault?;
+        let Some(fault) = self.fault else {
+            return self.report.map(|report| report.replayed);
+        };
         let is_standby = self.server.as_ref()?.role != Role::Primary;
         (is_standby && matches!(fault.failure, Failure::Replay | Failure::FrozenDisk))
             .then_some(fault.replayed)
@@ -69,7 +71,7 @@ impl Node {
             && !matches!(order, Order::Demote | Order::Switchover)
             || match order {
                 Order::Detach => self.fails(&[Failure::Receiver]) && server.role == Role::Standby,
-                Order::Promote { .. } => self.fails(&[Failure::Replay]),
+                Order::Promote { .. } => self.fails(&[Failure::Replay]) || self.report.is_some(),
                 // The checkpointer announces whether commits wait at all.
                 Order::Publish(rule) => {
                     self.fails(&[Failure::Checkpointer])
@@ -82,7 +84,8 @@ impl Node {
     /// Whether this standby can start a stream from that member.
     pub(in crate::failover) fn can_connect_to(&self, upstream: &Node) -> bool {
         use Failure::*;
-        !self.fails(&[Receiver, Replay, Postmaster, FrozenDisk])
+        self.report.is_none()
+            && !self.fails(&[Receiver, Replay, Postmaster, FrozenDisk])
             && !upstream.fails(&[Postmaster, NewConnections, Port])
     }
 

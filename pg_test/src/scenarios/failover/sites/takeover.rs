@@ -25,7 +25,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(ROOT)
     .full_only(),
     Scenario::new(
-        "sites_two_operators",
+"sites_takeover_report",
+"a query on a neighbour keeps it from following a takeover, and commits are on the new primary alone",
+held_neighbour,
+)
+.needs(ROOT)
+.full_only(),
+Scenario::new(
+"sites_two_operators",
         "two members are promoted by force at once, or the first site cannot take over again",
         two_operators,
     )
@@ -241,6 +248,32 @@ fn takeover(stage: &Stage) -> Result<()> {
     )?;
     writer.check_on(&sites.cluster, &sites.with_data(), 0)?;
     expect_no_clone(&sites)
+}
+
+fn held_neighbour(stage: &Stage) -> Result<()> {
+    let sites = Sites::start_with(stage, layout(1, 2), |plan| {
+        plan.with("max_standby_streaming_delay", "1h")
+    })?;
+    let (old, new, held) = (sites.node("e1")?, sites.node("w1")?, sites.node("w2")?);
+    let mut report = held.session()?;
+    report.exec("BEGIN; SELECT count(*) FROM acknowledged")?;
+    old.exec("TRUNCATE acknowledged")?;
+    wait_replayed(old, &[new])?;
+    held.eventually(
+        "SELECT wait_event_type FROM pg_stat_activity WHERE backend_type = 'startup'",
+        "Lock",
+    )?;
+    sites.kill(EAST)?;
+    force(new)?;
+    new.eventually(
+        "SELECT state, sync_state, votes FROM ha.status WHERE node_name = 'w2'",
+        "streaming | quorum | t",
+    )?;
+    ensure!(
+        report.exec("SELECT 1").is_err(),
+        "the report has outlasted the takeover"
+    );
+    Ok(())
 }
 
 fn two_operators(stage: &Stage) -> Result<()> {
