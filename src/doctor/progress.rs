@@ -1,15 +1,19 @@
 //! Checks that the members of the local group advance, and that its primary completes commits.
 
 use pg_ha_failover::BLOCKED_PORT;
+use pg_ha_failover::commits::CommitNotice;
 use pg_ha_failover::replay::HELD_BY_QUERY;
 
 use crate::node::prerequisites::Check;
 use crate::pg::server;
+use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, Request};
 use crate::shmem::{self, fence};
 use crate::status::{self, NodeRow};
 
 /// The name of a member's check of its own state. The primary's doctor has that finding already.
 pub(super) const STATE: &str = "local node: state";
+
+const COMMITS: &str = "local node: commits";
 
 /// The finding for a member that answers, but cannot serve or does not advance.
 pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
@@ -69,23 +73,32 @@ pub(super) fn own() -> Vec<Check> {
 
 fn commits() -> Option<Check> {
     let area = shmem::area().filter(|_| !server::in_recovery())?;
-    let (found, hint) = match fence::closed(&area.fence) {
-        Some(reason) => (
+    let notice = request::call_controller(&Request::ExplainCommits, LOCAL_TIMEOUT).ok();
+    let notice: Option<CommitNotice> = notice.and_then(|notice| serde_json::from_value(notice).ok());
+    let are_stalled = area.group.read(|group| group.are_commits_stalled);
+    let (found, hint) = match (fence::closed(&area.fence), notice) {
+        (Some(_), Some(notice)) if notice.stops => (format!("refused: {}", notice.found), notice.hint),
+        (Some(reason), _) => (
             format!("refused: {}", reason.detail()),
-            "The findings on the other members name those that this one needs.",
+            "The findings on the other members name those that this one needs.".to_owned(),
         ),
-        None if area.group.read(|group| group.are_commits_stalled) => (
+        (None, _) if are_stalled => (
             "all commits wait, because the synchronous standbys are stalled".to_owned(),
-            "They go on without those standbys after 10 s, unless sync_strict is on. The findings on the standbys have the \
-             cause.",
+            "They go on without those standbys after 10 s, unless sync_strict is on. The findings on the \
+             standbys have the cause."
+                .to_owned(),
         ),
-        None => return None,
+        (None, notice) => return too_few_standbys(notice?),
     };
-    Some(Check::new(
-        "local node: commits",
-        false,
-        found,
-        "commits that complete",
-        hint,
-    ))
+    Some(Check::new(COMMITS, false, found, "commits that complete", hint))
+}
+
+/// A group that has fewer standbys by design has no fault.
+fn too_few_standbys(notice: CommitNotice) -> Option<Check> {
+    let rows = status::nodes();
+    let own = rows.iter().find(|row| row.is_local)?;
+    let mut members = rows.iter().filter(|row| row.group_name == own.group_name);
+    let is_whole = members.all(|row| ["running", "streaming", "delayed"].contains(&row.state));
+    let wanted = "commits with the copies that sync_count asks for";
+    Some(Check::new(COMMITS, is_whole, notice.found, wanted, notice.hint))
 }

@@ -54,6 +54,7 @@ use std::time::{Duration, Instant};
 use pg_ha_consensus::Applied;
 use pg_ha_failover::member::{HURRY_TIME, MemberLoop, Observation};
 use pg_ha_failover::rejoin::nearby::CloneQueue;
+use pg_ha_failover::sync_set::governs_commits;
 use pg_ha_failover::{ServerRole, ServerStatus};
 use pg_ha_model::group::{Command, GroupSettings, GroupState};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
@@ -527,7 +528,7 @@ impl Controller {
         // A removed member sees a group without itself.
         let several = local.state().and_then(|state| {
             // A forced promotion must also complete after a restart.
-            let several = state.members.len() > 1 || state.confirmed().is_none();
+            let several = governs_commits(state) || state.confirmed().is_none();
             (several || state.members.contains_key(&local.me.node)).then_some(several)
         });
         if let Some(several) = several

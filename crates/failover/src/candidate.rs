@@ -12,10 +12,15 @@ use crate::message::{PositionReport, Status};
 use crate::progress::{Progress, describe_stall};
 use crate::rejoin::is_in_history;
 use crate::state_table::Condition;
-use crate::sync_set;
+use crate::sync_set::{self, Shortfall};
 
 /// Replaying this many bytes takes seconds. Smaller differences do not affect the ranking.
 const LONG_REPLAY: u64 = 256 << 20;
+
+/// In [`Explanation::reason`], these precede what the sync settings would do to the member's commits.
+pub const AFTER_ANY_CHANGE: &str = "; if it becomes primary, ";
+/// The same if that holds only while the present primary is missing.
+pub const AFTER_FAILOVER: &str = "; if it replaces a lost primary, ";
 
 /// The last status received from a member.
 #[derive(Debug, Clone)]
@@ -149,6 +154,26 @@ impl FailoverView<'_> {
 
     pub(crate) fn has_stalled_process(&self, node: NodeId) -> bool {
         self.impairments.get(&node).is_some_and(|found| found.stalled)
+    }
+
+    /// What the sync settings mean for commits if this member is primary, and the others that answer follow it. `lost` does
+    /// not.
+    pub(crate) fn shortfall_under(&self, node: NodeId, lost: Option<NodeId>) -> Option<Shortfall> {
+        let has_wal = |other| {
+            self.peers
+                .get(&other)
+                .is_some_and(|peer| peer.status.end.is_some())
+        };
+        sync_set::shortfall(self.state, node, |other| {
+            Some(other) != lost && self.is_fresh(other) && has_wal(other)
+        })
+    }
+
+    /// The same after a switchover to this member, if the present primary has all the standbys that it needs.
+    pub(crate) fn shortfall_after_switchover(&self, node: NodeId) -> Option<Shortfall> {
+        let primary = self.state.confirmed().filter(|primary| self.is_fresh(*primary))?;
+        self.shortfall_under(node, None)
+            .filter(|_| self.shortfall_under(primary, None).is_none())
     }
 
     /// Whether it is of no use to wait for this member.
@@ -326,6 +351,8 @@ impl FailoverView<'_> {
                 self.failures.get(&member.id.node).copied().unwrap_or(0),
                 self.is_out_of_order(member.id.node),
                 wanted != Some(member.id.node),
+                self.shortfall_under(member.id.node, None)
+                    .is_some_and(|shortfall| shortfall.stops),
                 self.impairments.contains_key(&member.id.node),
                 // It would have to switch timelines while it fetches the rest.
                 end.timeline != best.timeline,
@@ -585,7 +612,7 @@ impl FailoverView<'_> {
                 Explanation {
                     node,
                     eligible: eligibility.is_ok(),
-                    reason: eligibility.unwrap_or_else(|why| why),
+                    reason: eligibility.unwrap_or_else(|why| why) + &self.describe_commits_under(member),
                     timeline: end.map(|end| end.timeline),
                     flush: end.map(|end| end.lsn),
                     bytes_behind: end.map(|end| known.lsn.bytes_since(end.lsn)),
@@ -593,6 +620,23 @@ impl FailoverView<'_> {
                 }
             })
             .collect()
+    }
+
+    /// The end of a standby's reason, if the sync settings would stop or weaken its commits.
+    fn describe_commits_under(&self, member: &Member) -> String {
+        let (node, primary) = (member.id.node, self.state.primary());
+        if member.kind == MemberKind::Witness || primary == Some(node) || !self.is_fresh(node) {
+            return String::new();
+        }
+        let stop = || {
+            self.shortfall_under(node, primary)
+                .filter(|shortfall| shortfall.stops)
+        };
+        match (self.shortfall_after_switchover(node), stop()) {
+            (Some(shortfall), _) => format!("{AFTER_ANY_CHANGE}{}", shortfall.text),
+            (None, Some(shortfall)) => format!("{AFTER_FAILOVER}{}", shortfall.text),
+            (None, None) => String::new(),
+        }
     }
 
     /// Describes an obstacle for users, with advice if waiting will not help.

@@ -24,6 +24,7 @@ mod announcements;
 mod blocked_port;
 pub mod candidate;
 pub mod clone_detection;
+pub mod commits;
 mod controller;
 pub mod diverged_wal;
 mod event;

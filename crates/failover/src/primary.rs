@@ -15,7 +15,7 @@ use crate::renewal::Leases;
 use crate::restart::expected_standbys;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
-use crate::sync_set::{SyncStep, desired, is_well_placed, step, strict_enough};
+use crate::sync_set::{SyncStep, desired, is_strict, is_well_placed, step, strict_enough};
 use crate::view::MemberView;
 
 /// For how long commits wait for a standby that is alive but confirms nothing, rather than go on with fewer copies. It
@@ -112,7 +112,11 @@ impl Primary {
         // While no other member could become primary, it does not matter what commits wait for. So a server that gets
         // its first standby keeps the administrator's setting until the group's is in force.
         if !self.names_known {
+            // That is no excuse for one that has lost its standbys.
+            let has_had_standbys =
+                !state.detached.is_empty() || state.members.len() > 1 && view.fence.opened.is_none();
             return match is_sole_voter(state, view.me) {
+                true if is_strict(state) && has_had_standbys => Err(FenceReason::TooFewStandbys),
                 true => Ok((state.epoch, Millis(u64::MAX))),
                 false => Err(FenceReason::NamesUnknown),
             };
@@ -505,6 +509,27 @@ mod tests {
             );
             controller.step(Millis(6000 + lease.0), Input::Tick);
             assert_eq!(controller.view.fence_state(), Err(FenceReason::LeaseLapsed));
+        });
+    }
+
+    #[test]
+    fn under_sync_strict_a_forced_primary_does_not_commit_alone() {
+        alone(|mut controller, group| {
+            let mut state = group.clone();
+            state.detached.extend(state.members.remove(&node(2)));
+            state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(1))];
+            let mut fence_under = |sync_strict: bool, sync_policy: SyncPolicy| {
+                (state.settings.sync_strict, state.settings.sync_policy) = (sync_strict, sync_policy);
+                let state = Box::new(state.clone());
+                controller.step(Millis(6000), Input::Group { state, leading: true });
+                controller.view.fence_state().map(drop)
+            };
+            assert_eq!(
+                fence_under(true, SyncPolicy::Quorum),
+                Err(FenceReason::TooFewStandbys)
+            );
+            assert_eq!(fence_under(false, SyncPolicy::Quorum), Ok(()));
+            assert_eq!(fence_under(true, SyncPolicy::Async), Ok(()));
         });
     }
 

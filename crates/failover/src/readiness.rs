@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{GroupState, Member, MemberKind, RaftRole, SyncPolicy, WalEnd};
+use pg_ha_model::group::{GroupState, Member, MemberKind, RaftRole, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
 use crate::blocked_port::BLOCKED_PORT;
 use crate::candidate::FailoverView;
 use crate::progress::STALL_TIME;
 use crate::state_table::Condition;
+use crate::sync_set::is_strict;
 use crate::view::MemberView;
 
 /// A region, as `ha.status_regions` shows it.
@@ -145,8 +146,7 @@ pub(crate) fn region_obstacle(failover: &FailoverView<'_>, region: &str) -> Opti
     };
     let shortfalls: Vec<String> = candidates.iter().filter_map(describe).collect();
     let settings = &state.settings;
-    let is_strict = settings.sync_strict && settings.sync_policy != SyncPolicy::Async;
-    let needed = 1 + if is_strict {
+    let needed = 1 + if is_strict(state) {
         settings.sync_count as usize
     } else {
         0

@@ -2,7 +2,7 @@
 
 pub(crate) mod preparation;
 
-use pg_ha_model::group::{GroupSettings, Member, MemberKind, SyncPolicy};
+use pg_ha_model::group::{GroupSettings, Member, MemberKind};
 use pg_ha_model::{Epoch, Millis, NodeId};
 
 use crate::blocked_port::BLOCKED_PORT;
@@ -10,7 +10,7 @@ use crate::candidate::{FailoverView, member_names};
 use crate::message::ServerRole;
 use crate::readiness::region_obstacle;
 use crate::state_table::Condition;
-use crate::sync_set::desired;
+use crate::sync_set::{desired, is_strict};
 use crate::view::MemberView;
 
 /// How long a switchover waits for copies of logical slots. Some can be created only after their consumers advance.
@@ -139,7 +139,7 @@ pub(crate) fn check_start(
     if present.is_empty() {
         let obstacle = able
             .iter()
-            .find_map(|node| Some((*node, obstacle(failover, *node)?)));
+            .find_map(|node| Some((*node, target_obstacle(failover, *node)?)));
         return match obstacle {
             _ if waited < ABSENCE_TIMEOUT => SwitchoverStart::Later,
             Some((node, why)) => SwitchoverStart::NoTarget(format!(
@@ -208,10 +208,22 @@ pub(crate) fn successors(failover: &FailoverView<'_>, target: Option<NodeId>) ->
             .map(|member| failover.preference(member))
     };
     let mut fit = able(failover, target);
-    fit.retain(|node| failover.is_fresh(*node) && obstacle(failover, *node).is_none());
+    fit.retain(|node| failover.is_fresh(*node) && target_obstacle(failover, *node).is_none());
     let best = fit.iter().filter_map(preference).min();
     fit.retain(|node| preference(node) == best);
     fit
+}
+
+/// Why a member is no target: it could not take over, or the writes that work now would stop.
+fn target_obstacle(failover: &FailoverView<'_>, node: NodeId) -> Option<String> {
+    // For a remote region, its readiness says that.
+    let is_checked = failover.is_fresh(node) && !failover.state.is_remote(node);
+    let stop = || {
+        failover
+            .shortfall_after_switchover(node)
+            .filter(|shortfall| shortfall.stops && is_checked)
+    };
+    obstacle(failover, node).or_else(|| Some(format!("afterwards {}", stop()?.text)))
 }
 
 /// Why a member that answers could not take over.
@@ -236,8 +248,7 @@ pub(crate) fn cannot_leave(failover: &FailoverView<'_>, primary: NodeId) -> Opti
     let mut others = desired(failover.state, primary, &failover.peers.keys().copied().collect()).standbys;
     others.retain(|node| failover.is_fresh(*node) && obstacle(failover, *node).is_none());
     // One of them becomes the primary.
-    let is_strict = settings.sync_strict && settings.sync_policy != SyncPolicy::Async;
-    let is_needed = is_strict && others.len() <= settings.sync_count as usize;
+    let is_needed = is_strict(failover.state) && others.len() <= settings.sync_count as usize;
     (is_needed || failover.could_fail_over(primary).is_err()).then(|| {
         format!(
             "the other members cannot go on unless the primary restarts, and {}",

@@ -7,8 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{FailoverScope, GroupState, PrimaryState, SyncRegion, SyncRule};
-use pg_ha_model::{Lsn, NodeId};
+use pg_ha_model::group::{
+    FailoverScope, GroupState, MemberKind, PrimaryState, SyncPolicy, SyncRegion, SyncRule,
+};
+use pg_ha_model::{Lsn, NodeId, text};
 
 /// A primary's next step in changing its sync set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,12 +125,77 @@ pub fn step(
     }
 }
 
+/// Whether commits must never do with fewer standbys than `sync_count`.
+pub(crate) fn is_strict(state: &GroupState) -> bool {
+    state.settings.sync_strict && state.settings.sync_policy != SyncPolicy::Async
+}
+
+/// Whether the group decides about this primary's commits. Otherwise it stands alone, and its administrator does. A
+/// forced promotion that leaves it without standbys does not end what `sync_strict` promises.
+pub fn governs_commits(state: &GroupState) -> bool {
+    state.members.len() > 1 || is_strict(state) && !state.detached.is_empty()
+}
+
+/// A primary has fewer standbys than the settings ask for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Shortfall {
+    /// Commits stop. Otherwise they go on without the missing copies.
+    pub(crate) stops: bool,
+    /// A clause that says so, and names the settings.
+    pub(crate) text: String,
+}
+
+/// What to do when commits stop.
+pub(crate) const STRICT_ADVICE: &str =
+    "Bring a standby back, or accept fewer copies with SELECT ha.config_set('sync_strict', 'off').";
+
+/// What the settings mean for the commits of `primary`, once the standbys that are `present` have their votes and stream.
+pub(crate) fn shortfall(
+    state: &GroupState,
+    primary: NodeId,
+    present: impl Fn(NodeId) -> bool,
+) -> Option<Shortfall> {
+    let settings = &state.settings;
+    let available = state
+        .members
+        .values()
+        .filter(|member| member.kind == MemberKind::Data && !member.nosync)
+        .map(|member| member.id.node)
+        .filter(|node| {
+            *node != primary
+                && present(*node)
+                && !state.is_delayed(*node)
+                && is_well_placed(state, primary, *node)
+        })
+        .count();
+    if settings.sync_policy == SyncPolicy::Async || available >= settings.sync_count as usize {
+        return None;
+    }
+    let effect = match settings.sync_strict {
+        true => "commits stop, because sync_strict is on",
+        false => "commits go on without the missing copies, because sync_strict is off",
+    };
+    let place = match (state.failover_scope(), state.sync_region()) {
+        (FailoverScope::Region, _) => " in the primary's region (failover_scope = region)",
+        (_, SyncRegion::Other) => " outside the primary's region (sync_region = other)",
+        _ => "",
+    };
+    let wanted = text::count(settings.sync_count, "standby", "standbys");
+    let found = if available == 0 {
+        "none".to_owned()
+    } else {
+        format!("only {available}")
+    };
+    Some(Shortfall {
+        stops: settings.sync_strict,
+        text: format!("{effect}: sync_count asks for {wanted}{place}, and {found} can confirm them"),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::candidate::tests::{member, with_view};
-    use pg_ha_model::group::SyncPolicy;
-
     fn node(number: u32) -> NodeId {
         NodeId::new(number).unwrap()
     }

@@ -7,6 +7,7 @@ use pg_ha_failover::member::Output;
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
 use pg_ha_failover::rejoin::nearby::nearby_source;
+use pg_ha_failover::sync_set::governs_commits;
 use pg_ha_failover::{FenceReason, Order, ServerRole, shutdown_timeout};
 use pg_ha_model::group::{GroupState, PrimaryState, SyncRule};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
@@ -95,12 +96,12 @@ impl Controller {
         }
     }
 
-    /// Whether the fence applies. A group of one needs no lease, and a witness has no data to protect.
+    /// Whether the fence applies. A stand-alone server needs no lease, and a witness has no data to protect.
     fn is_fenced_group(&self) -> bool {
         self.view
             .local
             .as_ref()
-            .is_some_and(|local| local.has_others() && !local.is_witness())
+            .is_some_and(|local| local.state().is_none_or(governs_commits) && !local.is_witness())
     }
 
     pub(super) fn open_fence(&mut self, until: Millis) {

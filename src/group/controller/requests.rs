@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::commits;
 use pg_ha_failover::request::{
     Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, force, no_member, plan,
 };
@@ -157,6 +158,7 @@ impl Controller {
             Request::RepairDsn { node_id, dsn } => Answer(self.repair_dsn(node_id, dsn)?),
             Request::ExplainPromotion => Answer(json!(force::explain(core?, is_forcing)?)),
             Request::Explain(faults) => Answer(self.candidates(faults)?),
+            Request::ExplainCommits => Answer(json!(commits::notice(core?.view()))),
             Request::Settings => Answer(settings(state?)),
             Request::History => Answer(history(state?)),
             Request::Members => Answer(self.member_infos()?),

@@ -163,6 +163,8 @@ pub(crate) enum Request {
     History,
     /// The rows of `ha.explain_failover`, given the faults that the backend has found, by node id.
     Explain(Vec<(u32, MemberFault)>),
+    /// The setting that stops or weakens commits, if there is one.
+    ExplainCommits,
     /// The group, as the router needs it.
     GroupStatus,
     /// The report of another group's router. The response is the topology.

@@ -244,6 +244,28 @@ fn a_switchover_waits_for_the_old_primary_only_if_commits_or_wal_depend_on_it() 
 }
 
 #[test]
+fn under_sync_strict_a_member_that_keeps_a_standby_is_preferred() {
+    let mut group = [member(1, "", 100), member(2, "", 200), member(3, "", 100)];
+    group[2].1.nosync = true;
+    let chosen = |sync_strict: bool| {
+        with_view(&group, VACANT, &[], |view| {
+            let mut state = view.state.clone();
+            state.settings.sync_strict = sync_strict;
+            match (FailoverView {
+                state: &state,
+                ..*view
+            })
+            .choose()
+            {
+                Ok(Command::Choose { node, .. }) => node,
+                other => panic!("{other:?}"),
+            }
+        })
+    };
+    assert_eq!([false, true].map(chosen), [node(2), node(3)]);
+}
+
+#[test]
 fn slot_copies_are_preferred_but_not_required() {
     let group = [member(1, "eu", 100), member(2, "eu", 101), member(3, "eu", 100)];
     assert_eq!(chosen(&group, &[]), node(2));

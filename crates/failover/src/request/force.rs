@@ -6,10 +6,11 @@ use pg_ha_model::group::{GroupState, Member, MemberKind, WalEnd};
 use pg_ha_model::{Epoch, NodeId, Timeline};
 
 use super::goal::{Goal, Plan};
-use super::reply::{RequestError, no_member, quoted_list, refused, sentence};
+use super::reply::{RequestError, describe_shortfall, no_member, quoted_list, refused, sentence};
 use crate::force_promote::{Loss, needs_force};
 use crate::member::MemberLoop;
 use crate::message::ServerRole;
+use crate::sync_set::{Shortfall, shortfall};
 use crate::takeover::Refusal;
 use crate::takeover::message::Objection;
 
@@ -84,7 +85,11 @@ pub fn explain(local: &MemberLoop, is_forcing: bool) -> Result<Vec<(&'static str
                 .map(|step| ("step", step)),
         );
         rows.push(("loss", describe_loss(local, source.map(|(_, end)| end), &others)?));
-        rows.extend(others.fence_warning().map(|warning| ("warning", warning)));
+        let warnings = others
+            .fence_warning()
+            .into_iter()
+            .chain(others.sync_warning(local.id().node, state));
+        rows.extend(warnings.map(|warning| ("warning", warning)));
     }
     let describe = |obstacle: RequestError| ("obstacle", format!("{} {}", obstacle.detail, obstacle.hint));
     rows.extend(obstacles.into_iter().map(describe));
@@ -158,6 +163,23 @@ impl<'a> Others<'a> {
         rest.filter(|member| member.kind == MemberKind::Data).collect()
     }
 
+    /// What the sync settings do to the commits of the new primary.
+    fn sync_warning(&self, me: NodeId, state: &GroupState) -> Option<String> {
+        let follows = |node| self.reached.iter().any(|member| member.id.node == node);
+        match shortfall(state, me, follows) {
+            Some(shortfall) => Some(describe_shortfall("Afterwards", &shortfall)),
+            None => shortfall(state, me, |_| false).map(|first| {
+                describe_shortfall(
+                    "Until its neighbours stream,",
+                    &Shortfall {
+                        stops: false,
+                        ..first
+                    },
+                )
+            }),
+        }
+    }
+
     fn fence_warning(&self) -> Option<String> {
         let holders = self.holders();
         (!holders.is_empty()).then(|| {
@@ -207,7 +229,8 @@ fn describe_loss(
 
 /// What it means that this member starts a generation now.
 fn outcome(local: &MemberLoop) -> Result<String, RequestError> {
-    let others = Others::of(local, local.state().ok_or_else(no_member)?);
+    let state = local.state().ok_or_else(no_member)?;
+    let others = Others::of(local, state);
     let mut sentences = vec![describe_loss(local, None, &others)?];
     if local.view().takes_over_by_region() {
         let reached = &others.reached;
@@ -215,6 +238,7 @@ fn outcome(local: &MemberLoop) -> Result<String, RequestError> {
             .extend((!reached.is_empty()).then(|| format!("These members follow it: {}.", names(reached))));
         sentences.extend(others.fence_warning());
     }
+    sentences.extend(others.sync_warning(local.id().node, state));
     Ok(sentences.join(" "))
 }
 

@@ -6,10 +6,11 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 
 use super::force::{self, NewGeneration};
 use super::goal::{Goal, Plan, reached};
-use super::reply::{Reply, RequestError, command_error, refused};
+use super::reply::{Reply, RequestError, command_error, describe_shortfall, refused};
 use crate::member::MemberLoop;
 use crate::regions::switch::why_switch_failed;
-use crate::switchover::{SwitchoverStart, switchover_start, why_switchover_failed};
+use crate::switchover::{SwitchoverStart, successors, switchover_start, why_switchover_failed};
+use crate::sync_set::shortfall;
 use crate::takeover::TakeoverProgress;
 use crate::view::MemberView;
 
@@ -244,17 +245,34 @@ impl Pending {
         let Situation { now, state, .. } = situation;
         let switchover = self.command.as_ref().and_then(switchover_of);
         if let Some(reply) = reached(&self.goal, state) {
+            let Some((_, target)) = switchover else {
+                return Step::Finish(Ok(reply));
+            };
             return Step::Finish(
-                check_target(switchover.and_then(|(_, target)| target), state).map(|()| reply),
+                check_target(target, state)
+                    .map(|()| with_shortfall(reply, situation.view, state.confirmed())),
             );
         }
         if let Goal::NewEpoch { note, .. } = &self.goal
             && situation.is_stopping
         {
-            return Step::Finish(Ok(Reply::Message(match note.is_empty() {
-                true => "the switchover has begun; this server will become a standby".to_owned(),
-                false => format!("this server will restart as primary{note}"),
-            })));
+            let Some((_, target)) = switchover else {
+                return Step::Finish(Ok(Reply::Message(format!(
+                    "this server will restart as primary{note}"
+                ))));
+            };
+            let reply =
+                Reply::Message("the switchover has begun; this server will become a standby".to_owned());
+            let successor = || {
+                successors(&situation.view.failover_view()?, None)
+                    .first()
+                    .copied()
+            };
+            return Step::Finish(Ok(with_shortfall(
+                reply,
+                situation.view,
+                target.or_else(successor),
+            )));
         }
         if let Some((epoch, target)) = switchover
             && let Err(error) = self.watch_switchover(situation, epoch, target)
@@ -332,6 +350,22 @@ impl Pending {
         Err(refused("the switchover was canceled")
             .detail(format!("The primary has not changed: {why}."))
             .hint("Check ha.events and ha.explain_failover(), and try again."))
+    }
+}
+
+/// Adds to the reply of a switchover what the sync settings do to the new primary's commits.
+fn with_shortfall(reply: Reply, view: &MemberView, primary: Option<NodeId>) -> Reply {
+    let known = view.state.as_ref().zip(primary);
+    // The old primary is restarting, and counts unless it has been silent for a lease.
+    let follows = |node| view.status(node, view.lease()).is_some();
+    match (
+        reply,
+        known.and_then(|(state, primary)| shortfall(state, primary, follows)),
+    ) {
+        (Reply::Message(text), Some(shortfall)) => {
+            Reply::Message(format!("{text}. {}", describe_shortfall("For now", &shortfall)))
+        }
+        (reply, _) => reply,
     }
 }
 

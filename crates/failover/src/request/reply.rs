@@ -4,6 +4,8 @@ use pg_ha_consensus::CommandError;
 use pg_ha_model::PgTimestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::sync_set::{STRICT_ADVICE, Shortfall};
+
 /// The result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
@@ -77,6 +79,14 @@ pub(super) fn sentence(clause: &str) -> String {
     let first = characters.next().into_iter().flat_map(char::to_uppercase);
     let stop = if clause.ends_with('.') { "" } else { "." };
     format!("{}{}{stop}", String::from_iter(first), characters.as_str())
+}
+
+/// For the answer to a change of primary: what the sync settings do to its commits.
+pub(super) fn describe_shortfall(when: &str, shortfall: &Shortfall) -> String {
+    let advice = if shortfall.stops { STRICT_ADVICE } else { "" };
+    format!("{when} {}. {advice}", shortfall.text)
+        .trim_end()
+        .to_owned()
 }
 
 /// For lists in messages: `"a", "b"`.

@@ -215,6 +215,43 @@ fn a_session_is_answered_before_its_server_stops() {
 }
 
 #[test]
+fn a_switchover_names_the_setting_that_would_stop_or_weaken_commits() {
+    // Only n3 confirms commits, and no member could confirm its own.
+    let with_one_copy = |sync_strict: bool| {
+        let mut session = Session::switchover("n3");
+        let state = session.state();
+        state.settings.sync_strict = sync_strict;
+        [1, 2]
+            .into_iter()
+            .for_each(|number| state.members.get_mut(&node(number)).unwrap().nosync = true);
+        session
+    };
+    let mut strict = with_one_copy(true);
+    assert!(
+        strict.view.explain()[2]
+            .reason
+            .contains("if it becomes primary, commits stop, because sync_strict is on")
+    );
+    let Step::Finish(Err(error)) = strict.run(10_000) else {
+        panic!("writes would stop")
+    };
+    assert!(
+        error.detail.contains("sync_strict is on") && strict.proposed.is_empty(),
+        "{error:?}"
+    );
+    let mut lenient = with_one_copy(false);
+    lenient.run(100);
+    lenient.confirm(3);
+    let Step::Finish(Ok(Reply::Message(text))) = lenient.run(100) else {
+        panic!("it has not ended")
+    };
+    assert!(
+        text.contains("sync_strict is off: sync_count asks for 1 standby in the primary's region"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_request_that_cannot_succeed_is_refused_at_once() {
     let mut state = two_sites(2).state.unwrap();
     let refusal = |state: &GroupState, target| plan::switchover(state, target).unwrap_err().message;

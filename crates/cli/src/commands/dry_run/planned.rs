@@ -1,5 +1,6 @@
 //! The dry run of a switchover, or of a promotion without force.
 
+use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER};
 use serde_json::Value;
 
 use super::{Candidate, Plan, candidates, member};
@@ -142,6 +143,14 @@ impl Facts {
             plan.effects.push(("Warning", warning));
         }
 
+        if let Some((_, effect)) = self.candidate(target).reason.split_once(AFTER_ANY_CHANGE) {
+            let text = format!("Afterwards {effect}.");
+            match effect.starts_with("commits stop") {
+                true => plan.obstacles.push(text),
+                false => plan.effects.push(("Warning", text)),
+            }
+        }
+
         if !target.streams() {
             let why = match target.last_error.as_str() {
                 "" => String::new(),
@@ -188,6 +197,9 @@ impl Facts {
             "Loss",
             "None, unless the former primary has committed without waiting for a standby.".to_owned(),
         )];
+        if let Some((_, effect)) = candidate.reason.split_once(AFTER_FAILOVER) {
+            plan.effects.push(("Warning", format!("Afterwards {effect}.")));
+        }
         // A pause and a priority of 0 hold back only the group's own choice.
         let is_only_passed_over = candidate.priority == 0 || candidate.is_paused();
         if !(candidate.is_eligible
@@ -287,6 +299,20 @@ mod tests {
             let plan = facts.plan(facts.group.member("w1"));
             let has_warning = plan.effects.iter().any(|(label, _)| *label == "Warning");
             assert_eq!((has_warning, plan.obstacles.len()), (is_warned, 0), "{others}");
+        }
+    }
+
+    #[test]
+    fn a_switchover_that_would_stop_commits_has_an_obstacle() {
+        for (effect, obstacles) in [("commits stop", 1), ("commits go on", 0)] {
+            let mut facts = facts(SiteMode::None, "e1:running e2:streaming e3:streaming");
+            facts.candidates[1].reason = format!("it has all commits{AFTER_ANY_CHANGE}{effect}");
+            let plan = facts.plan(facts.group.member("e2"));
+            let warnings = plan.effects.iter().filter(|(label, _)| *label == "Warning");
+            assert_eq!(
+                (plan.obstacles.len(), warnings.count()),
+                (obstacles, 1 - obstacles)
+            );
         }
     }
 

@@ -49,8 +49,14 @@ Scenario::new(
         "group_lost_commits",
         "in a group without regions, a detached member does not list its lost commits, or returns unasked",
         without_regions,
-    )
-    .full_only(),
+)
+.full_only(),
+Scenario::new(
+"group_forced_strict",
+"under sync_strict a member that was promoted by force commits alone, or nothing names the setting",
+forced_under_strict,
+)
+.full_only(),
 ];
 
 const FORCE: &str = "SELECT ha.promote(force => true)";
@@ -364,6 +370,53 @@ fn without_regions(stage: &Stage) -> Result<()> {
     old.exec("SELECT ha.rejoin()")?;
     group::wait_streaming(&cluster, &["async"])?;
     old.eventually("SELECT count(*) FROM acknowledged", "0")
+}
+
+fn forced_under_strict(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let (old, new) = (cluster.node(1)?, cluster.node(2)?);
+    let insert = |id: i32| format!("INSERT INTO acknowledged VALUES ({id})");
+    let finding = |words: &str| {
+        format!(
+            "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND check_name = 'local node: commits' AND found LIKE '%{words}%'"
+        )
+    };
+    new.exec("SELECT ha.config_set('sync_strict', 'on')")?;
+    old.kill_server()?;
+    new.eventually(OBSTACLES, "none")?;
+    new.expect(
+        "SELECT count(*) FROM ha.explain_promotion() WHERE message LIKE '%commits stop%sync_strict%'",
+        "1",
+    )?;
+    let answer = force(new)?;
+    ensure!(answer.contains("sync_strict is on"), "the answer was {answer}");
+    ensure_rows!(
+        new.exec(&insert(-1)).is_err(),
+        "a commit was acknowledged without a standby"
+    );
+    new.restart()?;
+    new.eventually(&finding("sync_strict is on"), "1")?;
+    ensure_rows!(
+        new.exec(&insert(-2)).is_err(),
+        "a commit was acknowledged alone after a restart"
+    );
+
+    new.exec("SELECT ha.config_set('sync_strict', 'off')")?;
+    new.eventually("SHOW transaction_read_only", "off")?;
+    new.exec(&insert(-3))?;
+    new.expect(&finding("sync_strict is off"), "1")?;
+    new.exec("SELECT ha.config_set('sync_strict', 'on')")?;
+    new.eventually("SHOW transaction_read_only", "on")?;
+
+    old.start()?;
+    new.exec("SELECT ha.rejoin('n1')")?;
+    group::wait_complete(&cluster)?;
+    new.eventually("SHOW transaction_read_only", "off")?;
+    new.exec(&insert(-4))?;
+    old.eventually(
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM acknowledged",
+        "-4 -3",
+    )
 }
 
 /// psql's output without its alignment, its rule and its count of rows.
