@@ -1,8 +1,10 @@
 //! Which of the group's settings stops or weakens this member's commits now, for the doctor.
 
+use pg_ha_model::group::GroupState;
 use serde::{Deserialize, Serialize};
 
 use crate::message::ServerRole;
+use crate::start_delay;
 use crate::sync_set::{STRICT_ADVICE, governs_commits, shortfall};
 use crate::view::MemberView;
 
@@ -17,9 +19,26 @@ pub struct CommitNotice {
     pub hint: String,
 }
 
+/// What to do about a site that waits after its start.
+pub(crate) const WAIT_ADVICE: &str = "Restore the link. If you are sure that no other site has taken over, run \"pg_ha promote --force\" here.";
+
+pub(crate) fn describe_wait(state: &GroupState) -> String {
+    format!(
+        "this site has restarted and waits for another region, which may have taken over (isolated_start_delay = {})",
+        start_delay::shown(state)
+    )
+}
+
 /// None if commits are as safe as the settings say, and no setting stops them.
 pub fn notice(view: &MemberView) -> Option<CommitNotice> {
     let state = view.state.as_ref().filter(|_| !view.removed)?;
+    if view.awaits_other_region() {
+        return Some(CommitNotice {
+            stops: true,
+            found: describe_wait(state),
+            hint: WAIT_ADVICE.to_owned(),
+        });
+    }
     if view.server.role != ServerRole::Primary || state.primary() != Some(view.me) {
         return None;
     }

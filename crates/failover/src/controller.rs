@@ -10,7 +10,7 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 use crate::event::{Action, FenceReason, Input, Order};
 use crate::force_promote::{Loss, log_missing_majority, loss};
 use crate::handover::awaits_successor;
-use crate::health::{HealthMonitor, PrimaryHealth};
+use crate::health::PrimaryHealth;
 use crate::heartbeat::Heartbeat;
 use crate::leader::Leader;
 use crate::message::{Message, Upstream};
@@ -30,7 +30,7 @@ use crate::switchover::preparation::Preparation;
 use crate::takeover::{Takeover, TakeoverPlan, TakeoverProgress};
 use crate::view::{MemberView, StartWait};
 use observe::{
-    impair_blocked_members, note_port_probes, note_primary_end, note_probe, note_status,
+    impair_blocked_members, note_port_probes, note_primary_end, note_probe, note_start_wait, note_status,
     observe_announcement, observe_progress, prune_stateless, set_state,
 };
 
@@ -189,7 +189,13 @@ impl Controller {
     /// Notes that this member has just started its generation, so that no other can have replaced it yet.
     pub(crate) fn skip_start_delay(&mut self) {
         self.returning.wait = StartWait::Ended;
-        self.view.start_wait = self.returning.wait;
+        note_start_wait(&mut self.view, self.returning.wait);
+    }
+
+    /// Ends the start delay of all members that this one reaches.
+    pub(crate) fn release_site(&mut self) {
+        self.returning.release(&self.view);
+        note_start_wait(&mut self.view, self.returning.wait);
     }
 
     /// Notes that a member of a later generation has just been heard.
@@ -215,7 +221,7 @@ impl Controller {
     fn message(&mut self, from: NodeId, message: Message) {
         let view = &mut self.view;
         self.returning.hear(view, from, &message);
-        view.start_wait = self.returning.wait;
+        note_start_wait(view, self.returning.wait);
         let state = view.state.as_ref();
         let epoch_of_sender = state
             .filter(|state| state.primary() == Some(from))
@@ -334,11 +340,7 @@ impl Controller {
         } = self;
         self.takeover.step(view, outbox);
         self.returning.step(view, outbox);
-        view.start_wait = self.returning.wait;
-        if view.start_wait == StartWait::TimedOut {
-            // The primary could not have had a lease until now.
-            view.watch = HealthMonitor::new(view.now);
-        }
+        note_start_wait(view, self.returning.wait);
         let permitted = match self.primary.permitted(view, target, leases, self.data_check) {
             // The only voter needs no lease.
             Ok((_, Millis(u64::MAX))) if view.awaits_other_region() => Err(FenceReason::Starting),

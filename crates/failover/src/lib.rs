@@ -58,6 +58,7 @@ pub mod restart;
 pub mod returning;
 pub mod slots;
 pub mod stale_data;
+pub mod start_delay;
 pub mod state_table;
 pub mod stream_owner;
 pub mod switchover;

@@ -8,15 +8,15 @@ use pg_ha_model::group::{
 };
 use pg_ha_model::{Lsn, Millis, NodeId};
 
+use crate::commits::{WAIT_ADVICE, describe_wait};
 use crate::event::Action;
 
 use crate::message::{Message, ServerRole};
 use crate::outbox::Outbox;
 use crate::rejoin::{self, is_in_history};
+use crate::start_delay;
+use crate::takeover::message::TakeoverMessage;
 use crate::view::{MemberView, StartWait};
-
-/// How long a starting voter waits for another region.
-const START_DELAY: Millis = Millis(10_000);
 
 /// Ends a starting voter's wait for another region, and as leader records the members that have returned.
 #[derive(Debug, Default)]
@@ -24,6 +24,9 @@ pub(crate) struct Returning {
     pub(crate) wait: StartWait,
     /// When this leader last recorded members as returned.
     recorded_at: Millis,
+    /// Until when this member repeats an operator's release, and when it last sent it.
+    release: Option<(Millis, Option<Millis>)>,
+    has_logged_wait: bool,
 }
 
 impl Returning {
@@ -33,19 +36,51 @@ impl Returning {
         let is_news = match message {
             Message::Status(_) => view.could_have_taken_over(state, from),
             Message::Renew { holding, .. } => *holding,
-            Message::Grant { .. } | Message::Takeover(_) => false,
+            // An operator is forcing a promotion.
+            Message::Takeover(TakeoverMessage::Release | TakeoverMessage::Claim { .. }) => {
+                return self.give_up();
+            }
+            Message::Grant { .. } | Message::Takeover(TakeoverMessage::Answer { .. }) => false,
         };
         if is_news {
             self.wait = StartWait::Ended;
         }
     }
 
+    /// Ends the wait of this member and of all that it reaches, because an operator says so.
+    pub(crate) fn release(&mut self, view: &MemberView) {
+        self.give_up();
+        self.release = Some((view.now.saturating_add(view.lease()), None));
+    }
+
+    fn give_up(&mut self) {
+        if self.wait == StartWait::Waiting {
+            self.wait = StartWait::GivenUp;
+        }
+    }
+
     pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
         let Some(state) = &view.state else { return };
-        if !view.awaits_other_region() || view.fence.opened.is_some() {
+        let waited = view.now.since(view.started);
+        if !view.awaits_other_region() || view.fence.opened.is_some() || has_restarted_as_planned(view, state)
+        {
             self.wait = StartWait::Ended;
-        } else if view.now.since(view.started) >= START_DELAY {
-            self.wait = StartWait::TimedOut;
+        } else if start_delay::of(state).is_some_and(|delay| waited >= delay) {
+            self.give_up();
+        } else if waited >= view.lease() && !std::mem::replace(&mut self.has_logged_wait, true) {
+            outbox.push(Action::Log(format!("{}. {WAIT_ADVICE}", describe_wait(state))));
+        }
+        if let Some((until, sent)) = &mut self.release
+            && view.now < *until
+            && sent.is_none_or(|at| view.now.since(at) >= view.heartbeat())
+        {
+            *sent = Some(view.now);
+            for to in view.reachable() {
+                outbox.push(Action::Send {
+                    to,
+                    message: Message::Takeover(TakeoverMessage::Release),
+                });
+            }
         }
         if view.leading && !view.removed && view.now.since(self.recorded_at) >= view.heartbeat() {
             self.recorded_at = view.now;
@@ -54,6 +89,20 @@ impl Returning {
             }
         }
     }
+}
+
+/// Whether this server was a primary, and has just restarted for a switchover or for its own forced promotion. Its successor
+/// may need its vote for a lease.
+fn has_restarted_as_planned(view: &MemberView, state: &GroupState) -> bool {
+    let is_fenced = state
+        .switchover
+        .is_some_and(|switchover| switchover.fenced.is_some());
+    let is_first = state
+        .history
+        .last()
+        .is_none_or(|row| row.epoch.generation < state.epoch.generation);
+    is_fenced && state.confirmed() == Some(view.me)
+        || is_first && state.founder.node == view.me && view.server.ends_in_shutdown
 }
 
 /// What a packet means for its receiver, by the generations of both.

@@ -236,7 +236,7 @@ impl Takeover {
             Some(Objection::LaterGeneration)
         } else if let Some(rival) = supported {
             Some(Objection::Rival(rival))
-        } else if view.now.since(view.started) < view.lease() || view.awaits_other_region() {
+        } else if view.now.since(view.started) < view.lease() {
             Some(Objection::Starting)
         } else if view.primary_health() != PrimaryHealth::Gone && view.primary().is_some() {
             Some(Objection::HearsPrimary)
@@ -294,6 +294,7 @@ impl Takeover {
                 let message = Message::Takeover(TakeoverMessage::Answer { sent, answer });
                 outbox.push(Action::Send { to: from, message });
             }
+            TakeoverMessage::Release => {}
             TakeoverMessage::Answer { sent, answer } => {
                 if let Some(claim) = &mut self.claim
                     && (claim.since..=view.now).contains(&sent)

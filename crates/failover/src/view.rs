@@ -52,8 +52,8 @@ pub(crate) enum StartWait {
     Waiting,
     /// There was news, or there is no need to wait.
     Ended,
-    /// No news came in time. The next step makes this `Ended`.
-    TimedOut,
+    /// No news came in time, or an operator has released the site.
+    GivenUp,
 }
 
 /// What one member knows. All times are by its own clock, and none is later than `now`.
@@ -102,7 +102,7 @@ pub struct MemberView {
     pub(crate) progress: BTreeMap<NodeId, Progress>,
 
     // The primary.
-    /// Whether this epoch's primary writes. It starts again at `since`, and when the start wait times out.
+    /// Whether this epoch's primary writes. It starts again at `since`, and when the start wait is given up.
     pub(crate) watch: HealthMonitor,
     /// The furthest position that a confirmed primary has announced. It never decreases.
     pub(crate) primary_end: WalEnd,

@@ -10,7 +10,9 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use pg_ha_simulation::failover::{Breakage, Summary, gaps, partial, run, sites, steps, takeover};
+use pg_ha_simulation::failover::{
+    Breakage, Summary, gaps, partial, restarted_site, run, sites, steps, takeover,
+};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -160,6 +162,13 @@ fn a_fault_at_each_step_of_a_rebuild() {
 #[test]
 fn a_fault_at_each_step_of_a_takeover() {
     check_each_step("Takeover", takeover::STEPS, takeover::run_with_fault);
+}
+
+#[test]
+fn a_restarted_site_waits_until_it_is_released() {
+    for (seed, outcome) in on_all_processors(seeds("PG_HA_RESTARTED_SITES", 40), restarted_site::run) {
+        assert!(outcome.is_ok(), "PG_HA_SEED={seed}: {}", outcome.unwrap_err());
+    }
 }
 
 #[test]

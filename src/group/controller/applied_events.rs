@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use pg_ha_consensus::Applied;
+use pg_ha_failover::start_delay;
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, StepState};
+use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, SettingInfo, StepState};
 
 use crate::node::events::{self, Severity};
 
@@ -105,6 +106,13 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
             format!("automatic failover is {}", if *paused { "off" } else { "on" }),
         ),
         Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
+        Command::SetEntry { key, value, .. } if key == start_delay::KEY => {
+            let SettingInfo { name, default, .. } = start_delay::SETTING;
+            (
+                "setting_changed",
+                format!("{name} is {}", value.as_deref().unwrap_or(default)),
+            )
+        }
         Command::SetEntry {
             key,
             value: Some(plan),

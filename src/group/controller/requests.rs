@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::commits;
 use pg_ha_failover::request::{
     Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, force, no_member, plan,
 };
+use pg_ha_failover::{commits, start_delay};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SETTINGS};
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::{Value, json};
@@ -268,16 +268,11 @@ fn set_member(state: &GroupState, node_id: u32, option: &str, value: &str) -> Re
 }
 
 fn settings(state: &GroupState) -> Value {
-    let rows = SETTINGS.iter();
-    rows.map(|info| {
-        json!((
-            info.name,
-            state.settings.get(info.name),
-            info.default,
-            info.description
-        ))
-    })
-    .collect()
+    let values = SETTINGS.map(|info| (info, state.settings.get(info.name)));
+    let delay = (start_delay::SETTING, Some(start_delay::shown(state).to_owned()));
+    let rows = values.into_iter().chain([delay]);
+    rows.map(|(info, value)| json!((info.name, value, info.default, info.description)))
+        .collect()
 }
 
 fn history(state: &GroupState) -> Value {

@@ -12,7 +12,7 @@ use crate::impairment::Impairment;
 use crate::message::Status;
 use crate::readiness::{announcement, region_end, region_names};
 use crate::state_table::Condition;
-use crate::view::{MemberView, SeenStep};
+use crate::view::{MemberView, SeenStep, StartWait};
 
 /// Takes over a new state of the group. Returns whether the primary, its epoch or its confirmation has changed.
 pub(crate) fn set_state(view: &mut MemberView, state: GroupState) -> bool {
@@ -194,4 +194,13 @@ pub(crate) fn prune_stateless(view: &mut MemberView) {
         let is_member = |id: &MemberId| state.members.get(&id.node).is_some_and(|member| member.id == *id);
         view.stateless.retain(|id, _| is_member(id));
     }
+}
+
+/// Notes how far the wait after this member's start has come.
+pub(crate) fn note_start_wait(view: &mut MemberView, wait: StartWait) {
+    if (view.start_wait, wait) == (StartWait::Waiting, StartWait::GivenUp) {
+        // The primary could not have had a lease until now.
+        view.watch = HealthMonitor::new(view.now);
+    }
+    view.start_wait = wait;
 }

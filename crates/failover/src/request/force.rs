@@ -71,6 +71,11 @@ pub fn explain(local: &MemberLoop, is_forcing: bool) -> Result<Vec<(&'static str
     let obstacles = obstacles(local, is_forcing)?;
     let state = local.state().ok_or_else(no_member)?;
     let mut rows = Vec::new();
+    if !local.is_witness() && local.view().awaits_other_region() {
+        let step = "End the wait for another region (isolated_start_delay) on all members that answer. If they can do without \
+                    force, make this server their primary and stop here.";
+        rows.push(("step", step.to_owned()));
+    }
     if !local.is_witness() {
         let others = Others::of(local, state);
         let source = local
@@ -96,6 +101,14 @@ pub fn explain(local: &MemberLoop, is_forcing: bool) -> Result<Vec<(&'static str
     Ok(rows)
 }
 
+/// Whether a refusal says that the group may do without force.
+pub(super) fn is_about_primary(refusal: Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::Objects(_, Objection::HearsPrimary | Objection::HasQuorum)
+    )
+}
+
 /// Why this member cannot be promoted by force now.
 fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, RequestError> {
     let (state, view) = (local.state().ok_or_else(no_member)?, local.view());
@@ -106,8 +119,13 @@ fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, 
     } else if is_forcing {
         takeover_error(Refusal::Objects(view.me, Objection::Rival(view.me)), state)
     } else if view.takes_over_by_region() {
-        let refusals = local.rules().takeover_plan().refusals.into_iter();
-        return Ok(refusals.map(|refusal| takeover_error(refusal, state)).collect());
+        let mut refusals = local.rules().takeover_plan().refusals;
+        // A site that waits is released first, and only then knows whether it has a primary.
+        refusals.retain(|refusal| !view.awaits_other_region() || !is_about_primary(*refusal));
+        return Ok(refusals
+            .into_iter()
+            .map(|refusal| takeover_error(refusal, state))
+            .collect());
     } else if let Some(stale) = local.stale() {
         refused("cannot promote this member").detail(sentence(&stale.why)).hint(
             "If the new generation is lost as well, make this server a group of its own: stop it, remove its state \
@@ -129,11 +147,9 @@ fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, 
 
 pub(super) fn takeover_error(refusal: Refusal, state: &GroupState) -> RequestError {
     let (cause, advice) = refusal.describe(state);
-    let message = match refusal {
-        Refusal::Objects(_, Objection::HearsPrimary | Objection::HasQuorum) => {
-            "cannot force a promotion while the group has a quorum"
-        }
-        _ => "cannot promote this server now",
+    let message = match is_about_primary(refusal) {
+        true => "cannot force a promotion while the group has a quorum",
+        false => "cannot promote this server now",
     };
     refused(message).detail(cause).hint(advice)
 }

@@ -6,7 +6,9 @@ use pg_ha_model::{Epoch, Millis, NodeId};
 
 use super::force::{self, NewGeneration};
 use super::goal::{Goal, Plan, reached};
-use super::reply::{Reply, RequestError, command_error, describe_shortfall, refused};
+use super::plan;
+use super::reply::{Reply, RequestError, command_error, describe_shortfall, no_member, refused};
+use crate::health::PrimaryHealth;
 use crate::member::MemberLoop;
 use crate::regions::switch::why_switch_failed;
 use crate::switchover::{SwitchoverStart, successors, switchover_start, why_switchover_failed};
@@ -47,6 +49,8 @@ pub struct Requests {
     pending: Vec<(RequestId, Pending)>,
     /// The forced promotion that has not started its generation yet.
     forcing: Option<RequestId>,
+    /// When it released a site that was waiting after its start, until it is clear whether that needs force.
+    released_at: Option<Millis>,
 }
 
 /// A request that waits for its goal.
@@ -102,7 +106,10 @@ impl Requests {
             Plan::Propose(command, goal) => (Some(command), goal),
             Plan::Await(goal) => (None, goal),
             Plan::Force => {
-                if member.view().takes_over_by_region() {
+                if member.view().awaits_other_region() {
+                    member.rules_mut().release_site();
+                    self.released_at = Some(now);
+                } else if member.view().takes_over_by_region() {
                     member.rules_mut().begin_takeover();
                 }
                 self.forcing = Some(id);
@@ -142,7 +149,15 @@ impl Requests {
         is_stopping: bool,
         is_awaited: impl Fn(RequestId) -> bool,
     ) -> Vec<Progress> {
-        if let Some(id) = self.forcing {
+        if let (Some(id), Some(since)) = (self.forcing, self.released_at)
+            && let Some(plan) = step_release(member, now.since(since), is_awaited(id)).transpose()
+        {
+            (self.forcing, self.released_at) = (None, None);
+            if let Some(outcome) = plan.map(|plan| self.submit(now, member, id, plan)).transpose() {
+                return vec![Progress::Finished(id, outcome)];
+            }
+        }
+        if let Some(id) = self.forcing.filter(|_| self.released_at.is_none()) {
             member.hurry(now);
             if let Some(progress) = step_claim(member, id, is_awaited(id)) {
                 self.forcing = None;
@@ -170,6 +185,41 @@ impl Requests {
             false
         });
         finished
+    }
+}
+
+/// How a forced promotion goes on after it has released its site. None: that is not clear yet. A site that has a primary
+/// stays in its generation, so that a takeover which it has missed still supersedes it.
+fn step_release(member: &MemberLoop, waited: Millis, is_awaited: bool) -> Result<Option<Plan>, RequestError> {
+    let (state, view) = (member.state().ok_or_else(no_member)?, member.view());
+    if !is_awaited {
+        return Err(RequestError::new("57014", "the session stopped waiting"));
+    }
+    // For a lease after the release, the primary counts as working without having shown it.
+    let works = view.fence.opened.is_some()
+        || waited > view.lease() && view.primary_health() == PrimaryHealth::Writing;
+    match (
+        state.confirmed().filter(|_| works && !view.removed),
+        member.rules().takeover_plan().refusals.first(),
+    ) {
+        (Some(primary), _) if primary == view.me => {
+            let text = format!(
+                "node \"{}\" is primary in epoch {}, and no longer waits for another region. If one has taken over, all \
+                 that is committed here from now on is lost",
+                member.name(),
+                state.epoch.number
+            );
+            Ok(Some(Plan::Done(with_shortfall(
+                Reply::Message(text),
+                view,
+                Some(primary),
+            ))))
+        }
+        (Some(_), _) => plan::switchover(state, Some(member.name())).map(Some),
+        // A failover that has only just begun lacks reports for a moment.
+        (None, None) => Ok((view.now.since(view.since) > view.lease()).then_some(Plan::Force)),
+        (None, Some(refusal)) if force::is_about_primary(*refusal) && waited <= REQUEST_TIMEOUT => Ok(None),
+        (None, Some(refusal)) => Err(force::takeover_error(*refusal, state)),
     }
 }
 

@@ -6,7 +6,7 @@ use pg_ha_model::group::{
     Command, EntryError, GroupState, Member, MemberChange, MemberId, MemberKind, Readmission, RestartPlan,
     Schedule, SettingError,
 };
-use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_model::{NodeId, PgTimestamp, Release};
 
 use super::goal::{Goal, Plan, reached};
 use super::reply::{Reply, RequestError, no_member, quoted_list, refused, sentence};
@@ -16,6 +16,7 @@ use crate::regions::switch::begin_switchover;
 use crate::rejoin::nearby::nearby_source;
 use crate::restart::{self, Limits, can_spare};
 use crate::returning::readmit_command;
+use crate::start_delay;
 
 const INSTALL_HINT: &str = "Install the new version on that member, and restart its server.";
 const START_HINT: &str = "Start that member, or remove it with ha.node_drop().";
@@ -91,7 +92,7 @@ pub fn set_paused(state: &GroupState, paused: bool) -> Plan {
 /// Changes a setting of the group.
 pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<Plan, RequestError> {
     let state = member.state().ok_or_else(no_member)?;
-    let settings = state.settings.with(&name, &value).map_err(|error| {
+    let invalid = |error: SettingError| {
         let invalid = RequestError::new("22023", error.to_string());
         match error {
             SettingError::BothRegionSettings => invalid
@@ -101,7 +102,11 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
                 .detail(format!("The value given is \"{value}\"."))
                 .hint("SELECT * FROM ha.config shows the settings and their valid values."),
         }
-    })?;
+    };
+    if name == start_delay::SETTING.name {
+        return set_start_delay(member, state, start_delay::parse(&value).map_err(invalid)?);
+    }
+    let settings = state.settings.with(&name, &value).map_err(invalid)?;
     if let (None, Some(setting)) = (state.settings.region_setting(), settings.region_setting()) {
         check_regions_known(member, state, setting)?;
     }
@@ -113,6 +118,24 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
         value: value.clone(),
     };
     Ok(Plan::Propose(Command::SetSetting { name, value }, goal))
+}
+
+/// A member of an earlier release would go on with the default.
+fn set_start_delay(
+    member: &MemberLoop,
+    state: &GroupState,
+    value: Option<String>,
+) -> Result<Plan, RequestError> {
+    for other in state.members.values().filter(|_| value.is_some()) {
+        let report = member.peer_report(other.id.node);
+        if let Some(report) = report.filter(|report| Release::V0_6.is_newer_than(&report.version)) {
+            let detail =
+                "The setting isolated_start_delay needs 0.6.0 or later on every member of the group.";
+            return Err(old_version(other, &report.version).detail(detail));
+        }
+    }
+    let expected = state.entries.get(start_delay::KEY).map(str::to_owned);
+    set_entry(member, start_delay::KEY.to_owned(), expected, value)
 }
 
 fn unknown_version(other: &Member) -> RequestError {

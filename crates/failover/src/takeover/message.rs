@@ -45,11 +45,16 @@ pub enum TakeoverMessage {
         /// The answer.
         answer: Answer,
     },
+    /// An operator ends the wait of a site that has restarted. Releases before 0.6.0 skip it.
+    Release,
 }
 
 impl TakeoverMessage {
     pub(crate) fn write(self, writer: &mut Writer) {
-        let (TakeoverMessage::Claim { sent } | TakeoverMessage::Answer { sent, .. }) = self;
+        let (TakeoverMessage::Claim { sent } | TakeoverMessage::Answer { sent, .. }) = self else {
+            writer.u64(0).u8(8);
+            return;
+        };
         writer.u64(sent.0);
         let TakeoverMessage::Answer { answer, .. } = self else {
             writer.u8(0);
@@ -84,6 +89,7 @@ impl TakeoverMessage {
             5 => Answer::Objects(Objection::Starting),
             6 => Answer::Objects(Objection::LaterGeneration),
             7 => Answer::Objects(Objection::Rival(reader.node()?)),
+            8 => return Ok(TakeoverMessage::Release),
             found => {
                 return Err(WireError::Unknown {
                     what: "takeover message",

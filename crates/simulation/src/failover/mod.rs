@@ -30,6 +30,7 @@ mod node;
 mod orders;
 pub mod partial;
 mod reports;
+pub mod restarted_site;
 mod restarts;
 mod server;
 mod sessions;

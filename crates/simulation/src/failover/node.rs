@@ -489,7 +489,7 @@ impl Node {
     pub(super) fn peer_report(&self) -> PeerReport {
         let is_voter = self.phase == Phase::Rejoining;
         PeerReport {
-            version: String::new(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             reassembles: true,
             keeps_entries: true,
             knows_regions: true,

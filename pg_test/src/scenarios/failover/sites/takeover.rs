@@ -25,14 +25,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(ROOT)
     .full_only(),
     Scenario::new(
-"sites_takeover_report",
-"a query on a neighbour keeps it from following a takeover, and commits are on the new primary alone",
-held_neighbour,
-)
-.needs(ROOT)
-.full_only(),
-Scenario::new(
-"sites_two_operators",
+        "sites_takeover_report",
+        "a query on a neighbour keeps it from following a takeover, and commits are on the new primary alone",
+        held_neighbour,
+    )
+    .needs(ROOT)
+    .full_only(),
+    Scenario::new(
+        "sites_start_delay",
+        "a site whose power returns before the link accepts writes, or an operator cannot release it",
+        start_delay,
+    )
+    .needs(ROOT)
+    .full_only(),
+    Scenario::new(
+        "sites_two_operators",
         "two members are promoted by force at once, or the first site cannot take over again",
         two_operators,
     )
@@ -49,14 +56,14 @@ Scenario::new(
         "group_lost_commits",
         "in a group without regions, a detached member does not list its lost commits, or returns unasked",
         without_regions,
-)
-.full_only(),
-Scenario::new(
-"group_forced_strict",
-"under sync_strict a member that was promoted by force commits alone, or nothing names the setting",
-forced_under_strict,
-)
-.full_only(),
+    )
+    .full_only(),
+    Scenario::new(
+        "group_forced_strict",
+        "under sync_strict a member that was promoted by force commits alone, or nothing names the setting",
+        forced_under_strict,
+    )
+    .full_only(),
 ];
 
 const FORCE: &str = "SELECT ha.promote(force => true)";
@@ -254,6 +261,46 @@ fn takeover(stage: &Stage) -> Result<()> {
     )?;
     writer.check_on(&sites.cluster, &sites.with_data(), 0)?;
     expect_no_clone(&sites)
+}
+
+fn start_delay(stage: &Stage) -> Result<()> {
+    let sites = Sites::start(stage, layout(1, 1))?;
+    let (old, new) = (sites.node("e1")?, sites.node("w1")?);
+    let setting = "SELECT value FROM ha.config WHERE option = 'isolated_start_delay'";
+    let waits = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%isolated_start_delay = -1%'";
+    old.expect(setting, "10s")?;
+    old.exec("SELECT ha.config_set('isolated_start_delay', '-1')")?;
+    new.eventually(setting, "-1")?;
+
+    // The other site has not taken over, which only an operator can know.
+    sites.cut();
+    sites.kill(EAST)?;
+    sites.restart(EAST)?;
+    old.eventually(waits, "1")?;
+    let answer = force(old)?;
+    ensure!(answer.contains("no longer waits"), "the answer was {answer}");
+    old.exec("INSERT INTO acknowledged VALUES (-1)")?;
+    sites.heal();
+    wait_replayed(old, &[new])?;
+
+    sites.cut();
+    sites.kill(EAST)?;
+    force(new)?;
+    sites.restart(EAST)?;
+    wait::holds(
+        "the old site waits for longer than the default",
+        Duration::from_secs(13),
+        || {
+            ensure_rows!(
+                old.exec("INSERT INTO acknowledged VALUES (-2)").is_err(),
+                "e1 has acknowledged a commit"
+            );
+            Ok(())
+        },
+    )?;
+    sites.heal();
+    ensure!(sites.wait_steady()?.number == new.number, "e1 is primary again");
+    old.eventually("SELECT id FROM acknowledged", "-1")
 }
 
 fn held_neighbour(stage: &Stage) -> Result<()> {

@@ -1,0 +1,103 @@
+//! The group setting `isolated_start_delay`. It is stored as an entry, so members of 0.5.0 can still read the log.
+
+use pg_ha_model::Millis;
+use pg_ha_model::group::{GroupState, SettingError, SettingInfo};
+
+/// Its row in `ha.config`.
+pub const SETTING: SettingInfo = SettingInfo {
+    name: "isolated_start_delay",
+    default: "10s",
+    description: "How long a restarted site that reaches no other region refuses writes, 0 to 24h, or -1 for ever (failover_scope = region).",
+};
+/// Its entry, which is absent at the default.
+pub const KEY: &str = "settings.isolated_start_delay";
+
+const FOR_EVER: &str = "-1";
+const LONGEST: u64 = 24 * 3_600_000;
+/// The largest first. A bare number counts the last.
+const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)];
+
+/// Its value, as it is shown.
+pub fn shown(state: &GroupState) -> &str {
+    state.entries.get(KEY).unwrap_or(SETTING.default)
+}
+
+/// None: there is no end.
+pub(crate) fn of(state: &GroupState) -> Option<Millis> {
+    millis(shown(state)).map(Millis)
+}
+
+/// The entry's value for what a user has given.
+pub(crate) fn parse(given: &str) -> Result<Option<String>, SettingError> {
+    let (name, value) = (SETTING.name, given.to_owned());
+    let shown = match millis(given) {
+        _ if given.trim() == FOR_EVER => FOR_EVER.to_owned(),
+        Some(0) => "0".to_owned(),
+        Some(time @ ..=LONGEST) => {
+            let (unit, size) = UNITS
+                .into_iter()
+                .find(|(_, size)| time.is_multiple_of(*size))
+                .unwrap_or(("ms", 1));
+            format!("{}{unit}", time / size)
+        }
+        Some(_) => {
+            return Err(SettingError::OutOfRange {
+                name,
+                value,
+                wanted: "0 to 24h, or -1",
+            });
+        }
+        None => {
+            return Err(SettingError::Unreadable {
+                name,
+                value,
+                wanted: "a time such as 10s, or -1",
+            });
+        }
+    };
+    Ok(Some(shown).filter(|shown| shown != SETTING.default))
+}
+
+fn millis(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let size = match unit.trim() {
+        "" => 1,
+        unit => UNITS.iter().find(|(name, _)| *name == unit)?.1,
+    };
+    number.parse::<u64>().ok()?.checked_mul(size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_stored_as_they_are_shown() {
+        for (given, stored) in [
+            ("-1", "-1"),
+            (" 90 s", "90s"),
+            ("120s", "2min"),
+            ("1500", "1500ms"),
+            ("0s", "0"),
+            ("24h", "24h"),
+        ] {
+            assert_eq!(parse(given), Ok(Some(stored.to_owned())));
+            assert_eq!(millis(stored), millis(given));
+        }
+        assert_eq!(parse("10000"), Ok(None));
+        for given in [
+            "",
+            "-2",
+            "-1s",
+            "25h",
+            "1.5s",
+            "s",
+            "1 day",
+            "99999999999999999999h",
+            "é",
+        ] {
+            assert!(parse(given).is_err(), "{given}");
+        }
+    }
+}
