@@ -42,6 +42,7 @@ pub mod message;
 mod outbox;
 mod pacing;
 pub mod packet;
+pub mod port_check;
 mod primary;
 pub mod profile;
 pub mod progress;

@@ -141,6 +141,22 @@ impl Network {
         )
     }
 
+    /// A firewall drops the connections that another node opens to one port of a node, beyond twelve a minute.
+    pub(crate) fn limit_connections(&self, number: usize, port: u16) -> Result<()> {
+        for other in (1..=self.switch.members()).filter(|other| *other != number) {
+            let source = Self::address(other);
+            let limit = "limit rate over 12/minute";
+            let nft = format!("ip saddr {source} tcp dport {port} tcp flags & (syn | ack) == syn {limit}");
+            let limit = format!("-m hashlimit --hashlimit-above 12/minute --hashlimit-name n{other}");
+            self.drop_input(
+                number,
+                &nft,
+                &format!("-s {source} -p tcp --dport {port} --syn {limit}"),
+            )?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn heal(&self) -> Result<()> {
         for number in 1..=self.switch.members() {
             if self.has_nft {

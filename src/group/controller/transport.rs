@@ -127,6 +127,11 @@ impl Peer {
         self.connected && self.link.as_ref().is_some_and(NonblockingConnection::is_idle)
     }
 
+    /// Whether the present request or attempt to connect has had no answer for this long.
+    pub(super) fn has_waited(&self, time: Duration) -> bool {
+        self.link.is_some() && !self.is_idle() && self.since.elapsed() >= time
+    }
+
     /// When the next attempt or timeout is due.
     pub(super) fn deadline(&self) -> Instant {
         match &self.link {

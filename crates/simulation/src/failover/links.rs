@@ -1,6 +1,9 @@
 //! A member's connections to the others. Each carries one request at a time, and its failures are probes of the peer.
 
+use std::collections::BTreeMap;
+
 use pg_ha_failover::packet::{self, Response};
+use pg_ha_failover::port_check::{Connection, OVERDUE, PortCheck, UNANSWERED_AFTER};
 use pg_ha_failover::{Message, Probe};
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{Millis, NodeId};
@@ -35,6 +38,9 @@ pub(super) struct Link {
     state: LinkState,
     /// What the last attempt has shown, and since when all have.
     health: (Option<Probe>, Millis),
+    check: PortCheck,
+    /// When the running probe of the port will count as failed.
+    probe_fails_at: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +88,8 @@ impl Node {
                 to,
                 state: LinkState::Down(now),
                 health: (None, clock),
+                check: PortCheck::default(),
+                probe_fails_at: None,
             };
             let link = self.links.entry(to.node).or_insert_with(new);
             let Some(port) = env.ports.get(&to.node) else {
@@ -136,6 +144,44 @@ impl Node {
             }
             self.round.push_back(Task::Failed(to, probe, link.health.1));
         }
+    }
+
+    /// Probes a member's port if that is due.
+    pub(super) fn probe_port(&mut self, to: NodeId, would_connect: bool, now: u64) {
+        let (true, Some(core), Some(link)) = (self.is_responsive(now), &self.core, self.links.get_mut(&to))
+        else {
+            return;
+        };
+        if link.probe_fails_at.take_if(|at| *at <= now).is_some() {
+            link.check.note(false);
+        }
+        let connection = match (link.state, link.health.0) {
+            (LinkState::Waiting(exchange), _) if now - exchange.sent >= UNANSWERED_AFTER.0 => {
+                Connection::Unanswered
+            }
+            (_, Some(Probe::Silent)) => Connection::Unanswered,
+            (_, Some(probe @ (Probe::Refused | Probe::Starting))) => {
+                Connection::Retrying(probe == Probe::Starting)
+            }
+            (_, Some(Probe::Accepting) | None) => Connection::Working,
+        };
+        if link
+            .check
+            .step(core.view(), to, connection, link.probe_fails_at.is_some())
+        {
+            match would_connect {
+                true => link.check.note(true),
+                false => link.probe_fails_at = Some(now + OVERDUE.0),
+            }
+        }
+    }
+
+    /// The results of its probes.
+    pub(super) fn port_probes(&self) -> BTreeMap<NodeId, bool> {
+        self.links
+            .iter()
+            .filter_map(|(node, link)| Some((*node, link.check.result()?)))
+            .collect()
     }
 
     /// Sends the requests that are due.

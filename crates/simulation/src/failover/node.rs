@@ -12,7 +12,7 @@ use pg_ha_failover::packet::{self, PeerReport, Rejection, Response};
 use pg_ha_failover::rejoin::source::{SourceAdvice, SourceWatch};
 use pg_ha_failover::request::Requests;
 use pg_ha_failover::{Impairment, Order, Probe, Upstream};
-use pg_ha_model::group::{Command, GroupState, MemberId, PrimaryState};
+use pg_ha_model::group::{Command, GroupState, MemberId};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
 use super::breakage::Breakage;
@@ -118,9 +118,9 @@ pub(super) struct Node {
     /// A failure that lasts.
     pub(super) fault: Option<Fault>,
     pub(super) report: Option<Report>,
-    /// What its checks of itself, and its probes of the others' ports, have last found.
+    /// What its checks of itself have last found.
     pub(super) impairment: Option<Impairment>,
-    pub(super) port_probes: BTreeMap<NodeId, bool>,
+
     /// It finds no lost commits in its WAL, whatever that has.
     pub(super) overlooks_lost_commits: bool,
     /// The voter's choice of a source.
@@ -167,7 +167,6 @@ impl Node {
             fault: None,
             report: None,
             impairment: None,
-            port_probes: BTreeMap::new(),
             overlooks_lost_commits: false,
             source: SourceWatch::default(),
             run: 0,
@@ -219,13 +218,6 @@ impl Node {
         if self.proposals.len() < 20 {
             self.proposals.push_back(command);
         }
-    }
-
-    /// The primary according to this node's log, its epoch, and whether it is confirmed.
-    pub(super) fn primary(&self) -> Option<(NodeId, Epoch, bool)> {
-        let state = self.state()?;
-        let confirmed = matches!(state.primary_state, PrimaryState::Confirmed { .. });
-        state.primary().map(|node| (node, state.epoch, confirmed))
     }
 
     /// The group's state, as its rules have seen it.
@@ -471,11 +463,8 @@ impl Node {
         };
         let advice = self.source.advise(core.view(), server.comparable, |_| true);
         // A rejoin without an end is a fault that lasts.
-        if let Role::Rejoining {
-            until: until @ ..u64::MAX,
-            source,
-            ..
-        } = &mut server.role
+        if let Role::Rejoining { until, source, .. } = &mut server.role
+            && *until < u64::MAX
         {
             match advice {
                 SourceAdvice::Primary(node) => *source = node,
@@ -497,7 +486,7 @@ impl Node {
             port_probes: if is_voter {
                 BTreeMap::new()
             } else {
-                self.port_probes.clone()
+                self.port_probes()
             },
         }
     }

@@ -239,7 +239,7 @@ const FAILOVER_LAYERS: &[&str] = &[
     // Observations, and the view that holds them.
     "progress blocked_port announcements impairment event fence candidate view",
     // Questions about the view.
-    "outbox readiness switchover handover lost_state force_promote commits restart pacing slots::rewind rejoin::source",
+    "outbox readiness switchover handover lost_state force_promote commits restart pacing port_check slots::rewind rejoin::source",
     // Tasks.
     "relay replay rejoin::nearby returning takeover stale_data renewal regions heartbeat primary leader",
     "controller",

@@ -12,6 +12,7 @@ use super::primary_loss::LONGER_THAN_A_LEASE;
 use crate::faults::fault_run::FaultRun;
 use crate::faults::{Ballast, Clock, Hang};
 use crate::harness::group;
+use crate::harness::install::run;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -45,6 +46,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         load,
     )
     .weight(2)
+    .full_only(),
+    Scenario::new(
+        "group_calm_firewall",
+        "the members' probes exceed a firewall's limit on new connections, and the group fails over",
+        firewall,
+    )
+    .needs(&[Need::Root])
     .full_only(),
     Scenario::new(
         "group_disk_full",
@@ -127,6 +135,27 @@ fn isolated(stage: &Stage) -> Result<()> {
         }
         network.heal()?;
         wait_state(standby, "streaming")
+    })?;
+    fault_run.end()
+}
+
+fn firewall(stage: &Stage) -> Result<()> {
+    let fault_run = FaultRun::start(stage, group::plan(3).in_namespaces())?;
+    let network = fault_run.cluster.network()?;
+    fault_run.expect_no_failover("a limit on new connections", |primary| {
+        network.limit_connections(primary.number, primary.port)?;
+        let failing = "SELECT count(*) FROM ha.status WHERE state = 'failing'";
+        wait::holds("no port counts as blocked", Duration::from_secs(35), || {
+            primary.expect(failing, "0")
+        })?;
+        // The probes have left room for a stream and a router.
+        for standby in fault_run.others(primary).repeat(2) {
+            let mut client = standby
+                .install
+                .command("pg_isready", standby.namespace.as_deref());
+            run(client.args(["-t", "1", "-d", &primary.dsn()]))?;
+        }
+        network.heal()
     })?;
     fault_run.end()
 }

@@ -1,6 +1,6 @@
 //! How a lasting failure acts on a simulated member, and what the members notice of it.
 
-use pg_ha_failover::{Impairment, Order, Upstream};
+use pg_ha_failover::{Impairment, Order};
 use pg_ha_model::{Lsn, NodeId};
 
 use super::case::Failure;
@@ -11,10 +11,6 @@ use crate::failover::server::Role;
 /// After these times a member's own checks find a stopped process, and a disk or postmaster that does not respond.
 const STOPPED_NOTICED: u64 = 3_000;
 const HANG_NOTICED: u64 = 10_000;
-/// A probe of a blocked port has failed after these times: of a primary, of a standby, and if a stream is awaited.
-const PRIMARY_PROBE_FAILED: u64 = 2_500;
-const STANDBY_PROBE_FAILED: u64 = 5_500;
-const RETRY_FAILED: u64 = 1_000;
 /// A slow disk works for this long in each of its intervals.
 const DISK_WINDOW: u64 = 100;
 
@@ -137,34 +133,21 @@ impl World {
                 || upstream.fails(&[Port, Everything]))
     }
 
-    /// The results of a member's last probes of the others' ports.
-    fn port_probes<'w>(&'w self, from: &'w Node) -> impl Iterator<Item = (NodeId, bool)> + 'w {
-        let targets = self
-            .nodes
-            .values()
-            .filter(|to| to.id != from.id && to.server.is_some());
-        targets.map(|to| {
-            let awaits_stream = from
-                .server
-                .as_ref()
-                .is_some_and(|server| server.upstream == Upstream::Node(to.id) && server.connected.is_none());
-            let delay = match from.primary() {
-                _ if awaits_stream => RETRY_FAILED,
-                Some((primary, ..)) if primary == to.id => PRIMARY_PROBE_FAILED,
-                _ => STANDBY_PROBE_FAILED,
-            };
-            let is_blocked = to.has_failed_for(&[Failure::NewConnections, Failure::Port], delay, self.now);
-            (to.id, !is_blocked && to.up() && self.net.connects(from.id, to.id))
-        })
-    }
-
     /// Lets each member check itself and probe the others' ports.
     pub(super) fn check_members(&mut self) {
-        for id in self.ids() {
-            let Some(node) = self.nodes.get(&id) else { continue };
-            let found = (node.check_itself(self.now), self.port_probes(node).collect());
-            if let Some(node) = self.nodes.get_mut(&id) {
-                (node.impairment, node.port_probes) = found;
+        let now = self.now;
+        let is_open = |node: &Node| node.up() && !node.fails(&[Failure::NewConnections, Failure::Port]);
+        let with_data = self.nodes.values().filter(|node| node.server.is_some());
+        let ports: Vec<(NodeId, bool)> = with_data.map(|node| (node.id, is_open(node))).collect();
+        for node in self.nodes.values_mut() {
+            node.impairment = node.check_itself(now);
+            for (to, is_open) in ports
+                .iter()
+                .copied()
+                .filter(|(to, _)| *to != node.id)
+                .collect::<Vec<_>>()
+            {
+                node.probe_port(to, is_open && self.net.connects(node.id, to), now);
             }
         }
     }
