@@ -62,6 +62,8 @@ pub(super) struct Pending {
     since: Millis,
     proposed_at: Option<Millis>,
     proposals: u32,
+    /// When this member last knew no Raft leader.
+    leaderless_at: Millis,
     /// The requested switchover was seen to begin.
     begun: bool,
     /// It was seen to get past the votes of a switch of regions, if it needs one.
@@ -249,6 +251,7 @@ impl Pending {
             since: now,
             proposed_at: None,
             proposals: 0,
+            leaderless_at: Millis(0),
             begun: false,
             widened: false,
         }
@@ -303,31 +306,15 @@ impl Pending {
                     .map(|()| with_shortfall(reply, situation.view, state.confirmed())),
             );
         }
-        if let Goal::NewEpoch { note, .. } = &self.goal
-            && situation.is_stopping
-        {
-            let Some((_, target)) = switchover else {
-                return Step::Finish(Ok(Reply::Message(format!(
-                    "this server will restart as primary{note}"
-                ))));
-            };
-            let reply =
-                Reply::Message("the switchover has begun; this server will become a standby".to_owned());
-            let successor = || {
-                successors(&situation.view.failover_view()?, None)
-                    .first()
-                    .copied()
-            };
-            return Step::Finish(Ok(with_shortfall(
-                reply,
-                situation.view,
-                target.or_else(successor),
-            )));
-        }
         if let Some((epoch, target)) = switchover
             && let Err(error) = self.watch_switchover(situation, epoch, target)
         {
             return Step::Finish(Err(error));
+        }
+        if situation.is_stopping
+            && let Some(reply) = self.last_reply(situation.view)
+        {
+            return Step::Finish(Ok(reply));
         }
         let is_unproposed_switchover = switchover.is_some() && self.proposed_at.is_none();
         let timeout = if self.begun {
@@ -375,6 +362,25 @@ impl Pending {
         }
     }
 
+    /// The answer to a session that ends with its server, if the request is the reason for that.
+    fn last_reply(&self, view: &MemberView) -> Option<Reply> {
+        if let Goal::NewEpoch { note, .. } = &self.goal
+            && !note.is_empty()
+        {
+            return Some(Reply::Message(format!(
+                "this server will restart as primary{note}"
+            )));
+        }
+        let (_, target) = self
+            .command
+            .as_ref()
+            .and_then(switchover_of)
+            .filter(|_| self.begun)?;
+        let reply = Reply::Message("the switchover has begun; this server will become a standby".to_owned());
+        let successor = || successors(&view.failover_view()?, None).first().copied();
+        Some(with_shortfall(reply, view, target.or_else(successor)))
+    }
+
     /// Notes how far the switchover has come. Fails if the primary has declined it, or could not complete it.
     fn watch_switchover(
         &mut self,
@@ -385,8 +391,13 @@ impl Pending {
         let Situation { now, state, view, .. } = situation;
         self.widened |= state.switchover.is_some();
         self.begun |= self.widened || state.switch_target().is_some();
+        if !situation.has_leader {
+            self.leaderless_at = now;
+        }
+        // A member that is cut off does not see a switchover that has begun.
+        let is_declined = self.proposals >= MAX_PROPOSALS && now.since(self.leaderless_at) > CANCELED_AFTER;
         let is_canceled = self.proposed_at.is_some_and(|at| now.since(at) > CANCELED_AFTER)
-            && (self.begun || self.proposals >= MAX_PROPOSALS)
+            && (self.begun || is_declined)
             && epoch == state.epoch
             && state.switchover.is_none()
             && state.switch_target().is_none();

@@ -159,6 +159,18 @@ fn a_switchover_that_is_never_seen_to_begin_is_given_up() {
 }
 
 #[test]
+fn a_member_that_is_cut_off_does_not_call_a_switchover_canceled() {
+    let mut session = Session::switchover("n3");
+    session.run(2_000);
+    session.has_leader = false;
+    assert_eq!(session.run(10_000), Step::Wait);
+    session.has_leader = true;
+    assert_eq!(session.run(1_000), Step::Wait, "its log may be behind");
+    session.confirm(3);
+    assert!(matches!(session.run(100), Step::Finish(Ok(_))));
+}
+
+#[test]
 fn a_switchover_is_not_proposed_for_a_target_that_is_not_ready() {
     let mut silent = Session::switchover("n3");
     silent.view.peers.remove(&node(3));
@@ -208,8 +220,9 @@ fn a_session_is_answered_before_its_server_stops() {
     let mut session = Session::switchover("n3");
     session.view.me = node(1);
     session.run(100);
-    session.begin(3);
     session.is_stopping = true;
+    assert_eq!(session.run(100), Step::Wait, "it stops for another reason");
+    session.begin(3);
     let reply = Reply::Message("the switchover has begun; this server will become a standby".to_owned());
     assert_eq!(session.run(100), Step::Finish(Ok(reply)));
 }
