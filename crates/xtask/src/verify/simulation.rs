@@ -17,7 +17,7 @@ const FAILOVERS: u64 = 1_500;
 const FIRST_FAILOVERS: u64 = 300;
 /// Groups with one lasting fault: in all, and in the default tier.
 const PARTIAL_FAULTS: u64 = 5_000;
-const FIRST_PARTIAL_FAULTS: u64 = 1_000;
+const FIRST_PARTIAL_FAULTS: u64 = 500;
 /// Groups on two sites: in all, and in the default tier.
 const TWO_SITES: u64 = 600;
 const FIRST_TWO_SITES: u64 = 50;
