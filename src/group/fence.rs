@@ -16,6 +16,8 @@
 //! PostgreSQL's wait trusts a setting and the names that clients give. So the second check also verifies that enough
 //! members have the commit ([`crate::shmem::streams`]), and waits for them if they have not.
 //!
+//! A transaction that only draws from [`sequences`] has no commit record to wait for, and waits for theirs.
+//!
 //! Where [`later_callbacks`] may write, every commit is prepared as if it wrote, and the second check decides.
 #![allow(unsafe_code)]
 
@@ -23,6 +25,7 @@ mod commit_wait;
 mod later_callbacks;
 pub(crate) mod notifications;
 pub(crate) mod reads;
+pub(crate) mod sequences;
 pub(crate) mod writes;
 
 use std::ffi::{c_char, c_int, c_void};
@@ -175,6 +178,7 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
     let may_be_distributed = reads::take_may_be_distributed();
     let has_tried_to_write = writes::take_has_tried();
     let may_notify = notifications::take_may_notify();
+    sequences::on_transaction_event(event);
     match event {
         XACT_EVENT_PRE_COMMIT if may_notify => {
             notifications::before_commit();

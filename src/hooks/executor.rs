@@ -1,11 +1,12 @@
-//! The `ExecutorStart` hook, for features that look at a query before it writes, and the `ExecutorEnd` hook.
+//! The `ExecutorStart` hook, for features that look at a query before it writes, and the `ExecutorRun` and
+//! `ExecutorEnd` hooks.
 
 use std::ffi::c_int;
 use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::group::fence::writes;
+use crate::group::fence::{sequences, writes};
 use crate::group::rejoin::rewind_source;
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
@@ -14,6 +15,7 @@ use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
 use crate::logical::residency::fills;
+use crate::pg::compat::executor::{AfterRun, set_run_hook};
 use crate::pg::error::or_raise;
 use crate::pg::{own_snapshot, scope};
 use crate::router::session;
@@ -37,6 +39,7 @@ pub(crate) fn register() {
         if PREVIOUS_END.set(pg_sys::ExecutorEnd_hook).is_ok() {
             pg_sys::ExecutorEnd_hook = Some(on_executor_end);
         }
+        set_run_hook::<RunHook>();
     }
 }
 
@@ -89,6 +92,26 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     }
 }
 
+struct RunHook;
+
+impl AfterRun for RunHook {
+    #[inline]
+    fn after_run(query: &pg_sys::QueryDesc) {
+        use pg_sys::CommandDest::{DestRemote, DestRemoteExecute};
+        // SAFETY: a query that has run has a receiver.
+        let is_for_client = || [DestRemote, DestRemoteExecute].contains(&unsafe { (*query.dest).mydest });
+        if sequences::may_return_value() && query.operation == pg_sys::CmdType::CMD_SELECT && is_for_client()
+        {
+            after_select();
+        }
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn after_select() {
+    sequences::after_select();
+}
+
 /// Not guarded, for the same reason.
 unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
     let next = PREVIOUS_END
@@ -97,7 +120,12 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
         .flatten()
         .unwrap_or(standard_ExecutorEnd);
     // SAFETY: the hook's own argument, passed on to the previous hook or to the server.
-    unsafe { next(query) };
+    unsafe {
+        if (*query).operation != pg_sys::CmdType::CMD_SELECT {
+            sequences::after_write();
+        }
+        next(query);
+    }
     if fills::is_running() {
         after_fill(query);
     }

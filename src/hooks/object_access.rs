@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::group::fence::notifications;
+use crate::group::fence::{notifications, sequences};
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::catalog::residency_labels;
 use crate::logical::consistency::{admission, redirect};
@@ -99,6 +99,7 @@ unsafe extern "C-unwind" fn on_object_access(
             redirect::function_called(object);
             session::function_called(object);
             notifications::function_called(object);
+            sequences::function_called(object);
             reads::function_called(object);
         }
         _ => {}

@@ -135,6 +135,24 @@ pub(crate) fn position(sequence: pg_sys::Oid) -> Position {
     }
 }
 
+/// Where the WAL record ends that covers the values drawn so far. The sequence is logged, and the caller has locked it.
+pub(crate) fn last_record_end(sequence: pg_sys::Oid) -> u64 {
+    let no_lock = pg_sys::NoLock as pg_sys::LOCKMODE;
+    // SAFETY: a sequence has one page, whose LSN is read while it is pinned and locked. An abort releases both.
+    unsafe {
+        let relation = pg_sys::relation_open(sequence, no_lock);
+        let buffer = pg_sys::ReadBuffer(relation, 0);
+        pg_sys::LockBuffer(
+            buffer,
+            pg_sys::BUFFER_LOCK_SHARE as super::compat::heap::BufferLockMode,
+        );
+        let end = pg_sys::BufferGetLSNAtomic(buffer);
+        pg_sys::UnlockReleaseBuffer(buffer);
+        pg_sys::relation_close(relation, no_lock);
+        end
+    }
+}
+
 /// `setval`, without a check of privileges.
 pub(crate) fn set_position(sequence: pg_sys::Oid, to: Position) {
     as_superuser(|| set(sequence, to.value, to.is_called));

@@ -1,5 +1,7 @@
 //! Fields of the executor's structures.
 
+use std::sync::OnceLock;
+
 use pgrx::pg_sys;
 
 use crate::pg::utility::members;
@@ -117,4 +119,64 @@ pub(crate) unsafe fn equality_strategy(index: pg_sys::Relation, position: usize)
         }
     }
     (method == pg_sys::BTREE_AM_OID).then_some(pg_sys::BTEqualStrategyNumber as u16)
+}
+
+/// What follows each run of the executor.
+pub(crate) trait AfterRun {
+    /// Called without a guard, and only if the query has not failed.
+    fn after_run(query: &pg_sys::QueryDesc);
+}
+
+static PREVIOUS_RUN: OnceLock<pg_sys::ExecutorRun_hook_type> = OnceLock::new();
+
+// Declared here to be called without the guard that pgrx puts around each call.
+unsafe extern "C-unwind" {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    fn standard_ExecutorRun(
+        query: *mut pg_sys::QueryDesc,
+        direction: pg_sys::ScanDirection::Type,
+        count: pg_sys::uint64,
+        is_once: bool,
+    );
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    fn standard_ExecutorRun(
+        query: *mut pg_sys::QueryDesc,
+        direction: pg_sys::ScanDirection::Type,
+        count: pg_sys::uint64,
+    );
+}
+
+/// Sets the `ExecutorRun` hook, whose arguments differ between the versions.
+///
+/// # Safety
+/// In `_PG_init`.
+pub(crate) unsafe fn set_run_hook<Hook: AfterRun>() {
+    // SAFETY: the process has one thread, and the hook is a function of a library that is never unloaded.
+    unsafe {
+        if PREVIOUS_RUN.set(pg_sys::ExecutorRun_hook).is_ok() {
+            pg_sys::ExecutorRun_hook = Some(on_run::<Hook>);
+        }
+    }
+}
+
+/// Not guarded: an ERROR of the query jumps over this frame, which has nothing to drop.
+unsafe extern "C-unwind" fn on_run<Hook: AfterRun>(
+    query: *mut pg_sys::QueryDesc,
+    direction: pg_sys::ScanDirection::Type,
+    count: u64,
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))] is_once: bool,
+) {
+    let next = PREVIOUS_RUN
+        .get()
+        .copied()
+        .flatten()
+        .unwrap_or(standard_ExecutorRun);
+    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server. The query outlives its run.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+        next(query, direction, count, is_once);
+        #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+        next(query, direction, count);
+        Hook::after_run(&*query);
+    }
 }

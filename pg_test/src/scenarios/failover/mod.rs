@@ -28,6 +28,7 @@ pub(crate) mod requests;
 pub(crate) mod restart;
 pub(crate) mod rewind_size;
 pub(crate) mod rolling_restart;
+pub(crate) mod sequences;
 pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod sites;
@@ -56,6 +57,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     failing_primary::SCENARIOS,
     frozen_store::SCENARIOS,
     fence::SCENARIOS,
+    sequences::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,
     drain::SCENARIOS,
