@@ -2,6 +2,7 @@
 
 use pg_ha_model::{NodeId, slot_name};
 
+use crate::group::consumers;
 use crate::group::wal_space::{self, Outlook};
 use crate::node::catalog::Node;
 use crate::node::lost_slot;
@@ -37,8 +38,17 @@ pub(super) fn checks() -> Vec<Check> {
         .filter(is_elsewhere)
         .map(|slot| slot.name.clone())
         .collect();
-    slots.retain(|slot| slot.plugin == "pg_ha" && !slot.valid && !elsewhere.contains(&slot.name));
-    let lost = slots.iter().map(|slot| {
+    slots.retain(|slot| !elsewhere.contains(&slot.name));
+    let (own, foreign): (Vec<_>, Vec<_>) = slots.iter().partition(|slot| slot.plugin == "pg_ha");
+    let refused = foreign.into_iter().filter_map(|slot| {
+        let wanted = "a consumer that has not read beyond the fork";
+        Some(Check::failed(
+            name(&slot.name),
+            wanted,
+            &consumers::refusal(slot)?,
+        ))
+    });
+    let lost = own.into_iter().filter(|slot| !slot.valid).map(|slot| {
         let found = "lost the WAL that its subscriber needs";
         Check::new(
             name(&slot.name),
@@ -64,7 +74,7 @@ pub(super) fn checks() -> Vec<Check> {
              or make more room. If the subscriber is gone for good, remove it with ha.node_part().",
         )
     });
-    lost.chain(others).collect()
+    refused.chain(lost).chain(others).collect()
 }
 
 /// What a slot retains and how long that can go on, if it is behind.

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup_launcher;
 pub(crate) mod clients;
+pub(crate) mod consumers;
 pub(crate) mod controller;
 pub(crate) mod databases;
 pub(crate) mod entries;

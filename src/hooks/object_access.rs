@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
+use crate::group::consumers;
 use crate::group::fence::{notifications, sequences};
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::catalog::residency_labels;
@@ -100,6 +101,7 @@ unsafe extern "C-unwind" fn on_object_access(
             session::function_called(object);
             notifications::function_called(object);
             sequences::function_called(object);
+            consumers::function_called(object);
             reads::function_called(object);
         }
         _ => {}

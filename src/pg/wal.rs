@@ -10,6 +10,7 @@ use std::sync::atomic::fence;
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::wal::history_name;
 use pg_ha_model::{Lsn, Timeline};
+use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::pg_sys;
 
 use super::error::{Report, SqlResult};
@@ -46,6 +47,16 @@ pub(crate) fn end() -> WalEnd {
             }
         }
     }
+}
+
+/// The timelines of the WAL up to [`end`].
+pub(crate) fn history() -> TimelineHistory {
+    let timeline = end().timeline;
+    let file = server::data_directory()
+        .join("pg_wal")
+        .join(history_name(timeline));
+    // A server on its first timeline has none.
+    TimelineHistory::from_history_file(timeline, &super::encoding::read_file(file).unwrap_or_default())
 }
 
 /// Whether a standby has reached the end of its local WAL. After a start it replays that WAL first, and until then the

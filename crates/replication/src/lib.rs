@@ -8,6 +8,7 @@ pub mod apply;
 pub mod compare;
 pub mod conflict;
 pub mod consistency;
+pub mod consumer;
 pub mod ddl;
 pub mod dump_script;
 pub mod interleave;

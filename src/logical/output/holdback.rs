@@ -18,6 +18,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{compression, cork};
+use crate::group::consumers;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
 use crate::pg::{latch, now, server};
@@ -53,6 +54,8 @@ const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 
 /// The message of the frontend protocol that carries those of replication.
 const COPY_DATA: c_char = b'd' as c_char;
+/// The one with which a stream begins.
+const COPY_BOTH_RESPONSE: c_char = b'W' as c_char;
 /// Header of a message of the replication protocol: its kind and a position.
 const HEADER: usize = 9;
 const DATA: u8 = b'w';
@@ -82,6 +85,7 @@ unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c
             METHODS = OWN_METHODS.get_or_init(|| CommMethods {
                 flush_if_writable,
                 is_send_pending,
+                put_message,
                 put_message_noblock,
                 ..*below
             });
@@ -119,6 +123,17 @@ pub(super) fn flush_corked() {
         // SAFETY: between two messages.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| flush_if_writable()) };
     }
+}
+
+/// As [`flush_if_writable`]. No hook runs when a stream begins, but the client has not been answered yet here.
+unsafe extern "C-unwind" fn put_message(kind: c_char, content: *const c_char, length: usize) -> c_int {
+    if kind == COPY_BOTH_RESPONSE {
+        consumers::before_stream();
+    }
+    // SAFETY: the server's own function, with the caller's message.
+    SERVERS_METHODS.get().map_or(0, |methods| unsafe {
+        (methods.put_message)(kind, content, length)
+    })
 }
 
 #[pg_guard]

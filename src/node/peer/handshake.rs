@@ -8,9 +8,7 @@
 
 use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
-use pg_ha_model::wal::history_name;
 use pg_ha_model::{Epoch, uid};
-use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -62,12 +60,6 @@ pub(crate) struct WriterStatus {
 impl WriterStatus {
     /// The status of this server.
     pub(crate) fn here() -> WriterStatus {
-        let timeline = wal::end().timeline;
-        let file = server::data_directory()
-            .join("pg_wal")
-            .join(history_name(timeline));
-        // A server on its first timeline has none.
-        let history = crate::pg::encoding::read_file(file).unwrap_or_default();
         let open = |area: &layout::Area| fence::closed(&area.fence).is_none();
         let area = shmem::area();
         let (generation, epoch) = area.map_or((0, 0), |area| {
@@ -77,7 +69,7 @@ impl WriterStatus {
             accepts_writes: !server::in_recovery() && area.is_some_and(open),
             generation,
             epoch,
-            lineage: TimelineHistory::from_history_file(timeline, &history).to_string(),
+            lineage: wal::history().to_string(),
         }
     }
 

@@ -37,6 +37,11 @@ impl TimelineHistory {
         self.current
     }
 
+    /// The earlier timelines, each with the LSN at which it ends.
+    pub fn past(&self) -> &[(Timeline, Lsn)] {
+        &self.past
+    }
+
     /// The LSN up to which both have the same WAL; None if the histories are identical.
     pub fn fork(&self, other: &TimelineHistory) -> Option<Lsn> {
         let mut ours = self.steps();

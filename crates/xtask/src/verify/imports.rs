@@ -50,7 +50,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             &[CATALOG, LINK, WAIT, DORMANCY, "logical::ddl", "group::fence"],
         ],
     ),
-    ("logical::output", &[BASE, &[CATALOG]]),
+    ("logical::output", &[BASE, &[CATALOG, "group::consumers"]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (
         APPLY,

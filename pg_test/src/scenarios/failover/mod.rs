@@ -1,5 +1,6 @@
 //! Failover: groups of a primary and its physical standbys.
 
+pub(crate) mod consumers;
 pub(crate) mod copies;
 pub(crate) mod delayed_standby;
 pub(crate) mod drain;
@@ -49,6 +50,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     no_false_failover::SCENARIOS,
     single_member::SCENARIOS,
     slot_sync::SCENARIOS,
+    consumers::SCENARIOS,
+    reports::SCENARIOS,
     regions::SCENARIOS,
     sites::relays::SCENARIOS,
     sites::switch::SCENARIOS,
