@@ -3,6 +3,7 @@
 
 pub(crate) mod files;
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString};
 use std::sync::atomic::Ordering::Acquire;
 use std::sync::atomic::fence;
@@ -234,10 +235,31 @@ pub(crate) fn terminate_receiver() {
     }
 }
 
-/// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long.
-pub(crate) fn cancel_reads() {
-    if bgworker::catch(compat::wal::signal_snapshot_conflict).is_err() {
-        release_after_error();
+/// Cancels what sessions read on a standby, as the server does when a read has kept replay waiting for too long. The
+/// `spared` processes follow only if several calls have not let replay advance, since they may be what it waits for.
+pub(crate) fn cancel_reads(spared: &[i32]) {
+    const SPARING_CALLS: u32 = 4;
+    thread_local! {
+        static CALLS: Cell<(Lsn, u32)> = const { Cell::new((Lsn(0), 0)) };
+    }
+    let (position, (last, calls)) = (replayed(), CALLS.get());
+    let calls = if last == position {
+        calls.saturating_add(1)
+    } else {
+        1
+    };
+    CALLS.set((position, calls));
+    // SAFETY: the array begins with the entries of sessions and workers, and lives as long as the server. Each field that
+    // is read is one word.
+    unsafe {
+        for index in 0..pg_sys::MaxBackends as usize {
+            let process = (*pg_sys::ProcGlobal).allProcs.add(index);
+            let pid = (&raw const (*process).pid).read_volatile();
+            let has_database = (&raw const (*process).databaseId).read_volatile() != pg_sys::InvalidOid;
+            if pid > 0 && has_database && (calls > SPARING_CALLS || !spared.contains(&pid)) {
+                compat::wal::signal_snapshot_conflict(process, pid);
+            }
+        }
     }
 }
 

@@ -137,6 +137,13 @@ pub(crate) fn is_awaited(taken: Taken) -> bool {
         })
 }
 
+/// The process ids of the sessions that wait for an answer.
+pub(crate) fn waiting_sessions() -> Vec<i32> {
+    let mailboxes = super::area().into_iter().flat_map(|area| &area.mailboxes);
+    let waiting = mailboxes.filter(|mailbox| matches!(mailbox.state.load(Acquire), SENT | TAKEN | ANSWERED));
+    waiting.map(|mailbox| mailbox.pid.load(Relaxed)).collect()
+}
+
 /// The process id of the session that sent the message.
 pub(crate) fn sender(taken: Taken) -> Option<i32> {
     Some(super::area()?.mailboxes.get(taken.0)?.pid.load(Relaxed))

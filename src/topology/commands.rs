@@ -9,6 +9,7 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::Value;
 
+use crate::group::membership;
 use crate::node::recover_identity;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server};
@@ -36,6 +37,19 @@ pub(crate) fn control(message: &[u8]) -> SqlResult<Vec<u8>> {
     mailbox::call(&content, LOCAL_TIMEOUT).map_err(request::no_response)
 }
 
+/// Refuses a planned change of primary on a member of a stale generation, which could never complete it.
+fn reject_if_stale() -> SqlResult<()> {
+    let Some(why) = membership::load()?.and_then(|own| own.left_behind) else {
+        return Ok(());
+    };
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot change the primary from this member",
+    )
+    .detail(crate::pg::error::sentence(&why))
+    .hint("Connect to the new primary. See ha.doctor() here for how to take this member back."))
+}
+
 /// Makes a standby the primary.
 pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<String> {
     let node_name = match node_name {
@@ -51,6 +65,9 @@ pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<Strin
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };
+    if !force {
+        reject_if_stale()?;
+    }
     session::exempt_from_drain();
     text(request::call_controller(
         &Request::Promote { node_name, force },
@@ -66,6 +83,7 @@ pub(crate) fn explain_promotion() -> SqlResult<Vec<(String, String)>> {
 
 /// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+    reject_if_stale()?;
     session::exempt_from_drain();
     text(request::call_controller(
         &Request::Switchover {

@@ -37,7 +37,7 @@ impl BlockedReplay {
             return;
         };
         log!("pg_ha controller: canceling queries that delay {what}");
-        wal::cancel_reads();
+        wal::cancel_reads(&crate::shmem::mailbox::waiting_sessions());
         self.0 = None;
     }
 }

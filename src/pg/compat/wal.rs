@@ -23,19 +23,26 @@ pub(crate) fn receiver_connects() -> bool {
     return unsafe { pg_sys::WalRcvGetState() } == pg_sys::WalRcvState::WALRCV_CONNECTING;
 }
 
-/// Tells the sessions of all databases that their snapshots conflict with recovery. An idle backend ignores it.
-pub(crate) fn signal_snapshot_conflict() {
-    // SAFETY: it signals them under a lock that no process holds for long.
+/// Tells a backend that its snapshot conflicts with recovery. An idle backend ignores it.
+///
+/// # Safety
+/// `process` is an entry of the array of processes.
+pub(crate) unsafe fn signal_snapshot_conflict(process: *mut pg_sys::PGPROC, pid: i32) {
+    // SAFETY: both functions do nothing if the process has exited. With -1, the server looks for its number.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
-        pg_sys::CancelDBBackends(
-            pg_sys::InvalidOid,
-            pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT,
-            true,
-        );
+        {
+            let _ = process;
+            pg_sys::SendProcSignal(
+                pid,
+                pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT,
+                -1,
+            );
+        }
         #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
-        pg_sys::SignalRecoveryConflictWithDatabase(
-            pg_sys::InvalidOid,
+        pg_sys::SignalRecoveryConflict(
+            process,
+            pid,
             pg_sys::RecoveryConflictReason::RECOVERY_CONFLICT_SNAPSHOT,
         );
     }

@@ -22,3 +22,4 @@ pub(crate) mod sites;
 pub(crate) mod status;
 pub(crate) mod superuser;
 pub(crate) mod target;
+pub(crate) mod watch;

@@ -12,7 +12,7 @@ use crate::host::{machine, password};
 use crate::terminal::error::{Cause, Error, Result};
 
 /// How long polling goes on while no member answers.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The user's login, for use on any member. Unlike a connection, it can go to another thread.
@@ -183,7 +183,7 @@ impl Session {
             .collect()
     }
 
-    /// A session with the first member of `group` that answers, unless this one is in it.
+    /// A session with a member of `group`, unless this one is in it.
     pub(crate) fn into_group(self, group: &str) -> Result<Session> {
         match self.group == group {
             true => Ok(self),
@@ -191,20 +191,23 @@ impl Session {
         }
     }
 
-    /// A new session with the first member of `group` that answers.
+    /// A new session with the first member of `group` that reaches a working primary, or else with the first that answers.
     pub(crate) fn move_to_group(&self, group: &str) -> Result<Session> {
-        let mut failure = Error::new(format!("group \"{group}\" has no member"));
+        let sql = "SELECT FROM ha.status WHERE group_name = $1 AND role = 'primary' AND state = 'running'";
+        let mut fallback = Err(Error::new(format!("group \"{group}\" has no member")));
         for node in self
             .nodes
             .iter()
             .filter(|node| node.group == group && !node.is_witness)
         {
             match self.move_to(node) {
-                Ok(session) => return Ok(session),
-                Err(error) => failure = error,
+                Ok(session) if session.connection.exists(sql, &[&group]).unwrap_or(false) => {
+                    return Ok(session);
+                }
+                other => fallback = fallback.or(other),
             }
         }
-        Err(failure)
+        fallback
     }
 
     /// A session with the group that the user has named; without a name, this one.
@@ -263,6 +266,7 @@ impl Session {
                         std::thread::sleep(POLL_INTERVAL);
                     }
                 }
+                Err(error) if error.is_interruption() => std::thread::sleep(POLL_INTERVAL),
                 Err(error) => return Err(error),
             }
         }
@@ -282,7 +286,7 @@ impl Session {
             .nodes
             .iter()
             .filter(|node| node.group == self.group && !node.is_witness);
-        self.connection = Connection::open(&self.login.parameters).or_else(|error| {
+        self.connection = self.login.open(&self.login.parameters).or_else(|error| {
             members
                 .find_map(|node| self.login.connect(node).ok())
                 .ok_or(error)

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::session::Session;
 use super::sites::{self, GroupView, MemberStatus};
+use super::watch;
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
@@ -85,7 +86,7 @@ impl SiteChange {
     pub(super) fn await_votes(&self, session: &mut Session) -> Result<()> {
         output::step(&format!("- wait until region \"{}\" votes alone", self.region));
         let began = Instant::now();
-        let unsettled = session.poll(|connection| {
+        let unsettled = watch::poll(session, |connection| {
             let unsettled = self.unsettled(&GroupView::read(connection)?);
             Ok((unsettled.is_empty() || began.elapsed() > VOTES_TIMEOUT).then_some(unsettled))
         })?;

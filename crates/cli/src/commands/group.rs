@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cluster::operations::Change;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, SiteMode};
-use crate::cluster::{operations, shard_addresses};
+use crate::cluster::{operations, shard_addresses, watch};
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
@@ -55,10 +56,13 @@ pub(crate) fn make_primary(
     };
     // The group refuses a second change while that of a killed command is under way.
     let began = Instant::now();
-    observer.poll(|connection| match connection.exists(sql, &[&name])? {
-        false if began.elapsed() > HANDOVER_TIMEOUT => Err(error.clone()),
-        is_primary => Ok(is_primary.then_some(())),
+    let is_primary = watch::poll(&mut observer, |connection| {
+        let is_primary = connection.exists(sql, &[&name])?;
+        Ok((is_primary || began.elapsed() > HANDOVER_TIMEOUT).then_some(is_primary))
     })?;
+    if !is_primary {
+        return Err(error);
+    }
     say!("Node \"{name}\" is the primary.");
     observer.await_own_server();
     shard_addresses::await_stored(&mut observer)
@@ -66,7 +70,8 @@ pub(crate) fn make_primary(
 
 pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bool) -> Result<()> {
     if !force {
-        return operations::change_primary(session.into_group_of(node)?, "SELECT ha.promote($1)", node);
+        let name = node.unwrap_or(&session.name).to_owned();
+        return operations::change_primary(session.into_group_of(node)?, Change::Promotion, Some(&name));
     }
     let session = match node {
         Some(name) if name != session.name => session.move_to(session.node(name)?)?,
@@ -90,7 +95,7 @@ pub(crate) fn promote(session: Session, node: Option<&str>, force: bool, yes: bo
     };
     output::confirm(&consequence, yes)?;
     let name = session.name.clone();
-    operations::change_primary(session, "SELECT ha.promote($1, force => true)", Some(&name))
+    operations::change_primary(session, Change::ForcedPromotion, Some(&name))
 }
 
 pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {

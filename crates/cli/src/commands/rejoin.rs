@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
+use crate::cluster::{operations, watch};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -38,10 +39,17 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
             yes,
         )?;
     }
-    let answer = session
-        .connection
-        .cancelable(|connection| connection.value("SELECT ha.rejoin($1)", &[&name]))?;
-    output::step(&answer.unwrap_or_default());
+    match operations::request(&session.connection, "SELECT ha.rejoin($1)", Some(&name)) {
+        Ok(answer) => output::step(&answer),
+        // Its server stops for the rewind.
+        Err(error) if error.is_interruption() => {}
+        Err(error) if error.is_unanswered() => {
+            return Err(error.hint(format!(
+                "Node \"{name}\" may still rejoin, as soon as it reaches the primary. \"pg_ha status\" shows its state."
+            )));
+        }
+        Err(error) => return Err(error),
+    }
     await_member(&mut session, &name)?;
     say!("Node \"{name}\" is a working member.");
     Ok(())
@@ -63,11 +71,14 @@ fn lost_commits(connection: &Connection) -> Result<u64> {
 fn await_member(session: &mut Session, name: &str) -> Result<()> {
     let mut progress = Progress::new("waiting");
     let (began, mut rebuilt_at) = (Instant::now(), Instant::now());
-    session.poll(|connection| {
+    watch::poll(session, |connection| {
         let group = GroupView::read(connection)?;
         let member = group.member(name).cloned().unwrap_or_default();
         match member.state.as_str() {
-            _ if works(&member) => return Ok(Some(())),
+            // Members that were left behind may stream from each other.
+            _ if works(&member) && group.primary().is_some_and(MemberStatus::takes_writes) => {
+                return Ok(Some(()));
+            }
             "rewinding" | "cloning" | "starting" | "catching up" => rebuilt_at = Instant::now(),
             _ => {}
         }

@@ -43,6 +43,17 @@ impl Error {
         self.of_server.as_ref().map_or("", |fields| &fields[0])
     }
 
+    /// Whether the statement was cut short: its connection ended, or a standby canceled it in order to replay WAL. What it
+    /// has asked of the group may go on.
+    pub(crate) fn is_interruption(&self) -> bool {
+        self.cause == Cause::ConnectionLost || self.sqlstate() == "40001"
+    }
+
+    /// Whether the controller or the group has not answered. They may have got the request all the same.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        matches!(self.sqlstate(), "57014" | "57P03")
+    }
+
     pub(crate) fn context(&self) -> &str {
         self.of_server.as_ref().map_or("", |fields| &fields[1])
     }

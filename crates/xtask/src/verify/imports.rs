@@ -172,6 +172,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "node",
             "shard_directory",
             "session",
+            "watch",
             "local_login",
             "citus",
             "roles",

@@ -25,6 +25,7 @@ pub(crate) mod primary_loss;
 pub(crate) mod rebuild;
 pub(crate) mod region_preference;
 pub(crate) mod regions;
+pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod restart;
 pub(crate) mod rewind_size;
