@@ -1,6 +1,8 @@
 //! Lost commits: the commits in this server's WAL that a later generation lacks. A member lists them when it returns after
 //! a forced promotion, in the file `lost-commits` of the state directory. The list outlasts the rewind.
 
+pub(super) mod locks;
+
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::path::PathBuf;

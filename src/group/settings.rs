@@ -219,7 +219,12 @@ pub(crate) fn register() {
         report.log();
     }
     apply();
-    config::on_reload(apply);
+    config::on_reload(|| {
+        apply();
+        if server::is_startup_process() {
+            super::lost_commits::locks::release_if_requested();
+        }
+    });
 }
 
 /// Refuses to start on the state directory of a member that is running. A copy of the member on the same machine

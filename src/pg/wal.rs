@@ -263,6 +263,17 @@ pub(crate) fn cancel_reads(spared: &[i32]) {
     }
 }
 
+/// In the startup process: releases the locks that it holds for the primary's open and prepared transactions.
+pub(crate) fn release_replayed_locks() {
+    // SAFETY: its list of those locks exists in hot standby. It reads its configuration only between two records, and the
+    // server makes the same call there when recovery ends.
+    unsafe {
+        if server::is_startup_process() && pg_sys::standbyState != pg_sys::HotStandbyState::STANDBY_DISABLED {
+            pg_sys::StandbyReleaseAllLocks();
+        }
+    }
+}
+
 /// The last checkpoint, or restartpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {

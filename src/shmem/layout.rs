@@ -59,6 +59,8 @@ pub(crate) struct Area {
     pub(crate) wal_rate: AtomicU64,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
     pub(crate) startup_detached: AtomicU32,
+    /// The end of a stale member's WAL, at which its startup process is to release its locks. Written by the controller.
+    pub(crate) unlocked_wal_end: AtomicU64,
     /// Whether the postmaster notifies a service manager of its state, see [`crate::group::restart::systemd`].
     pub(crate) service_manager: AtomicU32,
 }

@@ -39,6 +39,7 @@ impl Listing {
             self.listed = None;
             return None;
         };
+        lost_commits::locks::request_release();
         let wal = local.core.divergence()?;
         let is_current = |summary: &Summary| summary.wal == wal;
         let is_due = self.running.is_none()

@@ -12,6 +12,8 @@ use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql};
 use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::failover::consumers::Subscriber;
+use crate::scenarios::failover::reports;
 use crate::workload::client::Writer;
 
 const ROOT: &[Need] = &[Need::Root];
@@ -49,6 +51,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "sites_lost_commits_guide",
         "the guide to lost commits does not get their rows back",
         guide,
+    )
+    .needs(ROOT)
+    .full_only(),
+    Scenario::new(
+        "sites_standby_returns",
+        "a subscriber continues beyond the fork, or a migration's lock hides the lost rows on the standby that returns",
+        standby_returns,
     )
     .needs(ROOT)
     .full_only(),
@@ -387,6 +396,46 @@ fn two_operators(stage: &Stage) -> Result<()> {
     expect_no_clone(&sites)
 }
 
+fn standby_returns(stage: &Stage) -> Result<()> {
+    let sites = Sites::start_with(stage, layout(2, 1), |plan| {
+        plan.with("max_prepared_transactions", "2")
+    })?;
+    let (old, keeper, new) = (sites.node("e1")?, sites.node("e2")?, sites.node("w1")?);
+    old.exec("CREATE TABLE prepared (id integer)")?;
+    let subscriber = Subscriber::start(stage, old, 2)?;
+    wait_replayed(old, &[new])?;
+    sites.cut();
+    old.exec("INSERT INTO acknowledged VALUES (-1); INSERT INTO prepared VALUES (-2)")?;
+    // It is held back until the west has been silent for 10 s.
+    subscriber.receive_lost_commit(old)?;
+    let mut migration = old.session()?;
+    migration.exec("BEGIN; ALTER TABLE acknowledged ADD COLUMN note float DEFAULT random()")?;
+    old.exec("BEGIN; TRUNCATE prepared; PREPARE TRANSACTION 'migration'")?;
+    wait_replayed(old, &[keeper])?;
+    sites.kill(EAST)?;
+    new.eventually(OBSTACLES, "none")?;
+    reports::succeeds(new, "promote --force --yes", "Node \"w1\" is the primary.")?;
+    for id in 1..=10 {
+        new.exec(&format!("INSERT INTO published VALUES ({id})"))?;
+    }
+    let fork = subscriber.expect_refusal(new)?;
+    subscriber.cure(new, &fork)?;
+
+    sites.heal();
+    keeper.start()?;
+    let lost = "SET lock_timeout = '1s';
+                SELECT id FROM (SELECT xmin, id FROM acknowledged UNION ALL SELECT xmin, id FROM prepared) r (writer, id)
+                 WHERE writer IN (SELECT xid FROM ha.lost_commits) ORDER BY id";
+    keeper.eventually(lost, "-2\n-1")?;
+    // A restart replays the locks. The new primary need not be reachable then.
+    sites.cut();
+    keeper.restart()?;
+    keeper.eventually(lost, "-2\n-1")?;
+    sites.heal();
+    reports::succeeds(new, "rejoin e2 --yes", "Node \"e2\" is a working member.")?;
+    keeper.eventually("SELECT count(*) FROM acknowledged", "0")
+}
+
 fn without_regions(stage: &Stage) -> Result<()> {
     let cluster = group::start(stage, group::plan(2))?;
     let (old, new) = (cluster.node(1)?, cluster.node(2)?);
@@ -478,14 +527,28 @@ fn cells(output: &str) -> Vec<String> {
 
 fn guide(stage: &Stage) -> Result<()> {
     const GUIDE: &str = include_str!("../../../../../docs/guides/lost-commits.md");
-    let sites = Sites::start_with(stage, layout(1, 1), |plan| plan.with("autovacuum", "off"))?;
+    // As `pg_ha init --failover-only` leaves it, since the guide must not need commit timestamps.
+    let sites = Sites::start_with(stage, layout(1, 1), |plan| {
+        plan.with("autovacuum", "off")
+            .with("ha.failover_only", "on")
+            .with("wal_level", "replica")
+            .with("track_commit_timestamp", "off")
+    })?;
     let (old, new) = (sites.node("e1")?, sites.node("w1")?);
     old.exec(
         "CREATE TABLE orders (id integer PRIMARY KEY, item text, status text DEFAULT 'new');
          INSERT INTO orders VALUES (1, 'tea'), (2, 'coffee'), (3, 'cocoa')",
     )?;
+    old.exec("CREATE DATABASE blog")?;
+    old.on("blog")
+        .exec("CREATE TABLE posts (title text); INSERT INTO posts VALUES ('Welcome')")?;
+    old.exec("CREATE DATABASE extended")?;
+    old.on("extended").exec("CREATE EXTENSION pg_ha")?;
     wait_replayed(old, &[new])?;
     sites.cut();
+    old.on("blog")
+        .exec("INSERT INTO posts VALUES ('Opening hours')")?;
+    old.exec("BEGIN; INSERT INTO orders VALUES (8, 'rum'); ROLLBACK")?;
     old.exec("UPDATE orders SET status = 'paid' WHERE id = 1")?;
     old.exec("DELETE FROM orders WHERE id = 2")?;
     old.exec("INSERT INTO orders VALUES (4, 'milk')")?;
@@ -493,6 +556,7 @@ fn guide(stage: &Stage) -> Result<()> {
     sites.kill(EAST)?;
     force(new)?;
     new.exec("INSERT INTO orders VALUES (4, 'honey')")?;
+    new.exec("INSERT INTO orders VALUES (10, 'jam')")?;
     // The only voter of its site needs no lease, and must wait for the other site all the same.
     sites.restart(EAST)?;
     wait::holds(
@@ -509,6 +573,9 @@ fn guide(stage: &Stage) -> Result<()> {
         "SELECT count(*) FROM ha.status WHERE last_error LIKE '%keeps%'",
         "1",
     )?;
+
+    let count = "SELECT count(*) FROM ha.lost_commits";
+    old.on("extended").expect(count, &old.text(count)?)?;
 
     let mut blocks = GUIDE.split("```").skip(1).step_by(2).peekable();
     while let Some(block) = blocks.next() {
@@ -547,7 +614,7 @@ fn guide(stage: &Stage) -> Result<()> {
     sites.wait_steady()?;
     old.eventually(
         "SELECT string_agg(item || ' ' || status, ', ' ORDER BY id) FROM orders",
-        "tea paid, coffee new, cocoa new, honey new, sugar new, lemons new, milk new",
+        "tea paid, coffee new, cocoa new, honey new, sugar new, lemons new, milk new, jam new",
     )?;
     expect_no_clone(&sites)
 }
