@@ -77,7 +77,7 @@ impl Switch {
             "-n",
             &self.name,
             "addr",
-            "add",
+            "replace",
             &format!("{address}/24"),
             "dev",
             "br0",

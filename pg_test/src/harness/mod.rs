@@ -19,5 +19,6 @@ pub(crate) mod region;
 pub(crate) mod sql;
 pub(crate) mod template;
 pub(crate) mod wait;
+pub(crate) mod wire;
 
 pub(crate) use testkit::{cleanup, process};

@@ -47,6 +47,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     sites::takeover::SCENARIOS,
     interrupted::SCENARIOS,
     partial::SCENARIOS,
+    partial::list_append::SCENARIOS,
     least_privilege::SCENARIOS,
     no_false_failover::SCENARIOS,
     single_member::SCENARIOS,

@@ -20,18 +20,17 @@ mod sharing;
 mod unconfirmed;
 mod upgrade;
 mod wagtail;
-mod wire;
 
 use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 
-use self::wire::Wire;
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::wire::{self, Wire};
 use crate::runner::scenario::{Scenario, Stage};
 
 /// In starting order: list long families first.

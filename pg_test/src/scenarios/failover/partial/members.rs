@@ -27,8 +27,13 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn start(stage: &Stage, combination: Combination) -> Result<Self> {
+        Self::start_beside(stage, combination, 0)
+    }
+
+    /// Also makes room in the network for so many servers outside the group, which are not started.
+    pub(super) fn start_beside(stage: &Stage, combination: Combination, outsiders: usize) -> Result<Self> {
         let points = Points::new(stage, "n2")?;
-        let cluster = group::bootstrap(stage, points.attach(plan(combination)?, 2))?;
+        let cluster = group::bootstrap(stage, points.attach(plan(combination, outsiders)?, 2))?;
         let members = Self {
             cluster,
             combination,
@@ -120,12 +125,10 @@ impl Members {
                 Policy::Sync => 1,
                 Policy::Quorum | Policy::Strict => self.voters_with_data().count() - 1,
             };
-            Ok(
-                match working == self.cluster.nodes.len() && synchronous >= wanted {
-                    true => Probe::Ready(primary),
-                    false => Probe::NotYet(seen),
-                },
-            )
+            Ok(match working == size(self.combination) && synchronous >= wanted {
+                true => Probe::Ready(primary),
+                false => Probe::NotYet(seen),
+            })
         })
     }
 
@@ -150,7 +153,12 @@ impl Members {
     }
 
     pub(super) fn with_data(&self) -> impl Iterator<Item = &Node> {
-        self.cluster.nodes.iter().filter(|node| self.has_data(node))
+        let members = self.cluster.nodes.iter().take(size(self.combination));
+        members.filter(|node| self.has_data(node))
+    }
+
+    pub(super) fn outsiders(&self) -> impl Iterator<Item = &Node> {
+        self.cluster.nodes.iter().skip(size(self.combination))
     }
 
     fn voters_with_data(&self) -> impl Iterator<Item = &Node> {
@@ -189,8 +197,12 @@ fn number(combination: Combination, place: Place) -> Result<usize> {
     found.with_context(|| format!("no single member is at {place:?}"))
 }
 
-fn plan(combination: Combination) -> Result<Plan> {
-    let count = 3 + combination.layout.learners().len();
+fn size(combination: Combination) -> usize {
+    3 + combination.layout.learners().len()
+}
+
+fn plan(combination: Combination, outsiders: usize) -> Result<Plan> {
+    let count = size(combination) + outsiders;
     let mut plan = group::plan(count)
         .in_namespaces()
         .with("ha.router", "transaction");

@@ -8,6 +8,7 @@ mod clients;
 mod combination;
 mod expectation;
 mod fault;
+pub(super) mod list_append;
 mod members;
 mod observer;
 mod operation;

@@ -1,29 +1,30 @@
 //! A client of the wire protocol, for the message sequences that drivers hide. It logs in without a password.
 
 use std::io::{BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
 use crate::harness::wait::TIMEOUT;
 
-pub(super) const SYNC: &[u8] = b"S\0\0\0\x04";
+pub(crate) const SYNC: &[u8] = b"S\0\0\0\x04";
 
-pub(super) fn message(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn message(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), &body].concat()
 }
 
-pub(super) fn query(sql: &str) -> Vec<u8> {
+pub(crate) fn query(sql: &str) -> Vec<u8> {
     message(b'Q', &[sql.as_bytes(), b"\0"])
 }
 
-pub(super) fn parse(name: &str, sql: &str) -> Vec<u8> {
+pub(crate) fn parse(name: &str, sql: &str) -> Vec<u8> {
     message(b'P', &[name.as_bytes(), b"\0", sql.as_bytes(), &[0; 3]])
 }
 
 /// Bind, with at most one parameter, which is binary or else text.
-pub(super) fn bind(name: &str, parameter: Option<(bool, &[u8])>, has_binary_results: bool) -> Vec<u8> {
+pub(crate) fn bind(name: &str, parameter: Option<(bool, &[u8])>, has_binary_results: bool) -> Vec<u8> {
     let parameters = parameter.map_or(vec![0; 4], |(is_binary, value)| {
         [
             &[0, 1, 0, is_binary.into(), 0, 1][..],
@@ -45,7 +46,7 @@ pub(super) fn bind(name: &str, parameter: Option<(bool, &[u8])>, has_binary_resu
 }
 
 /// Bind and Execute.
-pub(super) fn execute(name: &str) -> Vec<u8> {
+pub(crate) fn execute(name: &str) -> Vec<u8> {
     [
         message(b'B', &[b"\0", name.as_bytes(), &[0; 7]]),
         message(b'E', &[&[0; 5]]),
@@ -53,7 +54,7 @@ pub(super) fn execute(name: &str) -> Vec<u8> {
     .concat()
 }
 
-pub(super) fn startup(minor: u16, parameters: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn startup(minor: u16, parameters: &[(&str, &str)]) -> Vec<u8> {
     let text: String = parameters
         .iter()
         .map(|(name, value)| format!("{name}\0{value}\0"))
@@ -63,27 +64,33 @@ pub(super) fn startup(minor: u16, parameters: &[(&str, &str)]) -> Vec<u8> {
 
 /// The messages up to ReadyForQuery, or up to the end of the connection.
 #[derive(Debug, Default)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     /// Their tags, without notices.
-    pub(super) tags: String,
+    pub(crate) tags: String,
     /// The rows with `|` between columns, and each error as `ERROR code`.
-    pub(super) lines: Vec<String>,
+    pub(crate) lines: Vec<String>,
     /// None if the connection has ended.
-    pub(super) status: Option<char>,
-    message: String,
+    pub(crate) status: Option<char>,
+    /// The text of the last error, and of the last CommandComplete.
+    pub(crate) message: String,
+    pub(crate) completion: String,
 }
 
-pub(super) struct Wire {
+pub(crate) struct Wire {
     stream: BufReader<TcpStream>,
     /// The body of BackendKeyData.
-    pub(super) key: Vec<u8>,
-    pub(super) notifications: Vec<String>,
+    pub(crate) key: Vec<u8>,
+    pub(crate) notifications: Vec<String>,
 }
 
 impl Wire {
-    pub(super) fn open(port: u16) -> Result<Wire> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+    pub(crate) fn open(port: u16) -> Result<Wire> {
+        Wire::open_at(SocketAddr::from(([127, 0, 0, 1], port)), TIMEOUT)
+    }
+
+    fn open_at(address: SocketAddr, timeout: Duration) -> Result<Wire> {
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
         stream.set_nodelay(true)?;
         Ok(Wire {
             stream: BufReader::new(stream),
@@ -92,7 +99,7 @@ impl Wire {
         })
     }
 
-    pub(super) fn connect(port: u16, user: &str, database: &str, more: &[(&str, &str)]) -> Result<Wire> {
+    pub(crate) fn connect(port: u16, user: &str, database: &str, more: &[(&str, &str)]) -> Result<Wire> {
         let mut wire = Wire::open(port)?;
         let answer = wire.ask(&[&startup(
             0,
@@ -102,12 +109,26 @@ impl Wire {
         Ok(wire)
     }
 
-    pub(super) fn send(&mut self, messages: &[&[u8]]) -> Result<()> {
+    /// Connects to another host, and gives up on a login that takes longer than `timeout`.
+    pub(crate) fn connect_to(
+        address: SocketAddr,
+        user: &str,
+        database: &str,
+        timeout: Duration,
+    ) -> Result<Wire> {
+        let mut wire = Wire::open_at(address, timeout)?;
+        let answer = wire.ask(&[&startup(0, &[("user", user), ("database", database)])])?;
+        ensure!(answer.status == Some('I'), "login of {user} failed: {answer:?}");
+        wire.stream.get_ref().set_read_timeout(Some(TIMEOUT))?;
+        Ok(wire)
+    }
+
+    pub(crate) fn send(&mut self, messages: &[&[u8]]) -> Result<()> {
         Ok(self.stream.get_mut().write_all(&messages.concat())?)
     }
 
     /// The next message; None at the end of the connection.
-    pub(super) fn receive(&mut self) -> Result<Option<(u8, Vec<u8>)>> {
+    pub(crate) fn receive(&mut self) -> Result<Option<(u8, Vec<u8>)>> {
         use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
         let mut header = [0; 5];
         match self.stream.read_exact(&mut header) {
@@ -121,7 +142,7 @@ impl Wire {
     }
 
     /// Waits for the next message, which must be a notification. Returns its payload.
-    pub(super) fn notification(&mut self) -> Result<String> {
+    pub(crate) fn notification(&mut self) -> Result<String> {
         let (tag, body) = self.receive()?.context("the connection ended")?;
         ensure!(
             tag == b'A',
@@ -133,7 +154,7 @@ impl Wire {
         Ok(String::from_utf8_lossy(payload).into_owned())
     }
 
-    pub(super) fn answer(&mut self) -> Result<Answer> {
+    pub(crate) fn answer(&mut self) -> Result<Answer> {
         let mut answer = Answer::default();
         while let Some((tag, body)) = self.receive()? {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -148,6 +169,7 @@ impl Wire {
                     .notifications
                     .extend(body[4..].split(|byte| *byte == 0).nth(1).map(text)),
                 b'K' => self.key = body,
+                b'C' => answer.completion = text(body.strip_suffix(b"\0").unwrap_or_default()),
                 b'E' => {
                     answer
                         .lines
@@ -174,13 +196,13 @@ impl Wire {
         Ok(answer)
     }
 
-    pub(super) fn ask(&mut self, messages: &[&[u8]]) -> Result<Answer> {
+    pub(crate) fn ask(&mut self, messages: &[&[u8]]) -> Result<Answer> {
         self.send(messages)?;
         self.answer()
     }
 
     /// The lines of the next answer must be these.
-    pub(super) fn expect(&mut self, wanted: &str) -> Result<Answer> {
+    pub(crate) fn expect(&mut self, wanted: &str) -> Result<Answer> {
         let answer = self.answer()?;
         ensure!(
             answer.lines.join("\n") == wanted,
@@ -191,14 +213,14 @@ impl Wire {
     }
 
     /// A simple query must give these lines.
-    pub(super) fn check(&mut self, sql: &str, wanted: &str) -> Result<Answer> {
+    pub(crate) fn check(&mut self, sql: &str, wanted: &str) -> Result<Answer> {
         self.send(&[&query(sql)])?;
         self.expect(wanted)
             .with_context(|| sql.chars().take(200).collect::<String>())
     }
 
     /// Messages and a Sync must give these tags and lines.
-    pub(super) fn check_batch(&mut self, messages: &[&[u8]], tags: &str, wanted: &str) -> Result<()> {
+    pub(crate) fn check_batch(&mut self, messages: &[&[u8]], tags: &str, wanted: &str) -> Result<()> {
         self.send(&[&messages.concat(), SYNC])?;
         let seen = self
             .expect(wanted)
@@ -209,7 +231,7 @@ impl Wire {
     }
 
     /// The lines of a simple query that must succeed.
-    pub(super) fn run(&mut self, sql: &str) -> Result<String> {
+    pub(crate) fn run(&mut self, sql: &str) -> Result<String> {
         let answer = self.ask(&[&query(sql)])?;
         ensure!(
             answer.status.is_some() && !answer.tags.contains('E'),
@@ -220,7 +242,7 @@ impl Wire {
 }
 
 /// Sends a cancel request and waits until it has been handled.
-pub(super) fn cancel(port: u16, key: &[u8]) -> Result<()> {
+pub(crate) fn cancel(port: u16, key: &[u8]) -> Result<()> {
     let answer = Wire::open(port)?.ask(&[&message(0, &[&80_877_102u32.to_be_bytes(), key])[1..]])?;
     ensure!(
         answer.tags.is_empty(),
