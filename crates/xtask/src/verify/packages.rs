@@ -116,6 +116,8 @@ fn check_package(package: &Package) -> Vec<String> {
             let allowed = *program
                 || short == "tls"
                 || PURE_MAY_USE.contains(&dependency.as_str())
+                // The member loop drives the Raft core.
+                || (short == "failover" && dependency == "pg_ha_consensus")
                 || (simulation && dependency.starts_with("pg_ha_"));
             if !allowed {
                 found.push(format!(
