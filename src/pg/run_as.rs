@@ -105,10 +105,18 @@ enum Deferred {
 }
 
 /// The role as which a table's changes are applied.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Eq, Debug)]
 pub(crate) struct ApplyUser {
     user: pg_sys::Oid,
     trust: Trust,
+    stands_in: bool,
+}
+
+/// A role is the same for its own tables and for those where it stands in.
+impl PartialEq for ApplyUser {
+    fn eq(&self, other: &ApplyUser) -> bool {
+        (self.user, self.trust) == (other.user, other.trust)
+    }
 }
 
 /// An operation on a table.
@@ -151,6 +159,7 @@ impl ApplyUser {
     pub(crate) const NOBODY: ApplyUser = ApplyUser {
         user: NOBODY,
         trust: Trust::Restricted,
+        stands_in: false,
     };
 
     /// For tables of this owner. In a transaction.
@@ -159,13 +168,21 @@ impl ApplyUser {
             RunAs::SubscriptionOwner => (SUPERUSER, Trust::Full),
             RunAs::TableOwner => (owner, Trust::of(owner)),
         };
-        ApplyUser { user, trust }
+        ApplyUser {
+            user,
+            trust,
+            stands_in: false,
+        }
     }
 
     /// For work on a table as a whole, which runs the code of its partitions too, even if it only routes a row. In a
     /// transaction.
     pub(crate) fn for_table(table: pg_sys::Oid) -> ApplyUser {
-        ApplyUser::for_owner(owners::acting_for(table))
+        let role = owners::acting_for(table);
+        ApplyUser {
+            stands_in: relation::owner(table) != Some(role),
+            ..ApplyUser::for_owner(role)
+        }
     }
 
     /// Whether its code must be kept from the worker's rights.
@@ -184,7 +201,9 @@ impl ApplyUser {
 
     #[inline]
     pub(crate) fn scope(self) -> Scope {
-        Scope::of_table(self.user, self.trust).limiting_calls(LIMITS_CALLS.load(Relaxed))
+        Scope::of_table(self.user, self.trust)
+            .standing_in(self.stands_in)
+            .limiting_calls(LIMITS_CALLS.load(Relaxed))
     }
 
     /// Switches to this user. None of the user's code may run before.
@@ -226,7 +245,8 @@ impl ApplyUser {
     pub(crate) fn may_defer(self, table: &str) -> Result<(), Error> {
         let now = match DEFERRED.get() {
             Deferred::Nothing => Deferred::Of(self),
-            Deferred::Of(other) if other == self => return Ok(()),
+            Deferred::Of(other) if other == self && !self.stands_in => return Ok(()),
+            Deferred::Of(other) if other == self => Deferred::Of(self),
             Deferred::Of(other) | Deferred::Mixed(other) if other.is_restricted() || self.is_restricted() => {
                 if !compat::RECORDS_DEFERRED_TRIGGER_ROLE {
                     return Err(Error::DeferredOwners {

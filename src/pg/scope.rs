@@ -205,6 +205,13 @@ impl Scope {
         self
     }
 
+    /// Says whether the role stands in for a superuser. Its functions then fail where a policy would hide rows.
+    #[inline]
+    pub(crate) fn standing_in(mut self, stands_in: bool) -> Scope {
+        self.state.stands_in = stands_in;
+        self
+    }
+
     /// Exempts an owner's tables from forced row security. The checks of foreign keys use the same flag.
     pub(crate) fn unforced(mut self) -> Scope {
         self.context = self.context.unforced();

@@ -204,6 +204,9 @@ impl Call {
     }
 }
 
+/// A function that gives up a superuser's rights must fail rather than see fewer rows.
+const ALL_ROWS: &[(&std::ffi::CStr, &std::ffi::CStr)] = &[(c"row_security", c"off")];
+
 /// Gives a user's function the role that it runs as.
 fn enter(function: Function, state: State, context: UserContext) -> Option<Switch> {
     let current = context.user();
@@ -218,7 +221,10 @@ fn enter(function: Function, state: State, context: UserContext) -> Option<Switc
             let role = other.unwrap_or(state.role);
             temporary::require_safe(function, role);
             state.in_call(Mode::User, role).set();
-            return other.map(|role| Switch::begin(function, context, role, &[]));
+            return match state.stands_in && !function.is_definer {
+                true => Some(Switch::begin(function, context, role, ALL_ROWS)),
+                false => other.map(|role| Switch::begin(function, context, role, &[])),
+            };
         }
         Mode::Own if !is_ordinary && !context.is_restricted() || !has_server_switched(state, context) => {
             require_trusted(function);
@@ -226,9 +232,8 @@ fn enter(function: Function, state: State, context: UserContext) -> Option<Switc
         }
         Mode::Own | Mode::Superuser => chosen_by_server.or_else(|| author_of(function)),
     };
-    // A function that gives up a superuser's rights must fail rather than see fewer rows.
-    let settings: &[_] = match role.is_none() && !is_ordinary {
-        true => &[(c"row_security", c"off")],
+    let settings = match role.is_none() && !is_ordinary {
+        true => ALL_ROWS,
         false => &[],
     };
     let role = role.or(ordinary_owner(function));

@@ -32,6 +32,8 @@ pub(crate) struct State {
     /// The operation was restricted when the mode began, and not by the server's switch to a table's owner.
     pub(super) was_restricted: bool,
     pub(super) is_table: bool,
+    /// The role stands in for a superuser, from whom row security hides nothing.
+    pub(super) stands_in: bool,
     pub(super) has_author: bool,
     /// The planner may inline functions that are not immutable.
     pub(super) inlines: bool,
@@ -57,6 +59,7 @@ impl State {
         supplied: pg_sys::InvalidOid,
         was_restricted: false,
         is_table: false,
+        stands_in: false,
         has_author: false,
         inlines: false,
         is_in_call: false,

@@ -31,6 +31,7 @@ fn run(stage: &Stage) -> Result<()> {
         "an owner's code in a superuser's table",
         superusers_table(&cluster),
     );
+    findings.check("a policy for a role that stands in", hidden_rows(&cluster));
     findings.check("deferred triggers of two owners", deferred_triggers(&cluster));
     findings.check("a write in a concurrent build", write_in_job(&cluster));
     findings.check("a setting in a concurrent build", setting_in_build(&cluster));
@@ -141,6 +142,30 @@ fn superusers_table(cluster: &Cluster) -> Result<()> {
     require_run_confined(&log, "domain")?;
     require_confined(&repairs, "function", "owner")?;
     require_run_confined(&repairs, "domain")
+}
+
+/// The superuser's trigger would update the row that the policy hides from the role that stands in.
+fn hidden_rows(cluster: &Cluster) -> Result<()> {
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    log_in(one, "owner")?.exec("CREATE DOMAIN owner.email AS text")?;
+    one.exec(
+        "CREATE TABLE counts (tenant text PRIMARY KEY, n int); INSERT INTO counts VALUES ('other', 0);
+         ALTER TABLE counts ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON counts USING (tenant = current_user);
+         GRANT SELECT, UPDATE ON counts TO owner;
+         CREATE TABLE counted (k int PRIMARY KEY, email owner.email);
+         CREATE FUNCTION count_row() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN UPDATE public.counts SET n = n + 1; RETURN NEW; END $$;
+         CREATE TRIGGER counting AFTER INSERT ON counted FOR EACH ROW EXECUTE FUNCTION count_row();
+         ALTER TABLE counted ENABLE REPLICA TRIGGER counting",
+    )?;
+    one.exec("INSERT INTO counted VALUES (1, 'a')")?;
+    let refusals = "SELECT count(*) FROM ha.exceptions WHERE relation ~ 'counted' AND sqlstate = '42501'";
+    require_applied(cluster, refusals, "1")?;
+    two.expect("SELECT count(*) FROM counted", "0")?;
+
+    one.exec("ALTER FUNCTION count_row() SECURITY DEFINER")?;
+    one.exec("INSERT INTO counted VALUES (2, 'b')")?;
+    require_applied(cluster, "SELECT n FROM counts", "1")
 }
 
 /// Before PostgreSQL 18 the server does not record as whom a deferred trigger must fire, so a refusal is right there.
