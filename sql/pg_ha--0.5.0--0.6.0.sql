@@ -147,11 +147,6 @@ UPDATE ha.subscription_tables
    SET last_error = concat_ws(' ', '(text withheld)', substring(last_error FROM '\[SQLSTATE [0-9A-Z]{5}\]'))
  WHERE table_id IN (SELECT table_id FROM ha.copy_errors WHERE error = last_error);
 
--- Foreign keys ------------------------------------------------------------------------------------------------
-
--- ha.check_foreign_keys() no longer needs these.
-REVOKE ALL ON FUNCTION ha.orphans(text), ha.orphans_query(oid, regclass) FROM pg_monitor;
-
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.
