@@ -380,7 +380,8 @@ impl World {
         }
     }
 
-    /// As long as a primary may commit, a majority of the voters would have others wait for it.
+    /// As long as a primary may commit, every majority includes a voter that would have the others wait for it. Of two voters
+    /// that may be the primary alone: it grants itself a last lease when it learns of the second, which may have learned first.
     fn check_lease(&mut self, id: NodeId) {
         let now = self.now;
         let Some(node) = self.nodes.get(&id) else { return };
@@ -397,9 +398,9 @@ impl World {
                 voter.granted_for(now).is_none_or(|left| left >= open) || sites::lacks_move(voter, node)
             })
             .count();
-        if vouching < state.majority() {
+        if state.voters().count() - vouching >= state.majority() {
             self.checks.violated(format!(
-                "a lease is unknown to the majority: {id} may commit for {open} ms more, {vouching} voters know of it"
+                "a lease is unknown to a majority: {id} may commit for {open} ms more, {vouching} voters know of it"
             ));
         }
     }
