@@ -14,6 +14,9 @@ use crate::logical::catalog::repset_tables::without_event_triggers;
 use crate::pg::error::SqlResult;
 use crate::pg::{relation, server, spi};
 
+/// `pg_statistic_ext`, for which not all versions' bindings have a name.
+const STATISTICS: pg_sys::Oid = pg_sys::Oid::from_u32(3381);
+
 /// Class, OID, identity and name. The constraint of an index has the name of its index, and is left out.
 const DESCRIBE: &str = "\
     SELECT c.tableoid, c.oid, \
@@ -46,11 +49,7 @@ struct Named {
 
 /// Those among these new objects whose name the server may have chosen, in the order of their creation.
 fn describe(created: &[Object]) -> SqlResult<Vec<Named>> {
-    let classes = [
-        pg_sys::RelationRelationId,
-        CONSTRAINTS,
-        pg_sys::StatisticExtRelationId,
-    ];
+    let classes = [pg_sys::RelationRelationId, CONSTRAINTS, STATISTICS];
     let oids = classes.map(|class| Vec::from_iter(created.iter().filter(|it| it.0 == class).map(|it| it.1)));
     if oids.iter().all(Vec::is_empty) {
         return Ok(Vec::new());
