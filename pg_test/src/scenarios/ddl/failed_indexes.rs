@@ -140,6 +140,14 @@ fn retries(stage: &Stage) -> Result<()> {
     expect(&cluster, "", 4)?;
     as_app(one, &["DROP INDEX i, quotient"])?;
 
+    // A change of type would make it valid for a constraint of the same statement.
+    as_app(one, &[NEW_TABLE])?;
+    time_out(one, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (v)")?;
+    let both = "ALTER TABLE t ALTER v TYPE bigint, ADD CONSTRAINT c UNIQUE USING INDEX i";
+    expect_failure(as_app(one, &[both]), "0A000")?;
+    as_app(one, &["REINDEX INDEX i", both])?;
+    expect(&cluster, "c", 2)?;
+
     // A drop has timed out.
     as_app(one, &[NEW_TABLE, "CREATE UNIQUE INDEX i ON t (v)"])?;
     time_out(one, "DROP INDEX CONCURRENTLY i")?;

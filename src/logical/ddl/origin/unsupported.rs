@@ -55,21 +55,30 @@ unsafe fn creates_relation(node: *mut pg_sys::Node) -> bool {
 
 /// Fails if ALTER TABLE or ALTER INDEX would make a leftover a part of the replicated schema.
 pub(super) fn require_no_leftover(statement: &Statement, facts: &Facts) -> SqlResult<()> {
-    let identity = |command: &pg_sys::AlterTableCmd| {
-        let (schema, _) = server::relation_name(facts.table?)?;
-        // SAFETY: that is the definition of this kind of command. Its name is null or terminated.
+    // By itself the server refuses an invalid index for a constraint, but another command may rebuild it first.
+    let may_rebuild = statement.alter_commands().nth(1).is_some();
+    let used_index = |command: &pg_sys::AlterTableCmd| {
+        // SAFETY: the kind of a command gives the type of its definition. Either name is null or terminated.
         let name = unsafe {
-            datum::identifier(
-                (*command.def.cast::<pg_sys::ReplicaIdentityStmt>())
-                    .name
-                    .as_ref()?,
-            )
+            let name = match command.subtype {
+                pg_sys::AlterTableType::AT_ReplicaIdentity => {
+                    (*command.def.cast::<pg_sys::ReplicaIdentityStmt>()).name
+                }
+                pg_sys::AlterTableType::AT_AddConstraint if may_rebuild => {
+                    (*command.def.cast::<pg_sys::Constraint>()).indexname
+                }
+                _ => return None,
+            };
+            datum::identifier(name.as_ref()?)
         };
+        let (schema, _) = server::relation_name(facts.table?)?;
         session::find_relation(&schema, &name)
     };
-    let commands = statement.alter_commands();
-    let identities = commands.filter(|command| command.subtype == pg_sys::AlterTableType::AT_ReplicaIdentity);
-    for index in identities.filter_map(identity).chain(facts.attached) {
+    for index in statement
+        .alter_commands()
+        .filter_map(used_index)
+        .chain(facts.attached)
+    {
         if leftovers::includes(index)? {
             return Err(refusal(
                 &format!("the use of invalid index \"{}\"", relation::label(index)),
