@@ -211,6 +211,15 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     }
     if shmem::is_group_of_several() && !is_further {
         checks.extend(member_checks(scope, &local, &known)?);
+    } else if !is_further
+        && known
+            .iter()
+            .filter(|node| node.group_name == local.group_name)
+            .count()
+            > 1
+    {
+        // A forced promotion has detached all others.
+        checks.extend(progress::commits());
     }
     if scope >= Scope::Connections {
         checks.extend(subscriptions.iter().map(slot_check));

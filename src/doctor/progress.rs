@@ -71,7 +71,8 @@ pub(super) fn own() -> Vec<Check> {
     state.into_iter().chain(commits()).collect()
 }
 
-fn commits() -> Option<Check> {
+/// The finding on a primary whose commits stop, or have too few copies.
+pub(super) fn commits() -> Option<Check> {
     let area = shmem::area().filter(|_| !server::in_recovery())?;
     let notice = request::call_controller(&Request::ExplainCommits, LOCAL_TIMEOUT).ok();
     let notice: Option<CommitNotice> = notice.and_then(|notice| serde_json::from_value(notice).ok());
