@@ -117,7 +117,10 @@ fn blocked_by_query(stage: &Stage) -> Result<()> {
         "Lock",
     )?;
     // Its stream cannot start again. The other standby confirms the commits, so the query stays.
-    two.exec("SELECT pg_terminate_backend(pid) FROM pg_stat_wal_receiver")?;
+    let slot = two.text("SELECT slot_name FROM pg_stat_wal_receiver")?;
+    one.exec(&format!(
+        "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}'"
+    ))?;
     one.exec("INSERT INTO acknowledged VALUES (1)")?;
     let blames_query = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%a query holds up%' \
                          AND hint LIKE '%max_standby_streaming_delay%' AND hint NOT LIKE '%disk%'";
