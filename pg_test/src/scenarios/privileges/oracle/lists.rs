@@ -275,6 +275,11 @@ impl Cell {
         self.who.author != self.who.owner
     }
 
+    /// Whether planning a query of a superuser's table evaluates another role's default, which pg_ha refuses.
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.who.owner == SUPERUSER && self.form.name == "parameter's default"
+    }
+
     pub(super) fn label(&self, place: &str) -> String {
         label(self.who.author, self.who.name, self.form.name, place)
     }

@@ -322,6 +322,10 @@ fn run_commands(watch: &mut Watch<'_>) -> Result<()> {
 fn resynchronize(watch: &mut Watch<'_>) -> Result<()> {
     let name = "resynchronization";
     watch.run(name, 2, |cell| {
+        // Its copy would keep failing, and hold up the later steps.
+        if cell.is_unreadable() {
+            return Script::new();
+        }
         cell.by(
             SUPERUSER,
             "SELECT ha.sub_resync_table('from_n1', '@s.t'), ha.sub_resync_table('from_n1', '@s.parts')",
