@@ -28,7 +28,7 @@ fn log_ahead(primary: &Node, table: &str) -> Result<(Session, String)> {
 
 fn run(stage: &Stage) -> Result<()> {
     let plan = group::plan(3)
-        .with("wal_writer_delay", "10s")
+        .with("wal_writer_delay", "4s")
         .with("autovacuum", "off");
     let cluster = group::start(stage, plan)?;
     let primary = cluster.node(1)?;
