@@ -1100,6 +1100,7 @@ CREATE OR REPLACE FUNCTION ha.orphans(query text)
  SET search_path TO 'pg_catalog', 'pg_temp'
  SET row_security TO 'off'
 AS $function$ BEGIN RETURN QUERY EXECUTE format('SELECT key FROM (%s) o', query); END $function$;
+GRANT EXECUTE ON FUNCTION ha.orphans(text) TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.orphans_query(constraint_oid oid, leaf regclass)
  RETURNS text
@@ -1134,6 +1135,7 @@ AS $function$
              JOIN pg_operator o ON o.oid = u.equality) m (columns, conditions)
      WHERE k.oid = constraint_oid
     $function$;
+GRANT EXECUTE ON FUNCTION ha.orphans_query(oid,regclass) TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.parameters_read(OUT name text, OUT value text, OUT requires_restart boolean)
  RETURNS SETOF record
