@@ -135,6 +135,9 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(router::checks());
+    if !is_witness {
+        checks.extend(router::logins()?);
+    }
     checks.extend(tls::certificates());
     checks.extend(container::checks());
     Ok(checks)

@@ -5,6 +5,7 @@ pub mod backend;
 pub mod changes;
 pub mod config;
 pub mod directive;
+pub mod hba;
 pub mod lease;
 pub mod listen;
 pub mod login;
