@@ -123,6 +123,17 @@ impl Host {
         number
     }
 
+    /// The verdict on a login, for a thread that may block. None if there is no agent, or it does not answer in time.
+    pub(crate) fn decide(&self, question: &LoginQuestion, limit: Duration) -> Option<LoginVerdict> {
+        lock(&self.outbox).agent.as_ref()?;
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let number = self.ask(question, Box::new(move |verdict| _ = sender.send(verdict)));
+        receiver
+            .recv_timeout(limit)
+            .inspect_err(|_| self.withdraw(number))
+            .ok()
+    }
+
     /// None while the router cannot tell whether rights have changed.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         lock(&self.outbox).stamp()

@@ -6,16 +6,37 @@ use std::process::Command;
 use openssl::error::ErrorStack;
 use openssl::pkey::{PKey, Private};
 use openssl::ssl::{
-    SslContext, SslContextBuilder, SslFiletype, SslMethod, SslMode, SslOptions, SslSessionCacheMode,
-    SslVerifyMode, SslVersion,
+    AlpnError, SslContext, SslContextBuilder, SslFiletype, SslMethod, SslMode, SslOptions, SslRef,
+    SslSessionCacheMode, SslVerifyMode, SslVersion,
 };
 use openssl::x509::X509Name;
 use openssl::x509::store::X509Lookup;
 use openssl::x509::verify::X509VerifyFlags;
 use pg_ha_router_api::config::TlsConfig;
 
+/// A list for ALPN with the name of PostgreSQL's protocol, behind its length.
+const PROTOCOLS: &[u8] = b"\x0apostgresql";
+
 /// A context like the server's. With a `ca_file` it requests a client certificate, but does not require one.
 pub(crate) fn server_context(config: &TlsConfig) -> Result<SslContext, String> {
+    server_builder(config).map(SslContextBuilder::build)
+}
+
+/// The same for PostgreSQL's clients, which may name their protocol.
+pub(crate) fn proxy_context(config: &TlsConfig) -> Result<SslContext, String> {
+    let mut builder = server_builder(config)?;
+    builder.set_alpn_select_callback(|_, offered| {
+        openssl::ssl::select_next_proto(PROTOCOLS, offered).ok_or(AlpnError::NOACK)
+    });
+    Ok(builder.build())
+}
+
+/// Whether the client has named PostgreSQL's protocol. One that begins with TLS might be a browser otherwise.
+pub(crate) fn speaks_postgresql(tls: &SslRef) -> bool {
+    tls.selected_alpn_protocol() == PROTOCOLS.get(1..)
+}
+
+fn server_builder(config: &TlsConfig) -> Result<SslContextBuilder, String> {
     let failed = |what: String| move |error: ErrorStack| format!("could not {what}: {}", reason(&error));
     let mut builder = new_builder(config).map_err(failed("apply the TLS settings".to_owned()))?;
     builder
@@ -32,7 +53,7 @@ pub(crate) fn server_context(config: &TlsConfig) -> Result<SslContext, String> {
             config.ca_file
         )))?;
     }
-    Ok(builder.build())
+    Ok(builder)
 }
 
 fn reason(error: &ErrorStack) -> &'static str {

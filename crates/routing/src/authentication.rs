@@ -29,6 +29,17 @@ impl Credentials {
         self.md5 = other.md5.or(self.md5.take());
         self.password = other.password.or(self.password.take());
     }
+
+    /// Whether the client has sent its password in clear text.
+    pub fn has_password(&self) -> bool {
+        self.password.is_some()
+    }
+
+    /// Whether both have the same password in clear text.
+    pub fn shares_password(&self, other: &Credentials) -> bool {
+        let both = self.password.as_ref().zip(other.password.as_ref());
+        both.is_some_and(|(own, other)| secrets_match(own, other))
+    }
 }
 
 fn md5(first: &[u8], second: &[u8]) -> String {
@@ -186,6 +197,11 @@ impl Challenge {
         }
         Ok((proved.scram.is_some() || proved.md5.is_some()).then_some(proved))
     }
+}
+
+/// Whether the body of an authentication request asks for the password in clear text.
+pub fn asks_for_password(body: &[u8]) -> bool {
+    body == [0, 0, 0, 3]
 }
 
 /// The router's answers to a server's authentication requests.

@@ -321,6 +321,14 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         }
     }
 
+    /// Whether a pool has a backend on any server.
+    pub fn has_backends(&self, id: PoolId) -> bool {
+        let mut own = self
+            .subpools
+            .range(SubpoolKey::first_of(id)..SubpoolKey::first_of(id + 1));
+        own.any(|(_, subpool)| subpool.idle.len() + subpool.held > 0)
+    }
+
     /// Whether the console has paused a pool.
     pub fn is_paused(&self, id: PoolId) -> bool {
         let database = || self.pools.get(&id).map(|pool| &pool.database);

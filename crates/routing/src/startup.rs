@@ -63,6 +63,11 @@ impl Startup {
     }
 }
 
+/// Whether a connection begins with a TLS handshake, as under `sslnegotiation=direct`. No packet is that long.
+pub fn is_tls(input: &[u8]) -> bool {
+    input.first() == Some(&0x16)
+}
+
 /// Reads the first packet and its length, once it is complete.
 pub fn parse(input: &[u8]) -> Result<Option<(Packet, usize)>, SqlError> {
     let Some((length, _)) = wire::number(input) else {

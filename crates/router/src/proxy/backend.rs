@@ -10,13 +10,15 @@ use pg_ha_router_api::backend::MARKER;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::LocalRoute;
 use pg_ha_router_api::topology::Member;
-use pg_ha_routing::authentication::Responder;
+use pg_ha_routing::authentication::{self, Responder};
 use pg_ha_routing::pool::{Access, PoolId, Pooled, SubpoolKey};
 use pg_ha_routing::session::{Link, Session};
 use pg_ha_routing::startup;
+use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use socket2::{SockAddr, Socket, Type};
 
+use super::clear_password::Turn;
 use super::connection::{Connection, Received};
 use super::shared::{self, ClientEvent, PoolData, Shared, lossy};
 use super::{cancel, certificate, login};
@@ -25,6 +27,8 @@ use crate::host::lock;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// For each step of a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a server that has another stored password is left alone, unless a client logs in. A standby may catch up.
+const MISMATCH_PAUSE: Duration = Duration::from_secs(10);
 const KEEPALIVE: Duration = Duration::from_secs(9);
 /// The longest message from a server during a login.
 const MAX_MESSAGE: usize = 256 << 10;
@@ -319,6 +323,7 @@ pub(super) fn encrypt(
 fn log_in(
     mut connection: Connection,
     address: &SockAddr,
+    server: &str,
     purpose: Purpose,
     pool: &PoolData,
     access: &shared::Access,
@@ -336,6 +341,7 @@ fn log_in(
         .and_then(|tls| certificate::binding(&*tls.peer_certificate()?));
     let mut responder = Responder::new(access.credentials.clone(), binding, shared::random()?);
     let (mut link, mut is_accepted, mut has_reported) = (Link::default(), false, false);
+    let mut turn = None;
     let mut target = cancel::Target {
         address: address.clone(),
         pid: 0,
@@ -350,8 +356,23 @@ fn log_in(
             continue;
         };
         match tag {
-            b'E' => return Err(SqlError::parse(body)),
-            b'R' if !is_accepted => is_accepted = responder.respond(body, &mut out)?,
+            b'E' => {
+                // A standby that cannot reach the directory must not take the password from the primary.
+                let is_standby = matches!(purpose, Purpose::Clients(Access::Standby | Access::Guarded));
+                return Err(match turn {
+                    Some(turn) => Turn::fail(turn, is_standby.then_some(server), SqlError::parse(body)),
+                    None => SqlError::parse(body),
+                });
+            }
+            b'R' if !is_accepted => {
+                turn = None;
+                if let Some(password) = access.password.as_ref()
+                    && authentication::asks_for_password(body)
+                {
+                    turn = Some(password.take_turn(Some(server))?);
+                }
+                is_accepted = responder.respond(body, &mut out)?;
+            }
             b'N' => {}
             _ if !is_accepted => return Err(SqlError::protocol("the server skipped authentication")),
             b'S' => has_reported |= link.note_parameter(body)?.is_some(),
@@ -423,6 +444,11 @@ pub(super) fn try_open(
     is_local: bool,
 ) -> Result<Box<Backend>, SqlError> {
     let access = lock(&pool.access).clone();
+    if let Some((until, error)) = access.mismatches.get(&member.name)
+        && shared.now() < *until
+    {
+        return Err(error.clone());
+    }
     let (mut first_error, mut unreachable_address) = (None::<SqlError>, None);
     for (address, mode) in ways(member, is_local, &shared.host.config(), &access).map_err(unreachable)? {
         if unreachable_address.as_ref() == Some(&address) {
@@ -440,13 +466,35 @@ pub(super) fn try_open(
         let result = encrypt(connection, mode, || {
             client_tls(member, is_local, shared.host.config().root_certificate.as_deref())
         })
-        .and_then(|connection| log_in(connection, &address, purpose, pool, &access, shared.now()));
+        .and_then(|connection| {
+            log_in(
+                connection,
+                &address,
+                &member.name,
+                purpose,
+                pool,
+                &access,
+                shared.now(),
+            )
+        });
         match result {
             // Another line of pg_hba.conf may apply to the next way.
             Err(error) if error.code == "28000" => {
-                first_error = first_error
-                    .filter(|first| first.code == "28000")
-                    .or(Some(error.hint(hint)));
+                let error = if error.hint.is_empty() {
+                    error.hint(hint)
+                } else {
+                    error
+                };
+                first_error = first_error.filter(|first| first.code == "28000").or(Some(error));
+            }
+            Err(error) if error.code == "28P01" => {
+                let (mut current, until) = (lock(&pool.access), shared.now() + micros(MISMATCH_PAUSE));
+                if current.secret == access.secret {
+                    current
+                        .mismatches
+                        .insert(member.name.clone(), (until, error.clone()));
+                }
+                return Err(error);
             }
             other => return other,
         }

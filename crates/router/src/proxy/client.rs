@@ -6,6 +6,7 @@
 mod checkout;
 mod eviction;
 mod notifications;
+mod recheck;
 mod routing;
 mod welcome;
 
@@ -20,10 +21,12 @@ use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
 
 use self::checkout::{Checkout, Stage};
-pub(super) use self::eviction::Admission;
+pub(super) use self::eviction::lapsed;
 use self::notifications::Subscription;
+use self::recheck::Recheck;
 use self::routing::Wait;
 use self::welcome::Welcome;
+use super::admission::Admission;
 use super::connection::{Connection, READ_SIZE, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::login::{Admitted, Peer};
@@ -64,6 +67,7 @@ pub(super) struct Client {
     node: u32,
     cancel_pid: u32,
     admission: Box<Admission>,
+    recheck: Option<Recheck>,
     /// When bytes last moved between it and the router.
     active_at: u64,
 }
@@ -118,6 +122,7 @@ impl Client {
             node: primary.unwrap_or(context.topology.local),
             cancel_pid,
             admission: Box::new(admission),
+            recheck: None,
             active_at: context.now,
         });
         client.serve(Cause::Again, context)
@@ -161,8 +166,9 @@ impl Client {
             Cause::Event(ClientEvent::Cancel(requester)) => self.on_cancel(requester, context),
             Cause::Event(ClientEvent::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
             Cause::Event(ClientEvent::Evict) => return Err(eviction::terminated().into()),
-            Cause::Event(ClientEvent::Recheck) => self.recheck(context),
-            Cause::Event(ClientEvent::Verdict(verdict)) => self.on_recheck(&verdict)?,
+            Cause::Event(ClientEvent::Recheck) => self.begin_recheck(context),
+            Cause::Event(ClientEvent::Verdict(verdict)) => self.on_verdict(&verdict, context)?,
+            Cause::Event(ClientEvent::Checked(result)) => self.end_recheck(result, context)?,
             Cause::Tick(_) if self.has_idled_out(context.now) => {
                 return Err(
                     SqlError::new("57P05", "terminating connection due to idle-session timeout").into(),
@@ -184,10 +190,10 @@ impl Client {
                     self.session.end_preparation(&mut context.to_server);
                     self.send_commands(context)?;
                 }
+                self.prolong_recheck(context);
                 self.check_wait(is_rerouted, context)?;
             }
-            Cause::Event(ClientEvent::Checked(_) | ClientEvent::Output(_) | ClientEvent::Notified)
-            | Cause::Again => {}
+            Cause::Event(ClientEvent::Output(_) | ClientEvent::Notified) | Cause::Again => {}
         }
         Ok(())
     }
@@ -309,6 +315,7 @@ impl Client {
         self.wait.is_some_and(|wait| !wait.is_over)
             || self.session.is_congested()
             || self.awaits_listener()
+            || (self.recheck.as_ref().is_some_and(|recheck| recheck.holds_client) && self.session.is_idle())
             || self
                 .checkout
                 .as_ref()

@@ -3,6 +3,7 @@
 //! Readiness is edge-triggered. A short read means that the socket is empty, so no call is spent on seeing EAGAIN.
 //! Buffers are in use only while a peer is slow or a message is incomplete.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::mem::MaybeUninit;
 use std::ops::{Deref, DerefMut};
@@ -24,8 +25,35 @@ enum Transport {
     Tls(Box<TlsStream>),
 }
 
+/// The socket below TLS, and the start of the handshake if that has been read from it already.
+struct TlsSocket {
+    socket: Socket,
+    unread: VecDeque<u8>,
+}
+
+impl Read for TlsSocket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() {
+            return self.socket.read(buffer);
+        }
+        let length = self.unread.read(buffer)?;
+        self.unread.shrink_to_fit();
+        Ok(length)
+    }
+}
+
+impl Write for TlsSocket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.socket.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush()
+    }
+}
+
 /// A TLS stream that announces its end, as PostgreSQL does. libpq takes a cancel request for failed without that.
-struct TlsStream(SslStream<Socket>);
+struct TlsStream(SslStream<TlsSocket>);
 
 impl Drop for TlsStream {
     fn drop(&mut self) {
@@ -34,15 +62,15 @@ impl Drop for TlsStream {
 }
 
 impl Deref for TlsStream {
-    type Target = SslStream<Socket>;
+    type Target = SslStream<TlsSocket>;
 
-    fn deref(&self) -> &SslStream<Socket> {
+    fn deref(&self) -> &SslStream<TlsSocket> {
         &self.0
     }
 }
 
 impl DerefMut for TlsStream {
-    fn deref_mut(&mut self) -> &mut SslStream<Socket> {
+    fn deref_mut(&mut self) -> &mut SslStream<TlsSocket> {
         &mut self.0
     }
 }
@@ -103,7 +131,7 @@ impl Connection {
     pub(super) fn socket(&self) -> &Socket {
         match &self.transport {
             Transport::Plain(socket) => socket,
-            Transport::Tls(stream) => stream.get_ref(),
+            Transport::Tls(stream) => &stream.get_ref().socket,
         }
     }
 
@@ -119,8 +147,11 @@ impl Connection {
     }
 
     /// Puts TLS on top. `ssl` is in the state to accept or to connect, and [`Connection::handshake`] follows.
+    /// [`Connection::input`] becomes the start of the handshake.
     pub(super) fn with_tls(mut self, ssl: Ssl) -> io::Result<Connection> {
         if let Transport::Plain(socket) = self.transport {
+            let unread = std::mem::take(&mut self.input).into();
+            let socket = TlsSocket { socket, unread };
             self.transport = Transport::Tls(Box::new(TlsStream(SslStream::new(ssl, socket)?)));
         }
         Ok(self)

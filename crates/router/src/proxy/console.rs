@@ -8,17 +8,22 @@ use pg_ha_routing::console::{self, ConsoleCommand, MAX_COMMAND};
 use pg_ha_routing::pool::SubpoolKey;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
+use super::admission::Admission;
+use super::client;
 use super::connection::{Connection, Received};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::shared::{Address, ClientEvent, Eviction, Mail, Shared, State, lossy};
 use super::statistics;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a command waits for the verdict on its client. The console must work while the server hangs.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Console {
     pub(super) address: Address,
     connection: Connection,
     access: ConsoleAccess,
+    admission: Arc<Admission>,
     is_busy: bool,
 }
 
@@ -28,6 +33,7 @@ impl Console {
         connection: Connection,
         address: Address,
         access: ConsoleAccess,
+        admission: Admission,
         mut out: Vec<u8>,
         context: &mut EventLoop,
     ) -> Slot {
@@ -41,6 +47,7 @@ impl Console {
             address,
             connection,
             access,
+            admission: Arc::new(admission),
             is_busy: true,
         })
         .serve(Cause::Event(ClientEvent::Output(out)), context)
@@ -51,6 +58,11 @@ impl Console {
         match cause {
             Cause::Socket(_, has_hung_up) => self.connection.wake(has_hung_up),
             Cause::Event(ClientEvent::Output(output)) => (out, self.is_busy) = (output, false),
+            Cause::Event(ClientEvent::Evict) => {
+                client::lapsed().put_fatal(&mut out);
+                _ = self.connection.send(&out);
+                return Slot::Empty;
+            }
             _ => {}
         }
         if !self.connection.flush() || self.connection.send(&out).is_err() {
@@ -77,7 +89,17 @@ impl Console {
                     self.connection.consume(HEADER + body.len());
                     self.is_busy = true;
                     let (address, access) = (self.address, self.access);
+                    let admission = Arc::clone(&self.admission);
                     context.shared.spawn(move |shared| {
+                        // It has no backend, so pg_terminate_backend() cannot end it.
+                        let verdict = shared.host.decide(&admission.question, VERDICT_TIMEOUT);
+                        if verdict
+                            .as_ref()
+                            .is_some_and(|verdict| admission.has_lapsed(verdict))
+                        {
+                            return shared.send(address, ClientEvent::Evict);
+                        }
+                        let access = verdict.and_then(|verdict| verdict.console).unwrap_or(access);
                         let mut out = Vec::new();
                         if let Err(error) = command.and_then(|command| run(shared, command, access, &mut out))
                         {

@@ -52,7 +52,12 @@ pub(super) fn start(
     true
 }
 
-fn check(way: Way, port: u16, mut out: Vec<u8>, mut password: PasswordCheck) -> Result<(), SqlError> {
+pub(super) fn check(
+    way: Way,
+    port: u16,
+    mut out: Vec<u8>,
+    mut password: PasswordCheck,
+) -> Result<(), SqlError> {
     let connection = backend::connect(&SocketAddr::new(way.address, port).into()).map_err(unreachable)?;
     let mode = if way.uses_tls {
         Encryption::Required

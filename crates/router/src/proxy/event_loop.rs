@@ -256,6 +256,7 @@ impl EventLoop {
                         || client.waits_in_vain(self)
                         || client.has_idled_out(self.now)
                         || client.is_dismissed(self)
+                        || client.is_recheck_overdue(self.now)
                         || client.rests_after_preparing(self.now)
                 }
                 _ => false,

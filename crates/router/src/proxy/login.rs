@@ -18,14 +18,17 @@ use pg_ha_routing::wire::{self, HEADER, SqlError};
 use pg_ha_routing::{pool::Pool, proxy_header};
 use socket2::Socket;
 
-use super::client::{Admission, Client};
+use super::admission::Admission;
+use super::clear_password::ClearPassword;
+use super::client::Client;
 use super::connection::{Connection, Received};
 use super::console::Console;
 use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{self, Address, ClientEvent, Mail, PoolData, State, lossy};
+use super::shared::{self, Address, ClientEvent, Eviction, Mail, PoolData, State, lossy};
 use super::{cancel, certificate, other_group};
 use crate::host::{Host, PortKind, lock};
+use crate::tls;
 
 /// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
 const EXTRA_LOGINS: usize = 256;
@@ -120,6 +123,8 @@ pub(super) struct Login {
     /// Each request for encryption may come once.
     asked_for_ssl: bool,
     asked_for_gss: bool,
+    /// It has begun TLS without such a request.
+    is_direct_tls: bool,
     began: u64,
     _ticket: Ticket,
 }
@@ -153,10 +158,18 @@ pub(super) fn accept(context: &mut EventLoop, client: Socket, remote: SocketAddr
         startup: Startup::default(),
         asked_for_ssl: false,
         asked_for_gss: false,
+        is_direct_tls: false,
         began: shared.now(),
         _ticket: ticket,
     };
     context.post(address.thread, Mail::Accept(Box::new(login)));
+}
+
+/// None if the router has no TLS.
+fn accept_tls(context: &EventLoop) -> Option<Ssl> {
+    let mut ssl = Ssl::new(&*context.shared.tls_context()?).ok()?;
+    ssl.set_accept_state();
+    Some(ssl)
 }
 
 fn too_many_clients() -> SqlError {
@@ -224,11 +237,13 @@ impl Login {
                 }
                 Ok(Step::Authenticated(verdict, credentials) | Step::Accepted(verdict, credentials)) => {
                     authentication::put_ok(&mut out);
-                    match self.admit(&verdict, credentials, context) {
+                    let password = context.shared.passwords.accept(&self.startup.user, &credentials);
+                    match self.admit(&verdict, credentials, password.clone(), context) {
                         Ok(admitted) => {
                             context.shared.logins.fetch_add(1, Relaxed);
                             self.log_connection(context);
-                            let admission = Admission::new(self.question(context), &verdict, context.now);
+                            let admission =
+                                Admission::new(self.question(context), &verdict, password, context.now);
                             let Login {
                                 connection,
                                 peer,
@@ -240,7 +255,7 @@ impl Login {
                                     connection, peer, startup, admitted, admission, out, context,
                                 ),
                                 (None, Some(access)) => {
-                                    Console::start(connection, peer.address, access, out, context)
+                                    Console::start(connection, peer.address, access, admission, out, context)
                                 }
                                 (None, None) => Slot::Empty,
                             };
@@ -319,6 +334,14 @@ impl Login {
             Stage::Handshake => {
                 return Ok(match self.connection.handshake() {
                     Ok(false) => Step::Wait,
+                    Ok(true)
+                        if self.is_direct_tls
+                            && !self.connection.tls().is_some_and(tls::speaks_postgresql) =>
+                    {
+                        return Err(SqlError::protocol(
+                            "received direct SSL connection request without ALPN protocol negotiation extension",
+                        ));
+                    }
                     Ok(true) => {
                         self.stage = Stage::Startup;
                         Step::Continue
@@ -341,6 +364,13 @@ impl Login {
                     self.stage = Stage::Startup;
                     return Ok(Step::Continue);
                 }
+            }
+            Stage::Startup
+                if !(self.asked_for_ssl || self.asked_for_gss) && startup::is_tls(&self.connection.input) =>
+            {
+                (self.asked_for_ssl, self.is_direct_tls) = (true, true);
+                // Without TLS there is no way to say why.
+                return Ok(accept_tls(context).map_or(Step::Close, Step::StartTls));
             }
             Stage::Startup => {
                 if let Some((packet, length)) = startup::parse(&self.connection.input)? {
@@ -431,13 +461,11 @@ impl Login {
         if !self.connection.input.is_empty() {
             return Err(SqlError::protocol("received unencrypted data after SSL request"));
         }
-        let tls = context.shared.tls_context().filter(|_| packet == Packet::Ssl);
-        let Some(mut ssl) = tls.and_then(|tls| Ssl::new(&tls).ok()) else {
+        let Some(ssl) = (packet == Packet::Ssl).then(|| accept_tls(context)).flatten() else {
             out.push(b'N');
             return Ok(Step::Continue);
         };
         out.push(b'S');
-        ssl.set_accept_state();
         Ok(Step::StartTls(ssl))
     }
 
@@ -541,6 +569,7 @@ impl Login {
         &self,
         verdict: &LoginVerdict,
         credentials: Credentials,
+        password: Option<Arc<ClearPassword>>,
         context: &mut EventLoop,
     ) -> Result<Option<Admitted>, SqlError> {
         if let Some(refusal) = &verdict.refusal {
@@ -551,26 +580,49 @@ impl Login {
         }
         let key = shared::random::<32>()?[..self.startup.cancel_key_length()].to_vec();
         let (max_clients, now) = (context.config.max_clients, context.now);
-        let pool = context.with_state(|state| join(state, &self.startup, verdict, max_clients, now))?;
+        let (pool, is_new_role) =
+            context.with_state(|state| join(state, &self.startup, verdict, max_clients, now))?;
         let mut access = lock(&pool.access);
-        if access.secret != verdict.secret {
+        let mut is_new_password = access.secret != verdict.secret;
+        if is_new_password {
             (access.secret, access.credentials) = (verdict.secret.clone(), Credentials::default());
+            access.password = None;
+        }
+        if let Some(password) = password {
+            let previous = access.password.replace(Arc::clone(&password));
+            is_new_password |= previous.is_some_and(|previous| !Arc::ptr_eq(&previous, &password));
         }
         access.credentials.merge(credentials);
+        access.mismatches.clear();
         (access.local_route, access.own_address) = (verdict.local_route, self.own_address(context));
         drop(access);
+        // Without a backend, pg_terminate_backend() has not reached the old password's clients. They must not gain the new one.
+        let is_out_of_reach = |state: &mut State| {
+            !state.pools.has_backends(pool.id)
+                && state
+                    .pools
+                    .pools()
+                    .get(&pool.id)
+                    .is_some_and(|pool| pool.clients > 1)
+        };
+        if is_new_role || (is_new_password && context.with_state(is_out_of_reach)) {
+            context
+                .shared
+                .broadcast(|| Mail::Evict(Eviction::Lapsed(pool.id)));
+        }
         Ok(Some((pool, key)))
     }
 }
 
-/// The server counts its backends against connection limits. The router counts its clients as well.
+/// The server counts its backends against connection limits. The router counts its clients as well. Also returns whether
+/// the pool was that of another role with this name.
 fn join(
     state: &mut State,
     startup: &Startup,
     verdict: &LoginVerdict,
     max_clients: u32,
     now: u64,
-) -> Result<Arc<PoolData>, SqlError> {
+) -> Result<(Arc<PoolData>, bool), SqlError> {
     let Startup { user, database, .. } = startup;
     let is_full = |limit: Option<u32>, counts: &dyn Fn(&Pool) -> bool| {
         let pools = state.pools.pools().values().filter(|pool| counts(pool));
@@ -604,9 +656,10 @@ fn join(
     };
     let pool = Arc::clone(state.data.entry(id).or_insert_with(new));
     // The open backends are those of a role that has been dropped or renamed.
-    if pool.role_id.swap(verdict.role_id, Relaxed) != verdict.role_id {
+    let is_new_role = pool.role_id.swap(verdict.role_id, Relaxed) != verdict.role_id;
+    if is_new_role {
         state.pools.reconnect(Some(database), now);
         lock(&pool.greetings).clear();
     }
-    Ok(pool)
+    Ok((pool, is_new_role))
 }

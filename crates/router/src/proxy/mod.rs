@@ -5,9 +5,11 @@
 //! client, and console commands.
 
 mod acceptor;
+mod admission;
 mod backend;
 mod cancel;
 mod certificate;
+mod clear_password;
 mod client;
 mod connection;
 mod console;

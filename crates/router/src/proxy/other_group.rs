@@ -16,6 +16,7 @@ use pg_ha_routing::wire::SqlError;
 
 use super::backend;
 use super::shared::{Access, Address, ClientEvent, PoolData, Shared, lossy};
+use crate::host::lock;
 
 /// Each check takes one of the server's connections.
 const MAX_CHECKS: usize = 8;
@@ -32,6 +33,19 @@ fn log_in(shared: &Shared, pool: &PoolData, member: &Member) -> Result<(), SqlEr
         false,
     )
     .map(backend::Backend::close)
+}
+
+/// A pool for one login, whose outcome no other login sees.
+fn alone(user: &[u8], database: &[u8], credentials: Credentials) -> PoolData {
+    PoolData {
+        user: user.to_vec(),
+        database: database.to_vec(),
+        access: Mutex::new(Access {
+            credentials,
+            ..Access::default()
+        }),
+        ..PoolData::default()
+    }
 }
 
 /// Whether the server may answer otherwise in a moment.
@@ -51,15 +65,7 @@ pub(super) fn start_check(
     if CHECKS.fetch_update(Relaxed, Relaxed, add).is_err() {
         return false;
     }
-    let alone = PoolData {
-        user: startup.user.clone(),
-        database: startup.database.clone(),
-        access: Mutex::new(Access {
-            credentials: credentials.clone(),
-            ..Access::default()
-        }),
-        ..PoolData::default()
-    };
+    let alone = alone(&startup.user, &startup.database, credentials.clone());
     let member = member.clone();
     shared.spawn(move |shared| {
         let result = log_in(shared, &alone, &member).map_err(|mut error| {
@@ -98,7 +104,8 @@ pub(super) fn try_logins(shared: &Arc<Shared>, database: &[u8], member: &Member)
     let in_time = pools.iter().take_while(|_| began.elapsed() < TRIAL_TIME);
     in_time
         .filter_map(|pool| {
-            let error = log_in(shared, pool, member).err()?;
+            let credentials = lock(&pool.access).credentials.clone();
+            let error = log_in(shared, &alone(&pool.user, database, credentials), member).err()?;
             Some(format!("role \"{}\": {}", lossy(&pool.user), error.message))
         })
         .collect()

@@ -26,6 +26,7 @@ use pg_ha_routing::{balance, proxy_header};
 use super::acceptor::Acceptor;
 use super::backend::{self, Backend};
 use super::cancel::CancelKeys;
+use super::clear_password::{ClearPassword, ClearPasswords};
 use super::connection::Connection;
 use super::login::Login;
 use super::shared_listener::SharedListener;
@@ -76,6 +77,8 @@ pub(super) enum Eviction {
     Database(Option<Vec<u8>>),
     /// A backend of this pool was terminated: its last client, and those that could not log in again.
     Backend { pool: PoolId, last_user: u64 },
+    /// Those of this pool that could not log in again.
+    Lapsed(PoolId),
 }
 
 /// A message to an event loop.
@@ -120,6 +123,10 @@ pub(super) struct Access {
     pub(super) credentials: Credentials,
     /// The stored password to which the credentials belong.
     pub(super) secret: Secret,
+    /// Their password in clear text, if they have one.
+    pub(super) password: Option<Arc<ClearPassword>>,
+    /// The servers that have another stored password, by name: when each is tried again, and its error.
+    pub(super) mismatches: BTreeMap<String, (u64, SqlError)>,
     pub(super) local_route: LocalRoute,
     pub(super) own_address: IpAddr,
 }
@@ -129,6 +136,8 @@ impl Default for Access {
         Access {
             credentials: Credentials::default(),
             secret: Secret::default(),
+            password: None,
+            mismatches: BTreeMap::new(),
             local_route: LocalRoute::default(),
             own_address: Ipv4Addr::LOCALHOST.into(),
         }
@@ -202,6 +211,7 @@ struct Tls {
 pub(super) struct Shared {
     pub(super) host: Arc<Host>,
     pub(super) cancel_keys: CancelKeys,
+    pub(super) passwords: ClearPasswords,
     pub(super) statements: session::Registry,
     /// Connections that have not finished their login.
     pub(super) logging_in: Arc<AtomicUsize>,
@@ -230,6 +240,7 @@ impl Shared {
         Ok(Shared {
             host,
             cancel_keys: CancelKeys::default(),
+            passwords: ClearPasswords::default(),
             statements: session::Registry::default(),
             logging_in: Arc::default(),
             logins: AtomicU64::new(0),
@@ -403,7 +414,7 @@ impl Shared {
                 ));
             }
         }
-        match config.tls.as_ref().map(crate::tls::server_context).transpose() {
+        match config.tls.as_ref().map(crate::tls::proxy_context).transpose() {
             Ok(context) => lock(&self.tls).context = context,
             Err(problem) => self.host.log(problem),
         }

@@ -16,7 +16,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )];
 
 const HBA: &str =
-    "local all postgres trust\nhost all app 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
+    "local all postgres trust\nhost all app 127.0.0.1/32 md5\nhost all all 127.0.0.1/32 trust\n";
 
 fn scenario(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(1).with("ha.router_pool_size", "1");
@@ -24,6 +24,8 @@ fn scenario(stage: &Stage) -> Result<()> {
     let node = cluster.node(1)?;
     termination(&cluster, node).context("pg_terminate_backend")?;
     passwords(&cluster, node).context("passwords")?;
+    without_backends(&cluster, node).context("a pool without backends")?;
+    console_rights(&cluster, node).context("a client of the console")?;
     killing(&cluster, node).context("the console")?;
     idling(&cluster, node).context("idle_session_timeout")?;
     logging(&cluster, node).context("log_connections")
@@ -55,13 +57,16 @@ fn termination(cluster: &Cluster, node: &Node) -> Result<()> {
     other.check("SELECT 1", "1").map(drop)
 }
 
+const CLIENTS: &str = "SELECT count(*) FROM ha.status_router_clients WHERE role_name = 'app'";
+
+fn application(cluster: &Cluster, node: &Node, password: &str) -> Result<postgres::Client> {
+    let (port, database) = (node.router_port(), &cluster.database);
+    let target = format!("host=127.0.0.1 port={port} dbname={database} user=app password={password}");
+    Ok(postgres::Client::connect(&target, postgres::NoTls)?)
+}
+
 fn passwords(cluster: &Cluster, node: &Node) -> Result<()> {
-    const CLIENTS: &str = "SELECT count(*) FROM ha.status_router_clients WHERE role_name = 'app'";
-    let app = |password: &str| {
-        let (port, database) = (node.router_port(), &cluster.database);
-        let target = format!("host=127.0.0.1 port={port} dbname={database} user=app password={password}");
-        postgres::Client::connect(&target, postgres::NoTls)
-    };
+    let app = |password: &str| application(cluster, node, password);
     cluster.everywhere("CREATE ROLE app LOGIN PASSWORD 'leaked'")?;
     let mut intruders = [app("leaked")?, app("leaked")?];
     cluster.everywhere("ALTER ROLE app PASSWORD 'leaked'")?;
@@ -81,6 +86,49 @@ fn passwords(cluster: &Cluster, node: &Node) -> Result<()> {
     );
     owner.simple_query("SELECT")?;
     Ok(())
+}
+
+/// `pg_terminate_backend()` finds nothing there. The old password is not repeated, and its clients do not gain the new one.
+fn without_backends(cluster: &Cluster, node: &Node) -> Result<()> {
+    node.eventually(CLIENTS, "0")?;
+    // With SCRAM the router would see the change by the salt, and make no attempt.
+    let change = |password: &str| {
+        cluster.everywhere(&format!(
+            "SET password_encryption = md5; ALTER ROLE app PASSWORD '{password}'; RESET password_encryption"
+        ))
+    };
+    change("older")?;
+    let old = || application(cluster, node, "older");
+    let (mut active, mut idle) = ([old()?, old()?, old()?], old()?);
+    console(node)?.run("RECONNECT")?;
+    node.eventually("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'", "0")?;
+    change("newer")?;
+    let since = node.log_position();
+    ensure!(
+        active
+            .iter_mut()
+            .all(|client| client.simple_query("SELECT").is_err())
+    );
+    let log = node.log_since(since)?;
+    ensure!(
+        log.matches("FATAL:  password authentication failed").count() == 1,
+        "{log}"
+    );
+    let mut owner = application(cluster, node, "newer")?;
+    ensure!(idle.simple_query("SELECT").is_err());
+    owner.simple_query("SELECT")?;
+    Ok(())
+}
+
+fn console_rights(cluster: &Cluster, node: &Node) -> Result<()> {
+    cluster.everywhere("CREATE ROLE operator LOGIN SUPERUSER IN ROLE pg_monitor")?;
+    let mut operator = Wire::connect(node.router_port(), "operator", "pgbouncer", &[])?;
+    operator.run("RECONNECT")?;
+    cluster.everywhere("ALTER ROLE operator NOSUPERUSER")?;
+    operator.check("RECONNECT", "ERROR 42501")?;
+    operator.run("SHOW POOLS")?;
+    cluster.everywhere("ALTER ROLE operator NOLOGIN")?;
+    operator.check("SHOW POOLS", "ERROR 57P01").map(drop)
 }
 
 fn killing(cluster: &Cluster, node: &Node) -> Result<()> {

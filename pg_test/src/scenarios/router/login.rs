@@ -1,12 +1,12 @@
 //! Failure story: a pooler has a user list and rules of its own. A client that the server would reject gets a warm
 //! backend, a changed password goes on working, or TLS and channel binding are weakened on the way.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::thread;
+use std::io::Write;
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
+use super::directory::{self, Directory};
 use super::wire::{Wire, message, startup};
 use super::{output, program, reconfigure, single};
 use crate::harness::cluster::{Cluster, Plan};
@@ -75,11 +75,13 @@ fn scenario(stage: &Stage) -> Result<()> {
          CREATE ROLE old LOGIN PASSWORD '{SECRET}'; RESET password_encryption"
     ))?;
     matrix(&cluster, node)?;
+    direct_tls(&cluster, node)?;
     changes(&cluster, node)?;
     replaced_role(&cluster, node)?;
     bad_packets(&cluster, node)?;
     real_address(&cluster, node)?;
     directory(&cluster, node)?;
+    certificates_alone(&cluster, node)?;
     no_secret_in_logs(&cluster)
 }
 
@@ -108,12 +110,73 @@ pub(super) fn both(cluster: &Cluster, node: &Node, options: &str, wanted: &str) 
     Ok(())
 }
 
-fn matrix(cluster: &Cluster, node: &Node) -> Result<()> {
+fn certificate_options(node: &Node) -> String {
     let data = node.install.inside(&node.data());
-    let certificate = format!(
+    format!(
         "sslmode=require sslcert={0}/server.crt sslkey={0}/server.key",
         data.display()
-    );
+    )
+}
+
+/// A connection that begins with the TLS handshake. Only libpq 17 and later can make one.
+fn direct_tls(cluster: &Cluster, node: &Node) -> Result<()> {
+    let session = [
+        startup(0, &[("user", "trusted"), ("database", &cluster.database)]),
+        super::wire::query("SELECT 'dir' || 'ect'"),
+        message(b'X', &[]),
+    ];
+    for (options, wanted) in [
+        (&["-alpn", "h2,postgresql"][..], "direct"),
+        (&["-alpn", "http/1.1"], "without ALPN"),
+        (&[], "without ALPN"),
+    ] {
+        let mut client = Command::new("openssl")
+            .args([
+                "s_client",
+                "-quiet",
+                "-connect",
+                &format!("127.0.0.1:{}", node.router_port()),
+            ])
+            .args(options)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
+        let mut input = client.stdin.take().context("no input")?;
+        // A refused client sends nothing, or the reset of its connection could overtake the error.
+        if wanted == "direct" {
+            input.write_all(&session[..2].concat())?;
+            let last = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'trusted' AND query LIKE '%dir%' AND state = 'idle'";
+            node.eventually(last, "1")?;
+            node.eventually("SELECT state FROM ha.status_router_clients WHERE ssl", "idle")?;
+            input.write_all(&session[2])?;
+        }
+        let seen = String::from_utf8_lossy(&client.wait_with_output()?.stdout).into_owned();
+        ensure!(
+            seen.contains(wanted) && seen.contains("08P01") != (wanted == "direct"),
+            "{options:?}: {seen:?}"
+        );
+    }
+    if node.install.major >= 17 {
+        let direct = "sslmode=require sslnegotiation=direct";
+        both(
+            cluster,
+            node,
+            &format!("user=secure channel_binding=require {direct}"),
+            "ok",
+        )?;
+        both(
+            cluster,
+            node,
+            &format!("user=holder {} {direct}", certificate_options(node)),
+            "ok",
+        )?;
+    }
+    Ok(())
+}
+
+fn matrix(cluster: &Cluster, node: &Node) -> Result<()> {
+    let certificate = certificate_options(node);
     for (options, wanted) in [
         ("user=app", "ok"),
         ("user=app password=wrong", "password authentication failed"),
@@ -242,13 +305,14 @@ fn changes(cluster: &Cluster, node: &Node) -> Result<()> {
     node.write_file("pg_hba.conf", HBA)
 }
 
-/// A new role with an old name does not get the old role's backends.
+/// A new role with an old name does not get the old role's backends, or its clients.
 fn replaced_role(cluster: &Cluster, node: &Node) -> Result<()> {
     let trusted = || Wire::connect(node.router_port(), "trusted", &cluster.database, &[]);
     let mut warm = trusted()?;
     warm.run("SELECT")?;
     cluster.everywhere("ALTER ROLE trusted RENAME TO former; CREATE ROLE trusted LOGIN")?;
-    trusted()?.check("SELECT current_user", "trusted").map(drop)
+    trusted()?.check("SELECT current_user", "trusted")?;
+    warm.expect("ERROR 57P01").map(drop)
 }
 
 fn bad_packets(cluster: &Cluster, node: &Node) -> Result<()> {
@@ -323,24 +387,6 @@ fn real_address(cluster: &Cluster, node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// An LDAP server that accepts every bind with [`SECRET`], until a client sends no bind.
-fn serve_ldap(listener: &TcpListener) -> Result<()> {
-    const INVALID_CREDENTIALS: u8 = 49;
-    loop {
-        let (mut stream, mut request) = (listener.accept()?.0, [0; 512]);
-        let length = stream.read(&mut request)?;
-        if length == 0 {
-            return Ok(());
-        }
-        let code = if request[..length].ends_with(SECRET.as_bytes()) {
-            0
-        } else {
-            INVALID_CREDENTIALS
-        };
-        stream.write_all(&[0x30, 12, 2, 1, 1, 0x61, 7, 0x0a, 1, code, 4, 0, 4, 0])?;
-    }
-}
-
 /// The server checks a password of the directory for each client, although its socket trusts the router.
 fn directory(cluster: &Cluster, node: &Node) -> Result<()> {
     if !node
@@ -349,12 +395,8 @@ fn directory(cluster: &Cluster, node: &Node) -> Result<()> {
     {
         return Ok(());
     }
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?;
-    let method = format!(
-        "ldap ldapserver=127.0.0.1 ldapport={} ldapprefix=cn=",
-        address.port()
-    );
+    let directory = Directory::new()?;
+    let method = directory.method()?;
     let rules = format!(
         "local all all trust\nhost all directory 127.0.0.1/32 {method}\nhost all trusted 192.0.2.0/24 {method}\n"
     );
@@ -366,20 +408,47 @@ fn directory(cluster: &Cluster, node: &Node) -> Result<()> {
         Ok(Probe::when(error == "ERROR 28000", error))
     })?;
     reconfigure(node, &[("ha.router_proxy_networks", "")])?;
-    thread::scope(|scope| {
-        scope.spawn(|| serve_ldap(&listener));
-        let result = wait::until("the directory admits a client", TIMEOUT, || {
+    directory.during(|| {
+        wait::until("the directory admits a client", TIMEOUT, || {
             both(cluster, node, "user=directory", "ok").map(Probe::Ready)
-        })
-        .and_then(|()| {
-            both(
-                cluster,
-                node,
-                "user=directory password=wrong",
-                "LDAP authentication failed",
-            )
-        });
-        TcpStream::connect(address)?;
-        result
+        })?;
+        both(
+            cluster,
+            node,
+            "user=directory password=wrong",
+            "LDAP authentication failed",
+        )?;
+        directory::changed_passwords(cluster, node, &directory)
     })
+}
+
+/// The doctor names a file exactly if the router cannot log in for its clients.
+fn certificates_alone(cluster: &Cluster, node: &Node) -> Result<()> {
+    const FOUND: &str =
+        "SELECT coalesce(min(found), 'nothing') FROM ha.doctor() WHERE check_name = 'router: pg_hba.conf'";
+    const RULES: &str = "local all postgres trust\nhostssl all all all cert map=certificates\n";
+    // A pool without backends has to log in.
+    let options = format!("user=holder dbname=postgres {}", certificate_options(node));
+    node.expect(FOUND, "nothing")?;
+    for (rules, answer, found) in [
+        (
+            RULES.to_owned(),
+            "router could not connect",
+            "clients of line 2 (cert) cannot log in through a router: no line admits this server's own router for them",
+        ),
+        (
+            format!("host all holder 127.0.0.1/32 trust\n{RULES}"),
+            "ok",
+            "nothing",
+        ),
+    ] {
+        node.write_file("pg_hba.conf", &rules)?;
+        reconfigure(node, &[])?;
+        wait::until(&format!("a login gets {answer:?}"), TIMEOUT, || {
+            login(cluster, node, node.router_port(), &options)
+                .map(|seen| Probe::when(seen.contains(answer), seen))
+        })?;
+        node.expect(FOUND, found)?;
+    }
+    Ok(())
 }

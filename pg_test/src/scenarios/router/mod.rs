@@ -1,6 +1,7 @@
 //! The router: logins, pooled sessions, changes of primary, and reads on standbys.
 
 mod differential;
+mod directory;
 mod drivers;
 mod eviction;
 mod failover;
