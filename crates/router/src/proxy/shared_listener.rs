@@ -29,6 +29,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(500);
 const FAST_TICK: Duration = Duration::from_millis(2);
 /// A backend is given up if it is silent in a round for this long; sooner if its server accepts no commits.
+/// The same limits hold for a server that is not yet the primary, and for one that is no longer known as such.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const FENCED_TIMEOUT: Duration = pg_ha_router_api::lease::RELEASE_AFTER;
 /// How long it looks for the next primary, and how often it tries to connect there.
@@ -134,6 +135,8 @@ struct Stay {
     is_in_round: bool,
     /// When the last round began, or bytes last arrived.
     active_at: u64,
+    /// When the server was last known to be the primary, or else when the backend was opened.
+    served_at: u64,
     /// The epoch of [`ListenerReport::Drained`].
     drained: Option<Epoch>,
 }
@@ -215,6 +218,20 @@ impl Stay {
                 ));
             }
             self.is_confirmed |= group.primary.is_some();
+        }
+        if self.is_confirmed && group.primary.is_some() {
+            self.served_at = now;
+        }
+        // On the wrong side of a cut, no news of another primary arrives.
+        let patience = if self.is_confirmed {
+            FENCED_TIMEOUT
+        } else {
+            ANSWER_TIMEOUT
+        };
+        if group.is_cut_off || now >= self.served_at + micros(patience) {
+            return Err(missed(
+                "Its server is fenced or out of reach, and another may have become the primary.",
+            ));
         }
         let timeout = match group.primary {
             Some(_) => ANSWER_TIMEOUT,
@@ -306,6 +323,7 @@ impl Worker {
             has_settings: false,
             is_in_round: false,
             active_at: self.shared.now(),
+            served_at: self.shared.now(),
             drained: None,
         })
     }

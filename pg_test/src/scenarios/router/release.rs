@@ -93,6 +93,17 @@ fn cut(stage: &Stage) -> Result<()> {
         client(old, old.router_port())?,
         client(other, other.router_port())?,
     );
+    // These send nothing, and rely on their server being the primary.
+    let mut silent = Vec::new();
+    for sql in [
+        "LISTEN n",
+        "SET client_encoding = LATIN1; LISTEN n",
+        "SELECT pg_advisory_lock(1)",
+    ] {
+        let mut wire = client(old, old.router_port())?;
+        wire.run(sql)?;
+        silent.push(wire);
+    }
     own.run("BEGIN; INSERT INTO acknowledged VALUES (1)")?;
     plain.run("BEGIN; INSERT INTO acknowledged VALUES (2)")?;
     remote.run("BEGIN; INSERT INTO acknowledged VALUES (3)")?;
@@ -111,6 +122,9 @@ fn cut(stage: &Stage) -> Result<()> {
     expect_end(&mut plain, "")?;
     expect_end(&mut plain_blocked, "ERROR 57P01")?;
     blocked.expect("ERROR 40001")?;
+    for client in &mut silent {
+        expect_end(client, "ERROR 57P01")?;
+    }
     ensure_in_time(fault)?;
     await_waiting(old, "SyncRep", 2)?;
     old.expect(ROWS, "none")?;
@@ -276,6 +290,8 @@ fn short_fence(stage: &Stage) -> Result<()> {
     let mut committing = [connect(&cluster, primary)?, direct(&cluster, primary)?];
     let mut open = [connect(&cluster, primary)?, direct(&cluster, primary)?];
     let mut blocked = direct(&cluster, primary)?;
+    let mut listener = connect(&cluster, primary)?;
+    listener.run("LISTEN n")?;
     for client in &mut open {
         client.run("BEGIN; SELECT 1")?;
     }
@@ -310,5 +326,7 @@ fn short_fence(stage: &Stage) -> Result<()> {
     for client in open.iter_mut().chain([&mut blocked]) {
         client.run("COMMIT")?;
     }
+    primary.exec("NOTIFY n, 'open'")?;
+    ensure!(listener.notification()? == "open");
     cluster.on_all(|node| node.eventually(ROWS, "1,2,3,4"))
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pg_ha_router_api::backend::Pin;
 use pg_ha_router_api::topology::Topology;
 use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::{Loss, ReadRequest};
@@ -296,16 +297,22 @@ impl Client {
                 .is_some_and(|checkout| matches!(checkout.stage, Stage::Running))
     }
 
-    /// Whether it waits for an answer from a server that has been fenced, deposed or out of reach for too long.
+    /// Whether it waits for an answer from a server that has been fenced, deposed or out of reach for too long. A client
+    /// that listens there always waits, and one with a lock there must hear that another primary may grant it again.
     pub(in crate::proxy) fn waits_in_vain(&self, context: &EventLoop) -> bool {
         let is_overdue = |checkout: &Checkout| {
             let (node, as_primary) = (checkout.subpool.node, checkout.is_on_primary());
             context.absences.is_overdue(node, as_primary, context.now)
         };
-        context.now >= self.active_at + micros(ANSWER_TIME)
-            && !self.session.is_quiet()
-            && !self.connection.is_stalled()
-            && self.checkout.as_ref().is_some_and(is_overdue)
+        let relies_on_primary = |checkout: &Checkout| {
+            let pins = checkout.backend.link.pins;
+            checkout.is_on_primary() && (pins.has(Pin::Listen) || pins.has(Pin::AdvisoryLock))
+        };
+        let waits = match self.session.is_quiet() {
+            true => self.checkout.as_ref().is_some_and(relies_on_primary),
+            false => context.now >= self.active_at + micros(ANSWER_TIME),
+        };
+        waits && !self.connection.is_stalled() && self.checkout.as_ref().is_some_and(is_overdue)
     }
 
     /// The request for which the client wanted a backend has been answered without one.
