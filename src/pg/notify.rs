@@ -74,7 +74,8 @@ pub(crate) fn channels() -> Vec<Vec<u8>> {
     channels
 }
 
-/// Makes this session read the queue before its next ReadyForQuery. A sender signals only after it has released its locks.
+/// Makes this session read the queue before its next ReadyForQuery. A sender signals only after it has released its locks,
+/// and from PostgreSQL 19 on not at all if another sender is about to.
 pub(crate) fn read_queue_soon() {
     // SAFETY: a flag of this process, which its signal handler sets in the same way.
     unsafe { (&raw mut notifyInterruptPending).write_volatile(1) }

@@ -439,7 +439,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             }
             NodeTag::T_VariableSetStmt if (*node.cast::<pg_sys::VariableSetStmt>()).is_local => {}
             NodeTag::T_VariableSetStmt => note(SETTINGS),
-            NodeTag::T_VariableShowStmt | NodeTag::T_FetchStmt | NodeTag::T_NotifyStmt => {}
+            NodeTag::T_VariableShowStmt | NodeTag::T_FetchStmt => {}
+            NodeTag::T_NotifyStmt => {
+                #[cfg(feature = "injection_points")]
+                pg::xact::after_commit(|| pg::injection::point!("notify_before_signal"));
+            }
             NodeTag::T_ListenStmt => {
                 note(LISTENS);
                 channels::unmute();

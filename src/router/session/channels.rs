@@ -43,6 +43,7 @@ pub(super) fn mark(mark: u64) {
     lock::disable_timeout();
     notify::listen(&channel);
     notify::raise(&String::from_utf8_lossy(&channel), "");
+    notify::read_queue_soon();
 }
 
 pub(super) fn unmark(mark: u64, is_shared: bool) {

@@ -39,10 +39,11 @@ pub(super) fn is_active() -> bool {
     STAGE.get() != Stage::Off
 }
 
-/// Changes the channels, when the transaction commits.
+/// Begins a round: changes the channels when the transaction commits, and reads the queue after that.
 pub(super) fn listen(added: &str, removed: &str) {
     listen::decode(removed).for_each(|channel| notify::unlisten(&channel));
     listen::decode(added).for_each(|channel| notify::listen(&channel));
+    notify::read_queue_soon();
     if STAGE.get() == Stage::Opened {
         STAGE.set(Stage::Starting);
     }

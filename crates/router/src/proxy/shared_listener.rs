@@ -144,8 +144,7 @@ struct Stay {
 impl Stay {
     fn begin_round(&mut self, round: &Round, is_draining: bool) -> io::Result<()> {
         let mut out = Vec::new();
-        let is_first = !std::mem::replace(&mut self.has_settings, true);
-        if is_first {
+        if !std::mem::replace(&mut self.has_settings, true) {
             let startup = SETTINGS.map(|(name, value)| (name.into(), value.into())).to_vec();
             let session = Vec::new();
             let adopt = Directive::Adopt {
@@ -155,10 +154,9 @@ impl Stay {
             };
             adopt.put(TEXT_BETWEEN, &mut out);
         }
-        if is_first || *round != Round::default() {
-            let (added, removed) = (&listen::encode(&round.added), &listen::encode(&round.removed));
-            Directive::Listen { added, removed }.put(TEXT_BETWEEN, &mut out);
-        }
+        // Also without a change, since it makes the backend read the queue.
+        let (added, removed) = (&listen::encode(&round.added), &listen::encode(&round.removed));
+        Directive::Listen { added, removed }.put(TEXT_BETWEEN, &mut out);
         if is_draining {
             Directive::Drain.put(TEXT_BETWEEN, &mut out);
         }

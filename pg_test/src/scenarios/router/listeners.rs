@@ -12,8 +12,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use super::wire::{Wire, query};
 use super::{connect, single};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::injection::Points;
 use crate::harness::node::Node;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -27,6 +28,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a listener that does not read is never given up, or costs the others their notifications",
         unread,
     )
+    .full_only(),
+    Scenario::new(
+        "router_listeners_unsignalled",
+        "a round ends without a committed notification, because no signal has reached the shared listener",
+        unsignalled,
+    )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
     Scenario::new(
         "router_listeners",
@@ -161,6 +169,28 @@ fn pinned(cluster: &Cluster, node: &Node) -> Result<()> {
     node.eventually(PINNED, "1")?;
     node.exec("NOTIFY n, 'alone'")?;
     expect_next(&mut client, "alone")
+}
+
+/// The sender has committed and not yet signalled. On PostgreSQL 19 it can return in that state, if another is to signal.
+fn unsignalled(stage: &Stage) -> Result<()> {
+    let points = Points::new(stage, "n1")?;
+    let cluster = single(stage, points.attach(Plan::nodes(1), 1))?;
+    let node = cluster.node(1)?;
+    let (mut client, mut sender) = (listener(&cluster, node, "LISTEN n")?, connect(&cluster, node)?);
+    let point = points.pause("notify_before_signal")?;
+    sender.send(&[&query("NOTIFY n, 'committed'")])?;
+    point.wait_reached()?;
+    // The sender has its backend, so it waits for a round before it takes another.
+    client.run("SELECT")?;
+    ensure!(
+        client.notifications == ["committed"],
+        "the round has brought {:?}",
+        client.notifications
+    );
+    point.release();
+    sender.expect("")?;
+    sender.run("NOTIFY n, 'next'")?;
+    expect_next(&mut client, "next")
 }
 
 fn thousand(stage: &Stage) -> Result<()> {
