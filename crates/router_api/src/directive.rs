@@ -49,7 +49,8 @@ pub enum Directive<'a> {
     },
     /// Take on these sequence values. The answer is sent with that of the client's request, which follows.
     Handover(&'a str),
-    /// Wait briefly until this WAL position is replayed, and report the replay position.
+    /// Wait briefly until this WAL position is replayed, and report the replay position. Among a client's messages, a
+    /// backend of release 0.6.0 or later waits longer, and then fails.
     Await(u64),
     /// A Parse and a Describe of this statement follow.
     Prepare {

@@ -18,6 +18,14 @@ pub fn takes_reads(member: &Member) -> bool {
     member.readable && !member.noloadbalance && member.weight > 0 && member.drain.is_none()
 }
 
+/// Whether a standby is near enough to the primary. The lag is unknown while there is none, and reads should go on then.
+pub fn is_current(topology: &Topology, member: &Member, max_lag: u64) -> bool {
+    max_lag == 0
+        || member
+            .lag_bytes
+            .map_or(topology.primary.is_none(), |lag| lag <= max_lag)
+}
+
 /// The standby for the read with this running number; None means the primary.
 pub fn choose(
     topology: &Topology,
@@ -26,18 +34,10 @@ pub fn choose(
     is_usable: impl Fn(&Member) -> bool,
 ) -> Option<&Member> {
     let region = topology.local_member().map_or("", |member| &member.region);
-    // The lag is unknown while there is no primary, and reads should go on then.
-    let is_current = |member: &Member| {
-        demand.max_lag == 0
-            || member
-                .lag_bytes
-                .map_or(topology.primary.is_none(), |lag| lag <= demand.max_lag)
-    };
     let standbys = || {
-        topology
-            .members
-            .iter()
-            .filter(|member| takes_reads(member) && is_current(member) && is_usable(member))
+        topology.members.iter().filter(|member| {
+            takes_reads(member) && is_current(topology, member, demand.max_lag) && is_usable(member)
+        })
     };
     let rank = |member: &Member| (member.region == region, member.replay_lsn >= demand.position);
     let best = standbys().map(rank).max()?;

@@ -42,6 +42,23 @@ pub fn kind_of_query(text: &[u8]) -> Kind {
     }
 }
 
+/// Whether a text is one statement that reads no table, or only through a cursor that has its snapshot.
+pub fn needs_no_snapshot(text: &[u8]) -> bool {
+    const CONTROL: [&str; 8] = [
+        "abort",
+        "begin",
+        "commit",
+        "end",
+        "release",
+        "rollback",
+        "savepoint",
+        "start",
+    ];
+    const OTHERS: [&str; 7] = ["close", "deallocate", "fetch", "move", "reset", "set", "show"];
+    let (first, _) = split_word(text);
+    (is_any(first, &CONTROL) || is_any(first, &OTHERS)) && !trim(text).contains(&b';')
+}
+
 /// The kind of a text that holds one statement.
 pub fn kind_of_statement(text: &[u8]) -> Kind {
     let (first, rest) = split_word(text);

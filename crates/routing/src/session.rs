@@ -15,6 +15,7 @@ mod names;
 mod replies;
 mod requests;
 mod shape;
+mod standby;
 mod statements;
 mod type_oids;
 mod unattached;
@@ -32,6 +33,7 @@ use self::listening::Listening;
 pub use self::listening::Move;
 use self::names::{Change, Names};
 use self::shape::{Shape, SharedShape};
+use self::standby::StandbyRead;
 pub use self::statements::Registry;
 use self::statements::{StatementId, Unnamed};
 use self::type_oids::TypeOids;
@@ -163,6 +165,7 @@ pub struct Session {
     /// Its channels may move to a shared listener.
     pub may_share: bool,
     listening: Listening,
+    standby: StandbyRead,
     id: u64,
     /// Names its role and database, within which statements are shared.
     scope: u64,
@@ -219,6 +222,7 @@ impl Session {
             known_pid: None,
             may_share: false,
             listening: Listening::default(),
+            standby: StandbyRead::default(),
             id,
             scope,
             state,
@@ -482,7 +486,7 @@ impl Session {
         while let Some(pending) = self.pending.pop_front() {
             self.undo(link, pending.undo);
         }
-        (self.request, self.reply) = Default::default();
+        (self.request, self.reply, self.standby) = Default::default();
         self.is_terminated = false;
         (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
         (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);

@@ -17,14 +17,16 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{
-    LISTENS, LOGIN, OWN_LOGIN, POSITION, SETTINGS, channels, client_statement, login, note, sequences,
-    settings, shared_listener, statements,
+    LISTENS, LOGIN, OWN_LOGIN, POSITION, REPORTED, SETTINGS, channels, client_statement, login, note,
+    sequences, settings, shared_listener, statements,
 };
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
 
 /// How long a standby waits for a client's own writes, before the read goes to the primary.
 const AWAIT_LIMIT: Duration = Duration::from_millis(100);
+/// The same within a transaction, which cannot go elsewhere. Its own locks may be what replay waits for.
+const AWAIT_WITHIN_LIMIT: Duration = Duration::from_secs(5);
 
 static IS_USED: AtomicBool = AtomicBool::new(false);
 static HOLDS_FLUSH: AtomicBool = AtomicBool::new(false);
@@ -124,6 +126,7 @@ fn run(directive: Directive<'_>) {
             sequences::adopt(values);
             HOLDS_FLUSH.store(true, Relaxed);
         }
+        Directive::Await(position) if client_statement() == TEXT_WITHIN.as_bytes() => await_within(position),
         Directive::Await(position) => await_position(position),
         Directive::Prepare { name, expected } => statements::begin_prepare(name, expected),
         Directive::List(list) => statements::set_list(list),
@@ -178,6 +181,39 @@ pub(super) fn run_command() {
 }
 
 fn await_position(position: u64) {
+    wait_for_replay(position, AWAIT_LIMIT, || {});
+}
+
+/// Waits before a statement of an open transaction, if that could see more afterwards.
+fn await_within(position: u64) {
+    // SAFETY: this process's transaction state.
+    let is_settled = unsafe {
+        pg_sys::IsAbortedTransactionBlockState()
+            || (pg_sys::FirstSnapshotSet && pg_sys::XactIsoLevel >= pg_sys::XACT_REPEATABLE_READ as i32)
+    };
+    if is_settled {
+        return;
+    }
+    // A pinned client would get this standby again.
+    if REPORTED.with_borrow(|reported| reported.lasting.is_some_and(|report| report.pins.any())) {
+        return await_position(position);
+    }
+    let check_interrupts = || {
+        pgrx::check_for_interrupts!();
+    };
+    if !wait_for_replay(position, AWAIT_WITHIN_LIMIT, check_interrupts) {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            "canceling statement because the standby has not replayed the role's last commit",
+        )
+        .detail("An open transaction cannot move to another server.")
+        .hint("Retry the transaction, or turn \"ha.router_read_your_writes\" off.")
+        .raise();
+    }
+}
+
+/// Returns whether the position was reached.
+fn wait_for_replay(position: u64, limit: Duration, between: impl Fn()) -> bool {
     let began = Instant::now();
     let replayed = || match server::in_recovery() {
         // SAFETY: reads shared memory under its spinlock.
@@ -185,8 +221,11 @@ fn await_position(position: u64) {
         // The router takes a primary's position for the last commit of the whole pool.
         false => pg::flushed_wal(),
     };
-    while replayed() < position && began.elapsed() < AWAIT_LIMIT {
-        std::thread::sleep((began.elapsed() / 4).max(Duration::from_micros(100)));
+    while replayed() < position && began.elapsed() < limit {
+        between();
+        std::thread::sleep((began.elapsed() / 4).clamp(Duration::from_micros(100), AWAIT_LIMIT / 4));
     }
-    POSITION.store(replayed(), Relaxed);
+    let reached = replayed();
+    POSITION.store(reached, Relaxed);
+    reached >= position
 }

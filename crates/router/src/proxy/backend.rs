@@ -390,6 +390,7 @@ fn log_in(
         }
     }
     link.pid = target.pid;
+    link.is_guarded = purpose == Purpose::Clients(Access::Guarded);
     if !has_reported {
         return Err(SqlError::new(
             "55000",

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_router_api::backend::SessionState;
 use pg_ha_router_api::config::PoolMode;
 use pg_ha_routing::console::ServerSummary;
+use pg_ha_routing::pool::Access;
 use pg_ha_routing::session::{Need, Session};
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
@@ -309,6 +310,8 @@ impl Client {
     fn is_blocked(&self) -> bool {
         let is_held_up = |checkout: &Checkout| match checkout.stage {
             Stage::Checking | Stage::Probing(_) | Stage::Trying(_) => true,
+            // The request behind a split read may need the primary.
+            Stage::Running if checkout.subpool.access == Access::Guarded => true,
             Stage::Running => checkout.backend.connection.is_stalled() || self.welcome.is_some(),
             Stage::Granted | Stage::Ready | Stage::Retained => self.connection.is_stalled(),
         };
@@ -384,6 +387,11 @@ impl Client {
             if !is_ready {
                 return Ok((used, need == Need::Backend));
             }
+        }
+        if self.peer.is_read_only {
+            // The first request was checked while it could still go to another server.
+            let missing = (!begins).then(|| self.missing_position(context)).flatten();
+            self.session.require_position(missing.unwrap_or(0));
         }
         let Some(checkout) = &mut self.checkout else {
             return Ok((used, false));

@@ -1,6 +1,6 @@
 //! What the proxy's threads share: the pools, and a mailbox for each event loop.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
@@ -157,8 +157,8 @@ pub(super) struct PoolData {
     pub(super) greetings: Mutex<VecDeque<Greeting>>,
     /// The end of the latest commit of any of its clients.
     pub(super) last_commit: AtomicU64,
-    /// The fingerprints of reads that a standby has refused.
-    pub(super) refused: Mutex<HashSet<u64>>,
+    /// The fingerprints of reads that a standby has refused, and until when each goes to the primary.
+    pub(super) refused: Mutex<HashMap<u64, u64>>,
     /// Why the last attempt to open a backend failed; empty after a success.
     pub(super) problem: Mutex<String>,
     /// Its shared listener, while it has one.
@@ -174,9 +174,33 @@ pub(super) struct State {
     drains: Vec<(u32, u64)>,
     /// Each database whose clients were moved, with the group that serves it and that group's `arrival_lsn`.
     arrivals: BTreeMap<Vec<u8>, (String, u64)>,
+    /// The last primary of the router's own group, and its epoch.
+    primary: Option<(u32, (u32, u64))>,
 }
 
 impl State {
+    /// Reads must not wait for commits that a failover has lost. Called before any transaction begins on the new primary.
+    fn follow_failover(&mut self, topology: &Topology) {
+        let is_later = self.primary.is_none_or(|(_, epoch)| topology.epoch > epoch);
+        let Some(new) = topology
+            .primary
+            .filter(|_| is_later)
+            .and_then(|id| topology.member(id))
+        else {
+            return;
+        };
+        let previous = self.primary.replace((new.id, topology.epoch));
+        if previous.is_some_and(|(old, _)| old != new.id) && new.lsn != 0 {
+            for pool in self
+                .data
+                .values()
+                .filter(|pool| topology.moved_to(&pool.database).is_none())
+            {
+                pool.last_commit.fetch_min(new.lsn, Relaxed);
+            }
+        }
+    }
+
     /// A position means nothing in another group's WAL. Reads there wait for the commits from before the move instead.
     fn follow_move(&mut self, topology: &Topology) {
         for database in topology.moved.iter().flat_map(|moved| moved.databases()) {
@@ -378,6 +402,7 @@ impl Shared {
                 .filter_map(|member| Some((member.id, member.drain?)))
                 .collect();
             state.follow_move(&topology);
+            state.follow_failover(&topology);
             let routes = routes(&topology);
             state.pools.limits = limits(&config, &topology);
             state.pools.shares = match config.max_backends {
@@ -469,4 +494,39 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], SqlError> {
 
 pub(super) fn lossy(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_primary_of_a_later_epoch_lowers_the_last_commit() {
+        let (mut state, pool) = (State::default(), Arc::new(PoolData::default()));
+        state.data.insert(1, Arc::clone(&pool));
+        pool.last_commit.store(900, Relaxed);
+        for (id, epoch, lsn, wanted) in [
+            (1, 1, 100, 900),
+            (1, 2, 200, 900),
+            (2, 1, 300, 900),
+            (2, 3, 800, 800),
+            (3, 4, 850, 800),
+        ] {
+            state.follow_failover(&Topology {
+                epoch: (1, epoch),
+                primary: Some(id),
+                members: vec![Member {
+                    id,
+                    lsn,
+                    ..Member::default()
+                }],
+                ..Topology::default()
+            });
+            assert_eq!(
+                pool.last_commit.load(Relaxed),
+                wanted,
+                "node {id} in epoch {epoch}"
+            );
+        }
+    }
 }

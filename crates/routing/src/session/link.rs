@@ -87,6 +87,10 @@ pub struct Link {
     pub pins: Pins,
     /// It must not serve another client.
     pub is_tainted: bool,
+    /// It runs split reads.
+    pub is_guarded: bool,
+    /// Its guard has refused a statement of the running request.
+    pub(super) needs_primary: bool,
     /// The position of its latest report, until the caller takes it.
     pub position: u64,
     /// The error that has ended it.
@@ -123,6 +127,8 @@ impl Default for Link {
             pid: 0,
             pins: Pins::default(),
             is_tainted: false,
+            is_guarded: false,
+            needs_primary: false,
             position: 0,
             fatal: None,
             is_terminated: false,
@@ -158,6 +164,7 @@ impl Link {
         (self.pins, self.catalog) = (report.pins, report.catalog);
         (self.used_sequences, self.pool_limit) = (report.used_sequences, report.pool_limit);
         self.is_terminated |= report.is_terminated;
+        self.needs_primary |= report.needs_primary;
         self.preferences = Preferences {
             split_reads: report.split_reads,
             read_your_writes: report.read_your_writes,

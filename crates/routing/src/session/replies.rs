@@ -168,6 +168,9 @@ impl Session {
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
             (b'Z', _) => {
+                if link.is_guarded {
+                    self.end_split_read(link, to_client);
+                }
                 let is_for_client = match next {
                     Some(Reply::Synced | Reply::Ready) => self.complete(),
                     _ if link.is_tainted => {
@@ -293,6 +296,9 @@ impl Session {
         }
         let code = wire::error_field(body, b'C').unwrap_or_default();
         self.progress.failed |= code != b"57014";
+        if link.is_guarded {
+            return self.fail_split_read(code, to_client);
+        }
         // A fenced primary has rolled the transaction back, and a retry will reach its successor.
         let is_fenced = code == b"25006"
             && wire::error_field(body, b'M').is_some_and(|text| text.ends_with(b" is fenced"));

@@ -90,6 +90,7 @@ impl Session {
         let mut rest = input;
         loop {
             rest = self.request.pass(rest, to_server);
+            self.put_owed_sync(to_server);
             if self.is_congested() {
                 // The server may be holding back the replies that would make room.
                 wire::put(to_server, b'H', &[]);
@@ -111,6 +112,7 @@ impl Session {
             if matches!(request.tag, b'P' | b'B' | b'D' | b'C' | b'Q') {
                 self.close_useless_copies(link, registry, to_server);
             }
+            let waits = self.wait_before(link, &request, to_server);
             let may_fail =
                 references.is_some_and(|references| self.provide(link, references, now, to_server));
             let sent = self.send(link, registry, &request, now, to_server)?;
@@ -120,6 +122,9 @@ impl Session {
                 wire::put(to_server, b'S', &[]);
                 self.expect(Reply::Synced, false, Undo::Nothing);
             } else if let Some(sent) = sent {
+                if waits && matches!(request.tag, b'Q' | b'F') {
+                    self.sync_after_request();
+                }
                 rest = &rest[sent..];
                 self.request = Remainder {
                     length: HEADER + request.length - sent,

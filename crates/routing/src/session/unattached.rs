@@ -73,7 +73,7 @@ impl Session {
     }
 
     /// The SQL text that a message holds or names. `parse` is the Parse message before it.
-    fn text<'a>(&'a self, request: &Request<'a>, parse: Option<&'a [u8]>) -> Option<&'a [u8]> {
+    pub(super) fn text<'a>(&'a self, request: &Request<'a>, parse: Option<&'a [u8]>) -> Option<&'a [u8]> {
         let second = || wire::string(request.head).map(|(_, rest)| text_of(rest));
         let name = match request.tag {
             b'Q' => return Some(text_of(request.head)),

@@ -5,6 +5,7 @@ mod directory;
 mod drivers;
 mod eviction;
 mod failover;
+mod fresh_reads;
 mod job_queues;
 mod listener_switchover;
 mod listeners;
@@ -47,6 +48,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     lost_host::SCENARIOS,
     pooling::SCENARIOS,
     listeners::SCENARIOS,
+    fresh_reads::SCENARIOS,
     reads::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,

@@ -93,7 +93,7 @@ fn scenario(stage: &Stage) -> Result<()> {
 }
 
 /// Waits until a run of reads goes to exactly these servers. No read may fail meanwhile.
-fn await_servers(client: &mut Wire, servers: &[&Node]) -> Result<()> {
+pub(super) fn await_servers(client: &mut Wire, servers: &[&Node]) -> Result<()> {
     let wanted: BTreeSet<String> = servers.iter().map(|node| node.port.to_string()).collect();
     wait::until(&format!("reads go to {wanted:?}"), TIMEOUT, || {
         Ok(

@@ -14,12 +14,16 @@ use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::backend::Backend;
 use crate::proxy::cancel;
-use crate::proxy::connection::{Connection, READ_SIZE};
+use crate::proxy::connection::Connection;
 use crate::proxy::event_loop::{EventLoop, Slot};
 use crate::proxy::shared::{ClientEvent, Eviction, Mail};
 
 /// The refused reads that a pool remembers.
 const MAX_REFUSED: usize = 4096;
+/// When a standby tries such a read again. A function may have changed, or the error was that of an outdated statement.
+const REFUSED_FOR: Duration = Duration::from_secs(600);
+/// The bytes of a split read's answer that are held back.
+const MAX_HELD: usize = 4 << 20;
 /// The cancel requests that may be on their way to one backend.
 const MAX_CANCELS: u8 = 4;
 /// How long a backend waits for the Bind of a client that has prepared a statement without Sync.
@@ -70,6 +74,8 @@ pub(super) struct Checkout {
     pub(super) query_began: u64,
     /// The backend's input has messages that the session has left for after a pause.
     pub(super) has_unread_replies: bool,
+    /// That of the split read which it runs.
+    pub(super) fingerprint: u64,
     /// Cancel requests on their way. The client keeps the backend meanwhile, or they could hit another client.
     cancels: u8,
     /// A cancel request that waits for the end of the router's own command.
@@ -133,6 +139,7 @@ impl Client {
             transaction_began: context.now,
             query_began: context.now,
             has_unread_replies: false,
+            fingerprint: 0,
             cancels: 0,
             deferred_cancel: None,
         });
@@ -173,20 +180,25 @@ impl Client {
             return;
         };
         let progress = self.session.take_progress();
+        if progress.needs_primary {
+            let mut refused = lock(&self.pool.refused);
+            if refused.len() >= MAX_REFUSED {
+                refused.clear();
+            }
+            // Another late refusal would reach a client again.
+            let until = match checkout.stage {
+                Stage::Trying(_) => context.now + micros(REFUSED_FOR),
+                _ => u64::MAX,
+            };
+            refused.insert(checkout.fingerprint, until);
+        }
         if let Stage::Trying(trial) = &mut checkout.stage {
             trial.has_failed |=
                 progress.failed || progress.needs_primary || checkout.backend.link.fatal.is_some();
-            if progress.needs_primary {
-                let mut refused = lock(&self.pool.refused);
-                if refused.len() >= MAX_REFUSED {
-                    refused.clear();
-                }
-                refused.insert(trial.request.fingerprint);
-            }
             if trial.has_failed {
                 return context.to_client.clear();
             }
-            if !self.session.is_quiet() && trial.answer.len() + context.to_client.len() < READ_SIZE {
+            if !self.session.is_quiet() && trial.answer.len() + context.to_client.len() < MAX_HELD {
                 return trial.answer.append(&mut context.to_client);
             }
             context.to_client.splice(..0, trial.answer.drain(..));

@@ -39,18 +39,19 @@ impl Client {
     }
 
     /// The request, if it is a read that may be tried on a standby.
-    fn split_read(&self, request: &[u8]) -> Option<ReadRequest> {
+    fn split_read(&self, request: &[u8], now: u64) -> Option<ReadRequest> {
         let may_split = self.session.preferences.split_reads
             && self.session.is_checked()
             && !self.session.listens()
             && !(self.is_session_mode || self.needs_primary || self.peer.is_read_only);
         let read = may_split.then(|| self.session.read_request(request))??;
-        (!lock(&self.pool.refused).contains(&read.fingerprint)).then_some(read)
+        let until = lock(&self.pool.refused).get(&read.fingerprint).copied();
+        until.is_none_or(|until| now >= until).then_some(read)
     }
 
     /// The subpool for a request. None if there is no primary.
     pub(super) fn choose_subpool(&self, request: &[u8], context: &mut EventLoop) -> Option<SubpoolKey> {
-        let (pool, is_split) = (self.pool.id, self.split_read(request).is_some());
+        let (pool, is_split) = (self.pool.id, self.split_read(request, context.now).is_some());
         let topology = context.topology.serving(&self.pool.database);
         if self.peer.is_read_only || is_split && !topology.is_cut_off {
             let demand = Demand {
@@ -250,10 +251,15 @@ impl Client {
             is_retained: false,
             ..from
         };
-        let may_begin = context.with_state(|state| {
-            state.pools.may_begin(subpool, is_pinned)
-                && state.pools.change(subpool, from, to, Usage::default(), now)
-        });
+        let topology = context.topology.serving(&self.pool.database);
+        let lags = |member| !balance::is_current(topology, member, context.config.max_lag_bytes);
+        let must_leave =
+            !is_pinned && !checkout.is_on_primary() && topology.member(subpool.node).is_some_and(lags);
+        let may_begin = !must_leave
+            && context.with_state(|state| {
+                state.pools.may_begin(subpool, is_pinned)
+                    && state.pools.change(subpool, from, to, Usage::default(), now)
+            });
         if may_begin {
             (checkout.hold, checkout.transaction_began) = (to, now);
             self.check_position(context);
@@ -264,21 +270,27 @@ impl Client {
         }
     }
 
+    /// The position that its reads must see, unless its backend is known to have that.
+    pub(super) fn missing_position(&self, context: &EventLoop) -> Option<u64> {
+        let checkout = self
+            .checkout
+            .as_ref()
+            .filter(|checkout| !checkout.is_on_primary())?;
+        let reported = context
+            .topology
+            .member(checkout.subpool.node)
+            .map_or(0, |member| member.replay_lsn);
+        Some(self.required_position()).filter(|position| *position > checkout.backend.replayed.max(reported))
+    }
+
     /// Lets a standby wait for the pool's last commit, unless it is known to have it.
     fn check_position(&mut self, context: &mut EventLoop) {
-        let position = self.required_position();
+        let missing = self.missing_position(context);
         let Some(checkout) = &mut self.checkout else {
             return;
         };
-        let reported = || {
-            context
-                .topology
-                .member(checkout.subpool.node)
-                .map_or(0, |member| member.replay_lsn)
-        };
-        if checkout.is_on_primary() || position <= checkout.backend.replayed.max(reported()) {
-            checkout.stage = Stage::Ready;
-        } else {
+        checkout.stage = Stage::Ready;
+        if let Some(position) = missing {
             self.session
                 .await_position(&checkout.backend.link, position, &mut context.to_server);
             checkout.stage = Stage::Probing(position);
@@ -354,7 +366,10 @@ impl Client {
         checkout.stage = match checkout.subpool.access {
             // It is the request for which the subpool was chosen; anything else must not run here.
             Access::Guarded => match self.session.read_request(request) {
-                Some(read) => Stage::Trying(Trial::new(read)),
+                Some(read) => {
+                    checkout.fingerprint = read.fingerprint;
+                    Stage::Trying(Trial::new(read))
+                }
                 None => {
                     context.to_server.clear();
                     self.session.abandon(&mut checkout.backend.link);
