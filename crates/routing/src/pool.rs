@@ -4,9 +4,12 @@
 //! [`Limits::pool_size`] backends that are not pinned, unless it has a limit of its own. A server has at most
 //! [`Limits::per_server`] in all. Where that holds a subpool back, subpools with more backends give some up.
 
+mod connection_limits;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+pub use self::connection_limits::ConnectionLimits;
 use crate::time::micros;
 
 /// A pool without clients closes its backends after this time. DROP DATABASE waits five seconds for them.
@@ -167,6 +170,8 @@ pub struct Subpool<B, W> {
     pub usage: Usage,
     retained: usize,
     pinned: usize,
+    /// Those among the pinned that shared listeners hold.
+    listeners: usize,
     /// The [`Pooled::pool_limit`] of the backend that was opened last.
     limit: usize,
     /// No backend is opened before this time.
@@ -185,6 +190,7 @@ impl<B, W> Default for Subpool<B, W> {
             usage: Usage::default(),
             retained: 0,
             pinned: 0,
+            listeners: 0,
             limit: 0,
             retry_at: 0,
             retire_before: 0,
@@ -238,6 +244,7 @@ pub struct Pool {
     pub database: Vec<u8>,
     /// Its clients.
     pub clients: usize,
+    connection_limits: ConnectionLimits,
     /// When the last client left.
     unused_since: u64,
 }
@@ -308,6 +315,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
             user: user.to_vec(),
             database: database.to_vec(),
             clients: 0,
+            connection_limits: ConnectionLimits::default(),
             unused_since: 0,
         };
         self.pools.entry(id).or_insert_with(new).clients += 1;
@@ -535,7 +543,11 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     /// Whether another backend of a server may be pinned.
     fn may_pin(&self, node: u32) -> bool {
         let pinned: usize = self.on_server(node).map(|(_, subpool)| subpool.pinned).sum();
-        pinned < (self.per_server(node) * 3 / 4).max(1)
+        pinned < self.max_pinned(node)
+    }
+
+    fn max_pinned(&self, node: u32) -> usize {
+        (self.per_server(node) * 3 / 4).max(1)
     }
 
     fn per_server(&self, node: u32) -> usize {
@@ -550,10 +562,16 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         let has_room = self.per_server(key.node) > 1 && self.may_pin(key.node);
         if has_room {
             let subpool = self.subpool(key);
-            subpool.held += 1;
+            (subpool.held, subpool.listeners) = (subpool.held + 1, subpool.listeners + 1);
             subpool.count(Hold::default(), Hold::LISTENER);
         }
         has_room
+    }
+
+    /// The backend of [`Pools::reserve`] is closed.
+    pub fn end_reservation(&mut self, key: SubpoolKey, now: u64) {
+        self.subpool(key).listeners -= 1;
+        self.release(key, Hold::LISTENER, None, Usage::default(), now);
     }
 
     /// Whether a server has more backends than it should.
@@ -606,8 +624,11 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                 subpool.size().saturating_sub(subpool.max_size(limits)),
                 subpool.retire_before,
             );
+            let mut surplus = self.pools.get(&key.pool).map_or(0, |pool| pool.surplus(subpool));
             let closed = subpool.idle.extract_if(.., |(backend, since)| {
-                let is_expired = limits.idle_timeout > 0 && now >= *since + limits.idle_timeout;
+                let is_expired = limits.idle_timeout > 0 && now >= *since + limits.idle_timeout
+                    || surplus > 0 && now >= *since + micros(UNUSED_FOR);
+                surplus = surplus.saturating_sub(1);
                 let is_closed = !is_wanted || excess > 0 || is_expired || backend.opened_at() < retire_before;
                 excess = excess.saturating_sub(1);
                 is_closed

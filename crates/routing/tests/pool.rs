@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pg_ha_routing::pool::{Access, Action, Hold, Limits, Pooled, Pools, SubpoolKey, Usage};
+use pg_ha_routing::pool::{Access, Action, ConnectionLimits, Hold, Limits, Pooled, Pools, SubpoolKey, Usage};
 use pg_ha_routing::time::micros;
 
 #[derive(Debug, PartialEq)]
@@ -146,4 +146,24 @@ fn only_unused_pools_without_backends_are_forgotten() {
     let left: Vec<_> = pools.subpools().keys().map(|key| key.pool).collect();
     assert_eq!(left, [used.pool, opening.pool, opening.pool]);
     assert!(pools.actions.contains(&Action::Forget(unused.pool)) && pools.pools().len() == 2);
+}
+
+#[test]
+fn a_shared_listener_takes_no_connection_that_a_client_may_need() {
+    // The last two: the pool's size leaves room for it; too few backends may be pinned.
+    for (limit, clients, pool_size, per_server, wanted) in [
+        (2, 1, 20, 30, false),
+        (2, 2, 20, 30, true),
+        (10, 9, 20, 30, false),
+        (10, 10, 20, 30, true),
+        (10, 10, 5, 30, false),
+        (10, 10, 20, 12, false),
+    ] {
+        for (role, database) in [(Some(limit), None), (None, Some(limit))] {
+            let mut pools = pools(pool_size, per_server);
+            let id = (0..clients).map(|_| join(&mut pools, 1).pool).max().unwrap();
+            pools.set_connection_limits(id, ConnectionLimits { role, database });
+            assert_eq!(pools.is_at_limit(id, false), wanted, "{clients} of {limit}");
+        }
+    }
 }

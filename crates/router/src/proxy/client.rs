@@ -59,6 +59,8 @@ pub(super) struct Client {
     wait: Option<Wait>,
     /// Set while its pool's shared listener has channels for it.
     subscription: Option<Subscription>,
+    /// It needs a backend to move its channels, even without a request.
+    must_move_channels: bool,
     welcome: Option<Box<Welcome>>,
     /// It keeps its backend between transactions.
     is_session_mode: bool,
@@ -112,6 +114,7 @@ impl Client {
             checkout: None,
             wait: None,
             subscription: None,
+            must_move_channels: false,
             welcome: Some(Box::new(Welcome {
                 head,
                 tail,
@@ -200,6 +203,7 @@ impl Client {
     }
 
     fn relay(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<(), End> {
+        self.follow_connection_limit();
         for turn in 1..=TURN {
             if self.connection.is_stalled() && !self.connection.flush() {
                 return Err(End::Gone);
@@ -339,6 +343,9 @@ impl Client {
             if has_moved || used > 0 {
                 return Ok(true);
             }
+        }
+        if self.only_moves_channels() && !self.is_blocked() && self.move_channels(context)? {
+            return Ok(true);
         }
         // A blocked client is read a little further, to notice when it has gone.
         let is_blocked = self.is_blocked();

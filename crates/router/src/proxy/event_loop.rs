@@ -230,6 +230,7 @@ impl EventLoop {
                         self.serve_all(true);
                     }
                 }
+                Mail::AtLimit => self.serve_all(false),
                 Mail::Evict(eviction) => {
                     for fd in 0..self.slots.len() {
                         if let Slot::Client(client) = &self.slots[fd]
@@ -256,6 +257,7 @@ impl EventLoop {
                         || client.waits_in_vain(self)
                         || client.has_idled_out(self.now)
                         || client.is_dismissed(self)
+                        || client.shares_wrongly()
                         || client.is_recheck_overdue(self.now)
                         || client.rests_after_preparing(self.now)
                 }
@@ -271,7 +273,10 @@ impl EventLoop {
         let now = self.now;
         self.avoided.retain(|avoided| now < avoided.until);
         if self.index == 0 {
-            self.with_state(|state| state.pools.maintain(now));
+            self.with_state(|state| {
+                state.pools.maintain(now);
+                state.review_limits();
+            });
         }
         self.serve_all(false);
         for buffer in [&mut self.to_client, &mut self.to_server] {

@@ -12,10 +12,11 @@ use openssl::ssl::Ssl;
 use pg_ha_router_api::login::{CONSOLE_DATABASE, LoginQuestion, LoginVerdict, Method};
 use pg_ha_router_api::statistics::ClientRow;
 use pg_ha_routing::authentication::{self, Challenge, Credentials};
+use pg_ha_routing::pool::{ConnectionLimits, Pool};
+use pg_ha_routing::proxy_header;
 use pg_ha_routing::startup::{self, Packet, Startup};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
-use pg_ha_routing::{pool::Pool, proxy_header};
 use socket2::Socket;
 
 use super::admission::Admission;
@@ -582,6 +583,11 @@ impl Login {
         let (max_clients, now) = (context.config.max_clients, context.now);
         let (pool, is_new_role) =
             context.with_state(|state| join(state, &self.startup, verdict, max_clients, now))?;
+        if verdict.role_limit.or(verdict.database_limit).is_some()
+            && context.with_state(|state| state.review_limits())
+        {
+            context.shared.broadcast(|| Mail::AtLimit);
+        }
         let mut access = lock(&pool.access);
         let mut is_new_password = access.secret != verdict.secret;
         if is_new_password {
@@ -644,6 +650,11 @@ fn join(
         ));
     }
     let id = state.pools.join(user, database);
+    let limits = ConnectionLimits {
+        role: verdict.role_limit,
+        database: verdict.database_limit,
+    };
+    state.pools.set_connection_limits(id, limits);
     let new = || {
         Arc::new(PoolData {
             id,

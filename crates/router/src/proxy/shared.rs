@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
@@ -89,6 +89,8 @@ pub(super) enum Mail {
     /// The settings or the topology have changed; true if waiting clients may now go elsewhere.
     Changed(bool),
     Evict(Eviction),
+    /// A pool has reached a connection limit, and its listeners must not wait for the next tick.
+    AtLimit,
     /// Asks for its statistics; true if also for a row for each client.
     ClientCounts(bool, Sender<ClientCounts>),
 }
@@ -161,6 +163,8 @@ pub(super) struct PoolData {
     pub(super) refused: Mutex<HashMap<u64, u64>>,
     /// Why the last attempt to open a backend failed; empty after a success.
     pub(super) problem: Mutex<String>,
+    /// See [`Pools::is_at_limit`].
+    pub(super) is_at_limit: AtomicBool,
     /// Its shared listener, while it has one.
     pub(super) listener: Mutex<Weak<SharedListener>>,
 }
@@ -199,6 +203,18 @@ impl State {
                 pool.last_commit.fetch_min(new.lsn, Relaxed);
             }
         }
+    }
+
+    /// Brings [`PoolData::is_at_limit`] up to date. Returns whether a pool has reached its limit.
+    pub(super) fn review_limits(&self) -> bool {
+        let mut has_reached = false;
+        for pool in self.data.values() {
+            let was_at_limit = pool.is_at_limit.load(Relaxed);
+            let is_at_limit = self.pools.is_at_limit(pool.id, was_at_limit);
+            pool.is_at_limit.store(is_at_limit, Relaxed);
+            has_reached |= is_at_limit && !was_at_limit;
+        }
+        has_reached
     }
 
     /// A position means nothing in another group's WAL. Reads there wait for the commits from before the move instead.

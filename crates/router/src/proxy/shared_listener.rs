@@ -4,6 +4,7 @@
 //! primary's that it listens before the first commit of the next. Without both reports the clients are disconnected.
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use pg_ha_router_api::backend::SessionState;
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN};
 use pg_ha_router_api::listen::{self, LISTENER_REPORT, ListenerReport};
 use pg_ha_router_api::topology::{Member, Role, Topology};
-use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
+use pg_ha_routing::pool::{Access, SubpoolKey};
 use pg_ha_routing::subscribers::{Notification, Round, Subscribers, missed};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
@@ -113,11 +114,8 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         let now = self.0.now();
-        self.0.with_state(|state| {
-            state
-                .pools
-                .release(self.1, Hold::LISTENER, None, Usage::default(), now)
-        });
+        self.0
+            .with_state(|state| state.pools.end_reservation(self.1, now));
     }
 }
 
@@ -393,7 +391,10 @@ impl Worker {
             let (has_ended, round) = self.change(|subscribers| {
                 if !subscribers.is_empty() {
                     used_at = now;
-                } else if is_draining || now >= used_at + micros(LINGER) {
+                } else if is_draining
+                    || self.pool.is_at_limit.load(Relaxed)
+                    || now >= used_at + micros(LINGER)
+                {
                     subscribers.fail(lost("it had no clients"));
                     return (true, None);
                 }

@@ -114,6 +114,12 @@ impl Session {
         self.listening.due
     }
 
+    /// Runs an empty transaction, after which a move can become due although the client has sent nothing.
+    pub fn reconsider_move(&mut self, to_server: &mut Vec<u8>) {
+        wire::put(to_server, b'S', &[]);
+        self.expect(Reply::Synced, false, Undo::Nothing);
+    }
+
     /// Whether the caller must deal with its notifications and then call [`Session::resume`].
     pub fn is_paused(&self) -> bool {
         self.listening.is_paused

@@ -67,6 +67,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     changing_channels(&cluster, node).context("changing channels")?;
     kept_apart(&cluster, node).context("roles and databases")?;
     pinned(&cluster, node).context("pinned listeners")?;
+    connection_limit(&cluster, node).context("a connection limit")?;
 
     let mut client = listener(&cluster, node, "LISTEN n")?;
     node.eventually(SHARED, "1")?;
@@ -169,6 +170,46 @@ fn pinned(cluster: &Cluster, node: &Node) -> Result<()> {
     node.eventually(PINNED, "1")?;
     node.exec("NOTIFY n, 'alone'")?;
     expect_next(&mut client, "alone")
+}
+
+/// As on a plain server, a listener and a worker fit into two connections, whichever comes first.
+fn connection_limit(cluster: &Cluster, node: &Node) -> Result<()> {
+    node.exec("CREATE ROLE pair LOGIN CONNECTION LIMIT 2; ALTER ROLE pair SET ha.router_pool_limit = 5")?;
+    let open = |database: &str, sql: &str| {
+        let mut client = Wire::connect(node.router_port(), "pair", database, &[])?;
+        client.run(sql).map(|_| client)
+    };
+    let works = |client: &mut Wire, payload: &str| {
+        client.check("SELECT pg_listening_channels()", "n")?;
+        node.exec(&format!("NOTIFY n, '{payload}'"))?;
+        expect_next(client, payload)
+    };
+    let shared = format!("{SHARED} AND usename = 'pair'");
+    let mut client = open(&cluster.database, "LISTEN n")?;
+    node.expect(&shared, "1")?;
+    let mut worker = open(&cluster.database, "BEGIN")?;
+    works(&mut client, "beside the worker")?;
+    worker.run("COMMIT")?;
+    // With room for it, the shared listener takes over again, so that the client survives a switchover.
+    drop(worker);
+    node.eventually(&shared, "1")?;
+    node.eventually(PINNED, "0")?;
+    works(&mut client, "alone")?;
+    drop(client);
+    node.eventually(&shared, "0")?;
+
+    let mut worker = open(&cluster.database, "SELECT")?;
+    let mut client = open(&cluster.database, "LISTEN n")?;
+    worker.run("BEGIN")?;
+    works(&mut client, "after the worker")?;
+    // The free backend of a client that has left does not keep out the role's client of another database.
+    drop(worker);
+    node.eventually(
+        "SELECT count(*) FROM ha.status_router_clients WHERE role_name = 'pair'",
+        "1",
+    )?;
+    let _other = open("postgres", "BEGIN")?;
+    works(&mut client, "beside another database")
 }
 
 /// The sender has committed and not yet signalled. On PostgreSQL 19 it can return in that state, if another is to signal.

@@ -389,7 +389,7 @@ impl Client {
             Some(Stage::Granted | Stage::Checking | Stage::Probing(_) | Stage::Ready) => true,
             _ => self.wait.is_some(),
         };
-        if is_unsent && self.welcome.is_none() {
+        if is_unsent && self.welcome.is_none() && !self.only_moves_channels() {
             self.stop_waiting(context);
             return self
                 .session

@@ -1,6 +1,7 @@
 //! Notifications: a client's subscription to its pool's shared listener, and the steps for which its session pauses.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_routing::subscribers::{News, missed};
 use pg_ha_routing::wire::SqlError;
@@ -62,6 +63,44 @@ impl Client {
     /// Whether it waits for its shared listener, or for its client to read notifications.
     pub(super) fn awaits_listener(&self) -> bool {
         self.session.is_paused() || self.subscription.as_ref().is_some_and(Subscription::is_busy)
+    }
+
+    fn may_share(&self) -> bool {
+        !self.peer.is_read_only && !self.pool.is_at_limit.load(Relaxed)
+    }
+
+    /// Whether it listens, and its pool has reached or left a connection limit since it was served.
+    pub(in crate::proxy) fn shares_wrongly(&self) -> bool {
+        self.session.listens() && self.session.may_share != self.may_share()
+    }
+
+    pub(super) fn follow_connection_limit(&mut self) {
+        self.must_move_channels |= self.shares_wrongly();
+        self.session.may_share = self.may_share();
+    }
+
+    /// Whether it wants a backend for its channels, and has no request.
+    pub(super) fn only_moves_channels(&self) -> bool {
+        self.must_move_channels && self.connection.input.is_empty()
+    }
+
+    /// Takes the next step towards a backend on which they can move. Returns whether there was one.
+    pub(super) fn move_channels(&mut self, context: &mut EventLoop) -> Result<bool, End> {
+        let is_running = self
+            .checkout
+            .as_ref()
+            .is_some_and(|checkout| matches!(checkout.stage, Stage::Running));
+        if is_running || !self.session.is_idle() {
+            return Ok(false);
+        }
+        if self.obtain(&[], &mut 0, context)? {
+            self.session.reconsider_move(&mut context.to_server);
+            if let Some(checkout) = &mut self.checkout {
+                checkout.backend.last_user = self.peer.address.id;
+            }
+            self.send_commands(context)?;
+        }
+        Ok(true)
     }
 
     /// Returns whether it must wait for the listener before it attaches the backend that it was granted.

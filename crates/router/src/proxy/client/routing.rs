@@ -189,7 +189,7 @@ impl Client {
             return Err(login::cut_off().into());
         }
         let limit = context.config.wait_timeout_ms * 1000;
-        if limit > 0 && context.now >= wait.since + limit {
+        if limit > 0 && !self.only_moves_channels() && context.now >= wait.since + limit {
             let error = self.wait_timeout(context);
             self.stop_waiting(context);
             if self.welcome.is_some() {
@@ -385,7 +385,7 @@ impl Client {
             .map_or(0, |wait| context.now.saturating_sub(wait.since));
         checkout.usage.wait_time += waited;
         context.timings.wait.record(waited);
-        self.needs_primary = false;
+        (self.needs_primary, self.must_move_channels) = (false, false);
         Ok(true)
     }
 }
