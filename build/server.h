@@ -16,6 +16,7 @@
 #include "access/table.h"
 #include "access/twophase.h"
 #include "access/xact.h"
+#include "access/xloginsert.h"
 #include "access/xlogutils.h"
 #include "catalog/partition.h"
 #include "catalog/pg_constraint.h"

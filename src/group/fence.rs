@@ -163,6 +163,11 @@ pub(crate) fn awaits_first_opening() -> bool {
         && !crate::pg::server::in_recovery()
 }
 
+/// Whether another library's commit callback may run after pg_ha's.
+pub(crate) fn has_later_callbacks() -> bool {
+    later_callbacks::may_exist()
+}
+
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
 pub(crate) fn is_active() -> bool {
     let fenced = shmem::area().is_some_and(|area| area.fence.writable_until.load(Acquire) != 0);

@@ -24,6 +24,7 @@ static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
 static MAX_LAG: GucSetting<i32> = GucSetting::<i32>::new(16 * 1024);
 static SPLIT_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static READ_YOUR_WRITES: GucSetting<bool> = GucSetting::<bool>::new(true);
+static RETRY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static DRAIN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static HTTP: GucSetting<bool> = GucSetting::<bool>::new(false);
 static HTTP_PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
@@ -190,6 +191,14 @@ fn define_pools() {
         GucContext::Userset,
         GucFlags::default(),
     );
+    GucRegistry::define_bool_guc(
+        c"ha.router_retry",
+        c"Lets the router send a request again, once, if its server was lost and it has not committed.",
+        c"The client must have nothing of its answer. If off, such a request fails with SQLSTATE 40001.",
+        &RETRY,
+        GucContext::Userset,
+        GucFlags::default(),
+    );
     GucRegistry::define_int_guc(
         c"ha.router_wait_timeout",
         c"Sets how long a client of the router waits for a backend.",
@@ -291,6 +300,11 @@ pub(crate) fn router_read_your_writes() -> bool {
 /// `ha.router_pool_limit`.
 pub(crate) fn router_pool_limit() -> u32 {
     POOL_LIMIT.get().unsigned_abs()
+}
+
+/// `ha.router_retry`.
+pub(crate) fn router_retry() -> bool {
+    RETRY.get()
 }
 
 /// `ha.router_pin`.

@@ -17,12 +17,13 @@ use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, lag_control, sequence};
 use crate::pg::{access_changes, xact};
+use crate::router::session::tags;
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
 /// guard, and perhaps twice: they must not raise or panic.
 ///
 /// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is checked
-/// last before the commit.
+/// last. Only the tag follows, which must come after every write.
 #[inline(always)]
 fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     // It may wait, and the fence must be checked after that.
@@ -88,6 +89,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     }
     if event == XACT_EVENT_PRE_COMMIT && !clock::need_not_wait() {
         run(|_| clock::before_commit());
+    }
+    if event == XACT_EVENT_PRE_COMMIT && tags::is_due() {
+        run(|_| tags::write(commit::will_wait()));
     }
 }
 

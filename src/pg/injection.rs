@@ -25,7 +25,8 @@ pub(crate) mod enabled {
     const DIRECTORY_VARIABLE: &str = "PG_HA_INJECTION_DIRECTORY";
     const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-    /// Does what the point is armed for, if anything. Only one process can rename its file, so it acts once.
+    /// Does what the point is armed for, if anything. Only one process can rename its file, so it acts once. A hold
+    /// stops every process.
     pub(crate) fn reach(name: &str) {
         let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else {
             return;
@@ -33,7 +34,9 @@ pub(crate) mod enabled {
         let file = |state: &str| Path::new(&directory).join(format!("{name}.{state}"));
         let reached = file("reached");
         let take = |action: &str| std::fs::rename(file(action), &reached).is_ok();
-        if take("pause") {
+        if file("hold").exists() {
+            pause_while_exists(&file("hold"));
+        } else if take("pause") {
             pgrx::log!("pg_ha pauses at injection point \"{name}\"");
             pause_while_exists(&reached);
         } else if take("fail") {

@@ -2,6 +2,7 @@
 //! requests. All of it works in a process without a database, also during recovery.
 
 pub(crate) mod files;
+pub(crate) mod records;
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString};

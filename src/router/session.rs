@@ -9,11 +9,13 @@ mod directive;
 mod guard;
 mod liveness;
 mod login;
+mod outcome;
 mod pins;
 mod sequences;
 mod settings;
 mod shared_listener;
 mod statements;
+pub(crate) mod tags;
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -25,6 +27,7 @@ use pg_ha_router_api::backend::{
     BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
 use pg_ha_router_api::directive::TEXT_BETWEEN;
+use pg_ha_router_api::outcome::is_result;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
@@ -141,7 +144,10 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
 /// Wraps the functions that show session state, in this process alone.
 #[pg_guard]
 extern "C-unwind" fn wrap_functions() {
-    if let Err(error) = sequences::register().and_then(|()| statements::register()) {
+    if let Err(error) = sequences::register()
+        .and_then(|()| statements::register())
+        .and_then(|()| tags::register())
+    {
         Report::io(error)
             .prefixed("could not wrap built-in functions")
             .detail(
@@ -181,8 +187,12 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
             0 => &[][..],
             _ => std::slice::from_raw_parts(body.cast::<u8>(), length),
         };
+        if is_result(tag as u8) {
+            tags::count_result();
+        }
         match tag as u8 {
             b'Z' => report(),
+            b'C' | b's' => tags::before_completion(bytes()),
             b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
             b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
@@ -241,6 +251,7 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
         if has_targets(&*(*query).plannedstmt) && directive::is_used() {
             sequences::after_change(&*query);
         }
+        tags::after_query(&*query);
         next.unwrap_or(standard_ExecutorEnd)(query);
     }
 }
@@ -303,7 +314,9 @@ extern "C-unwind" fn report() {
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
     let mut changes = Changes::default();
     // SAFETY: a test of this process's own state.
-    if !unsafe { pg_sys::IsTransactionOrTransactionBlock() } {
+    let is_idle = !unsafe { pg_sys::IsTransactionOrTransactionBlock() };
+    if is_idle {
+        tags::end_transaction();
         statements::set_list(Vec::new());
         changes = examine(&mut pins);
         shared_listener::report();
@@ -336,6 +349,9 @@ extern "C-unwind" fn report() {
         pool_limit: reported
             .lasting
             .map_or_else(|| Some(guc::router_pool_limit()), |report| report.pool_limit),
+        answers_questions: true,
+        retry: guc::router_retry() && !tags::acts_elsewhere(),
+        acts_elsewhere: tags::acts_elsewhere(),
         ..BackendReport::default()
     };
     // SAFETY: a plain global of this process.
@@ -353,8 +369,12 @@ extern "C-unwind" fn report() {
         was_notified,
         own_notifications,
         channels: channels.as_deref(),
+        trail: tags::end_request(is_idle),
         ..lasting
     };
+    if commit > reported.commit {
+        pg::injection::point!("commit_unanswered");
+    }
     if reported.lasting != Some(report) {
         send(&report);
     }
@@ -395,6 +415,7 @@ fn examine(pins: &mut Pins) -> Changes {
         pg_sys::InterruptHoldoffCount = held + 1;
         if changed & START != 0 {
             liveness::start();
+            tags::start();
             OWN_LOGIN.store(login::digest(), Relaxed);
             LOGIN.store(OWN_LOGIN.load(Relaxed), Relaxed);
         }
@@ -430,6 +451,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     // SAFETY: the statement is alive during the hook, and its tag gives its type.
     unsafe {
         let node = (*statement.planned()).utilityStmt;
+        tags::before_utility(node);
         match (*node).type_ {
             NodeTag::T_TransactionStmt => {
                 let kind = (*node.cast::<pg_sys::TransactionStmt>()).kind;
@@ -505,7 +527,14 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
     match function.to_u32() {
         _ if !is_active() => {}
         pg_sys::F_PG_BACKEND_PID => HAS_SHOWN_PID.store(true, Relaxed),
-        pg_sys::F_SET_CONFIG => note(SETTINGS),
+        pg_sys::F_SET_CONFIG => {
+            note(SETTINGS);
+            // Compiled expressions would bypass the wrapper that sees whether the change is local.
+            if IS_COMPILED.load(Relaxed) {
+                tags::note_session_change();
+            }
+        }
+        pg_sys::F_PG_NOTIFY => tags::note_notification(),
         pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => IS_ALTERED.store(true, Relaxed),
         other if sequences::is_wrapped(other) => {
             USED_SEQUENCES.store(true, Relaxed);
@@ -521,7 +550,12 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
                 function.prolang() == C_LANGUAGE && matches!(function.provolatile(), ProVolatile::Volatile)
             }) =>
         {
-            note(SETTINGS)
+            note(SETTINGS);
+            // pg_ha's own functions run in ordinary commits, and leave the session as it is.
+            // SAFETY: a catalog lookup in the caller's transaction, of a function that exists.
+            if !server::is_own_schema(unsafe { pg_sys::get_func_namespace(function) }) {
+                tags::note_session_change();
+            }
         }
         _ => {}
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
 use pg_ha_router_api::status::Monitor;
 
 use super::databases::MAX_FURTHER;
+use super::router_backends::RouterBackends;
 use super::shared_listeners::SharedListeners;
 use crate::pg::latch;
 
@@ -47,6 +48,7 @@ pub(crate) struct RouterState {
     /// The databases whose clients were moved to another group, and then zeros. The controller writes them.
     moved_databases: [AtomicU32; MAX_FURTHER + 1],
     pub(crate) listeners: SharedListeners,
+    pub(crate) backends: RouterBackends,
 }
 
 impl RouterState {

@@ -111,6 +111,11 @@ pub(crate) fn set_rule(area: &Area, rule: &SyncRule) {
     }
 }
 
+/// Whether [`is_confirmed`] needs any standby.
+pub(crate) fn requires_standby(area: &Area) -> bool {
+    area.streams.rule.read(|rule| rule.required > 0)
+}
+
 /// Whether enough members have flushed the WAL up to `end`.
 pub(crate) fn is_confirmed(area: &Area, end: Lsn) -> bool {
     let rule = area.streams.rule.read(|rule| *rule);

@@ -5,6 +5,8 @@
 
 use std::fmt::{self, Write};
 
+use crate::outcome::Trail;
+
 /// The startup parameter that marks a backend as the router's.
 pub const MARKER: &str = "ha.router_backend";
 /// The name of the ParameterStatus message that carries a [`BackendReport`].
@@ -237,6 +239,14 @@ pub struct BackendReport<'a> {
     pub own_notifications: u32,
     /// The session's [list of channels](crate::listen), if it may have changed.
     pub channels: Option<&'a str>,
+    /// It answers a [`crate::outcome::Question`]. False before release 0.6.0, which lacks the fields below.
+    pub answers_questions: bool,
+    /// The session's `ha.router_retry`.
+    pub retry: bool,
+    /// Its transactions may commit on other servers, where they leave no tag.
+    pub acts_elsewhere: bool,
+    /// It tags its commits from the next request on. Sent once, and again when the WAL has moved far.
+    pub trail: Option<Trail>,
 }
 
 impl<'a> BackendReport<'a> {
@@ -252,6 +262,9 @@ impl<'a> BackendReport<'a> {
             self.is_terminated,
             self.has_shown_pid,
             self.was_notified,
+            self.answers_questions,
+            self.retry,
+            self.acts_elsewhere,
         ];
         let flags = flags
             .iter()
@@ -267,6 +280,9 @@ impl<'a> BackendReport<'a> {
                 _ = write!(text, " {limit:x} {:x}", self.own_notifications);
                 if let Some(channels) = self.channels {
                     _ = write!(text, " :{channels}");
+                }
+                if let Some(trail) = self.trail {
+                    _ = write!(text, " !{trail}");
                 }
             }
         }
@@ -288,6 +304,8 @@ impl<'a> BackendReport<'a> {
         let sequences = fields.next().unwrap_or_default();
         let mut count = || u32::from_str_radix(fields.next()?, 16).ok();
         let (pool_limit, own_notifications) = (count(), count().unwrap_or(0));
+        // Each of the remaining fields is optional, and has its own first character.
+        let marked = |mark: char| fields.clone().find_map(|field| field.strip_prefix(mark));
         Some(BackendReport {
             pins: Pins(pins.try_into().ok()?),
             used_sequences: flags & 1 != 0,
@@ -307,7 +325,11 @@ impl<'a> BackendReport<'a> {
             pool_limit,
             was_notified: flags & 256 != 0,
             own_notifications,
-            channels: fields.next().and_then(|field| field.strip_prefix(':')),
+            channels: marked(':'),
+            answers_questions: flags & 512 != 0,
+            retry: flags & 1024 != 0,
+            acts_elsewhere: flags & 2048 != 0,
+            trail: marked('!').and_then(Trail::decode),
         })
     }
 }
@@ -351,6 +373,9 @@ mod tests {
         assert_eq!(BackendReport::decode(b"5 2 ff  a 0 b -"), Some(report));
         (report.pool_limit, report.was_notified, report.channels) = (Some(3), true, Some("n,"));
         assert_eq!(report.encode(), "5 102 ff  a 0 b - 3 0 :n,");
+        assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
+        (report.channels, report.retry, report.trail) = (None, true, Some(Trail::default()));
+        assert_eq!(report.encode(), "5 502 ff  a 0 b - 3 0 !0,0,0,0,0,0");
         assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
     }
 }

@@ -6,6 +6,7 @@
 use std::io::Write;
 
 use crate::backend::{Escaped, unescape};
+use crate::outcome::{Question, Trail};
 
 /// The name of the statement that carries a directive. The backend drops it at once.
 pub const CARRIER: &str = "pg_ha_router_directive";
@@ -83,6 +84,8 @@ pub enum Directive<'a> {
     },
     /// To a shared listener: if the server is handing over, send its last notifications and report that.
     Drain,
+    /// Send the [answer](crate::outcome::Answer) to this question. It needs release 0.6.0.
+    Outcome(Question),
 }
 
 /// A client's row of `pg_prepared_statements`.
@@ -137,6 +140,7 @@ impl<'a> Directive<'a> {
             Directive::Unmark { mark, is_shared } => write!(out, "unmark {mark:x} {is_shared}"),
             Directive::Listen { added, removed } => write!(out, "listen :{added} :{removed}"),
             Directive::Drain => write!(out, "drain"),
+            Directive::Outcome(Question { trail, pid }) => write!(out, "outcome {trail} {pid:x}"),
         }
     }
 
@@ -242,6 +246,10 @@ impl<'a> Directive<'a> {
                 removed: words.next()?.strip_prefix(':')?,
             },
             "drain" => Directive::Drain,
+            "outcome" => Directive::Outcome(Question {
+                trail: Trail::decode(words.next()?)?,
+                pid: number(words.next()?)?.try_into().ok()?,
+            }),
             _ => return None,
         })
     }
@@ -317,6 +325,10 @@ mod tests {
                 removed: "a,b,",
             },
             Directive::Drain,
+            Directive::Outcome(Question {
+                trail: Trail::default(),
+                pid: 7,
+            }),
             Directive::List(vec![long.clone(), long]),
         ] {
             let (mut bytes, mut payload) = (Vec::new(), Vec::new());

@@ -10,6 +10,7 @@ pub mod lease;
 pub mod listen;
 pub mod login;
 pub mod message;
+pub mod outcome;
 pub mod sequences;
 pub mod statistics;
 pub mod status;

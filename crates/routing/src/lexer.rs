@@ -2,7 +2,7 @@
 
 pub mod uses;
 
-use pg_ha_model::sql::lexer::{skip_space, split_word};
+use pg_ha_model::sql::lexer::{skip_space, split_word, tokens};
 
 /// What a text of SQL does to a transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,9 +34,12 @@ pub fn trim(text: &[u8]) -> &[u8] {
     text.strip_suffix(b";").unwrap_or(text).trim_ascii_end()
 }
 
-/// The kind of a simple query. A semicolon within it counts as a separator, even in a literal.
+/// The kind of a simple query. A semicolon in a literal counts as a separator if the end of a literal could depend on
+/// `standard_conforming_strings` or on the encoding.
 pub fn kind_of_query(text: &[u8]) -> Kind {
-    match trim(text).contains(&b';') {
+    let is_ambiguous = || text.contains(&b'\\') || (text.contains(&b'$') && !text.is_ascii());
+    let has_separator = || tokens(trim(text), true).any(|token| token.is(";"));
+    match trim(text).contains(&b';') && (is_ambiguous() || has_separator()) {
         true => Kind::Other,
         false => kind_of_statement(text),
     }
@@ -85,6 +88,7 @@ pub fn kind_of_statement(text: &[u8]) -> Kind {
             "savepoint",
             "release",
             "set",
+            "show",
             "deallocate",
         ],
     ) {
@@ -110,6 +114,9 @@ mod tests {
             ("/* a /* b */ commit */ -- c\n SeLeCt 1 ;\n", Kind::Read),
             ("(select 1)", Kind::Read),
             ("select 1; commit", Kind::Other),
+            ("insert into t values ('a;b', $$;$$) /* ; */;", Kind::Plain),
+            ("select ';'; commit", Kind::Other),
+            ("select '\\'';commit--'", Kind::Other),
             ("selection", Kind::Other),
             ("update t set a = 1", Kind::Plain),
             ("END WORK;", Kind::Commit),

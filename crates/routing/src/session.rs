@@ -9,9 +9,11 @@
 
 mod aliases;
 mod copies;
+mod flight;
 mod link;
 mod listening;
 mod names;
+mod recovery;
 mod replies;
 mod requests;
 mod shape;
@@ -28,10 +30,12 @@ use pg_ha_router_api::backend::{Command, EMPTY_STATE};
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
+use self::flight::Flight;
 pub use self::link::{Link, Parameters};
 use self::listening::Listening;
 pub use self::listening::Move;
 use self::names::{Change, Names};
+pub use self::recovery::{Inquiry, Recovery, in_doubt};
 use self::shape::{Shape, SharedShape};
 use self::standby::StandbyRead;
 pub use self::statements::Registry;
@@ -56,6 +60,8 @@ pub struct Preferences {
     pub read_your_writes: bool,
     /// `idle_session_timeout`.
     pub idle_timeout_ms: u64,
+    /// `ha.router_retry`.
+    pub retry: bool,
 }
 
 /// The message that completes a request.
@@ -207,6 +213,7 @@ pub struct Session {
     /// Since the backend last owed nothing: a BEGIN was sent; something was sent that can commit.
     has_begun: bool,
     may_commit: bool,
+    flight: Flight,
     portal: Kind,
     /// The answer to the next request.
     refusal: Option<SqlError>,
@@ -250,6 +257,7 @@ impl Session {
             has_ignored_sync: false,
             has_begun: false,
             may_commit: false,
+            flight: Flight::default(),
             portal: Kind::Other,
             refusal: None,
             progress: Progress::default(),
@@ -361,7 +369,7 @@ impl Session {
         }
         (link.last_client, link.sequences) = (self.id, self.sequences_stamp());
         link.settled_batch = link.batch;
-        self.unnamed.is_on_backend = false;
+        (self.unnamed.is_on_backend, self.flight.has_begun_again) = (false, false);
     }
 
     /// Asks a standby to wait for a position. Its answer is [`Link::position`].
@@ -389,6 +397,7 @@ impl Session {
         // A `statement_timeout` that has run since the Parse is raised now.
         self.expect(Reply::FailingCommand, false, Undo::Nothing);
         (self.is_unsynced, self.has_begun, self.may_commit) = (false, false, false);
+        self.flight.end(IDLE);
     }
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
@@ -492,10 +501,12 @@ impl Session {
         (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);
         (self.unnamed.awaits_bind, self.awaits_replies) = (false, false);
         self.deallocating.clear();
+        self.flight.take_back();
+        self.flight.held = Vec::new();
     }
 
-    /// Handles the loss of the backend. An error ends the client's connection. Nothing is ever sent again.
-    pub fn lose(&mut self, link: &mut Link, loss: Loss, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
+    /// Tells the client of the loss of the backend, without knowing more. An error ends its connection.
+    fn lose(&mut self, link: &mut Link, loss: Loss, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
         let is_unaffected = self.is_idle() && !link.pins.any();
         if let Some(fatal) = link.fatal.take() {
             let is_stop = matches!(&*fatal.code, "57P01" | "57P02");
@@ -511,18 +522,10 @@ impl Session {
         };
         let owed = self.pending.iter().filter(ends).count();
         if self.may_commit && !loss.was_standby {
-            return Err(SqlError::new(
-                "08007",
-                "connection to the server was lost while a commit may have been in progress",
-            )
-            .detail("The transaction may or may not have been committed. It was not sent again."));
+            return Err(in_doubt(""));
         }
         if let Some(pins) = link.pins.describe() {
-            return Err(
-                SqlError::new("57P01", "terminating connection because its server was lost").detail(format!(
-                    "The session had state that cannot move to another server: {pins}."
-                )),
-            );
+            return Err(unmovable(&pins));
         }
         let is_open = self.is_unsynced || self.is_skipping;
         if owed + usize::from(is_open) > 1
@@ -551,6 +554,12 @@ impl Session {
         }
         Ok(())
     }
+}
+
+fn unmovable(state: &str) -> SqlError {
+    SqlError::new("57P01", "terminating connection because its server was lost").detail(format!(
+        "The session had state that cannot move to another server: {state}."
+    ))
 }
 
 /// Writes a directive that is a transaction of its own.

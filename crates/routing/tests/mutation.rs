@@ -187,7 +187,7 @@ fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u
         input.extend_from_slice(piece);
         input.drain(..session.replies(&mut link, &input, &mut to_client)?);
     }
-    _ = session.lose(&mut link, Loss::default(), &mut Vec::new());
+    _ = session.recover(&mut link, Loss::default(), &mut Vec::new());
     _ = session.advance(requests, &mut Vec::new());
     Ok((to_server, to_client))
 }

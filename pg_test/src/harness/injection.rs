@@ -42,6 +42,11 @@ impl Points {
         self.arm(name, "pause")
     }
 
+    /// Every process that reaches the point waits there until the result is dropped.
+    pub(crate) fn hold(&self, name: &str) -> Result<Armed> {
+        self.arm(name, "hold")
+    }
+
     /// The next process that reaches the point raises an ERROR with SQLSTATE XX000.
     pub(crate) fn fail(&self, name: &str) -> Result<Armed> {
         self.arm(name, "fail")
@@ -79,7 +84,11 @@ impl Armed {
     pub(crate) fn wait_reached(&self) -> Result<()> {
         let what = format!("a process has reached injection point {:?}", self.name);
         wait::until(&what, TIMEOUT, || {
-            Ok(Probe::when(self.reached.exists(), "none has"))
+            // Another process may have paused there before.
+            Ok(Probe::when(
+                self.reached.exists() && !self.waiting.exists(),
+                "none has",
+            ))
         })
     }
 

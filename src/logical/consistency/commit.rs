@@ -187,6 +187,11 @@ fn plan() -> SqlResult<Option<Wait>> {
     }))
 }
 
+/// Whether the commit under way will wait for other groups.
+pub(crate) fn will_wait() -> bool {
+    WAIT.get().is_some()
+}
+
 /// Whether [`wait`] has anything to do. Raises nothing.
 #[inline]
 pub(crate) fn is_due() -> bool {

@@ -18,7 +18,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::{
     LISTENS, LOGIN, OWN_LOGIN, POSITION, REPORTED, SETTINGS, channels, client_statement, login, note,
-    sequences, settings, shared_listener, statements,
+    outcome, sequences, settings, shared_listener, statements,
 };
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
@@ -138,6 +138,10 @@ fn run(directive: Directive<'_>) {
         }
         Directive::Listen { added, removed } => shared_listener::listen(added, removed),
         Directive::Drain => shared_listener::drain(),
+        Directive::Outcome(_) if is_in_block() => {
+            refuse("an outcome cannot be asked for within a transaction block")
+        }
+        Directive::Outcome(question) => outcome::answer(&question),
     }
 }
 

@@ -302,6 +302,11 @@ fn read_identities() {
     }
 }
 
+/// Whether the next report may have changes.
+pub(super) fn has_unreported() -> bool {
+    STATE.with_borrow(|state| state.is_discarded || !state.changes.is_empty() || !state.unread.is_empty())
+}
+
 /// Whether [`read_remaining`] has work.
 pub(super) fn has_unread() -> bool {
     STATE.with_borrow(|state| !state.unread.is_empty())

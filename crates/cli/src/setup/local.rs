@@ -205,14 +205,22 @@ impl<'a> Local<'a> {
             let value = current(name).unwrap_or_else(|| default.to_owned());
             settings.set(name, &value);
         }
-        // A server that has loaded the library reports its default, 0, as if the user had chosen it.
-        for (name, default) in [("ha.min_free_space", "4GB"), ("ha.router_refuse_after", "10s")] {
+        // A server that has loaded the library reports its default, 0 or off, as if the user had chosen it.
+        for (name, default) in [
+            ("ha.min_free_space", "4GB"),
+            ("ha.router_refuse_after", "10s"),
+            ("ha.router_retry", "on"),
+        ] {
             let given = self
                 .chosen
                 .get(name)
                 .or(self.inherited.get(name))
                 .map(str::to_owned);
-            let value = given.or_else(|| server.setting(name).filter(|value| value != "0"));
+            let value = given.or_else(|| {
+                server
+                    .setting(name)
+                    .filter(|value| value != "0" && value != "off")
+            });
             settings.set(name, value.as_deref().unwrap_or(default));
         }
         // Only recent minor releases have the second list, and only PostgreSQL 18 the last minimum.

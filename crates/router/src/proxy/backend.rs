@@ -93,7 +93,7 @@ impl Backend {
     }
 
     /// Takes it from its event loop, for use on a thread that blocks.
-    fn detach(&mut self, shared: &Shared) -> io::Result<()> {
+    pub(super) fn detach(&mut self, shared: &Shared) -> io::Result<()> {
         if let Some(thread) = self.thread.take() {
             self.connection.deregister(shared.registry(thread));
         }
@@ -391,6 +391,7 @@ fn log_in(
     }
     link.pid = target.pid;
     link.is_guarded = purpose == Purpose::Clients(Access::Guarded);
+    link.note_ready();
     if !has_reported {
         return Err(SqlError::new(
             "55000",

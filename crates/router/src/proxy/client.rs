@@ -6,6 +6,7 @@
 mod checkout;
 mod eviction;
 mod notifications;
+mod outcome;
 mod recheck;
 mod routing;
 mod welcome;
@@ -17,13 +18,14 @@ use pg_ha_router_api::backend::SessionState;
 use pg_ha_router_api::config::PoolMode;
 use pg_ha_routing::console::ServerSummary;
 use pg_ha_routing::pool::Access;
-use pg_ha_routing::session::{Need, Session};
+use pg_ha_routing::session::{Need, Session, in_doubt};
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
 
 use self::checkout::{Checkout, Stage};
 pub(super) use self::eviction::lapsed;
 use self::notifications::Subscription;
+use self::outcome::Sequel;
 use self::recheck::Recheck;
 use self::routing::Wait;
 use self::welcome::Welcome;
@@ -57,6 +59,7 @@ pub(super) struct Client {
     session: Session,
     checkout: Option<Checkout>,
     wait: Option<Wait>,
+    sequel: Option<Sequel>,
     /// Set while its pool's shared listener has channels for it.
     subscription: Option<Subscription>,
     /// It needs a backend to move its channels, even without a request.
@@ -113,6 +116,7 @@ impl Client {
             pool,
             checkout: None,
             wait: None,
+            sequel: None,
             subscription: None,
             must_move_channels: false,
             welcome: Some(Box::new(Welcome {
@@ -167,6 +171,10 @@ impl Client {
             },
             Cause::Event(ClientEvent::Backend(subpool, backend)) => self.on_grant(subpool, backend, context),
             Cause::Event(ClientEvent::Failed(subpool, error)) => self.on_failure(subpool, error, context)?,
+            Cause::Event(ClientEvent::Outcome(answer)) => self.on_outcome(&answer, context)?,
+            Cause::Event(ClientEvent::Cancel(_)) if self.is_in_doubt() => {
+                return Err(in_doubt("The wait for its outcome was canceled.").into());
+            }
             Cause::Event(ClientEvent::Cancel(requester)) => self.on_cancel(requester, context),
             Cause::Event(ClientEvent::Cancelled(pid, is_delivered)) => self.on_cancelled(pid, is_delivered),
             Cause::Event(ClientEvent::Evict) => return Err(eviction::terminated().into()),
@@ -248,7 +256,9 @@ impl Client {
 
     /// Moves one read from the backend to the client. Returns whether anything has happened.
     fn relay_replies(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
-        let must_wait = self.connection.is_stalled() || self.session.refuses_replies();
+        // The backend of a client in doubt is for the question, and owes its session nothing.
+        let must_wait =
+            self.connection.is_stalled() || self.session.refuses_replies() || self.sequel.is_some();
         let Some(checkout) = self.checkout.as_mut().filter(|_| !must_wait) else {
             return Ok(false);
         };
@@ -320,6 +330,7 @@ impl Client {
             Stage::Granted | Stage::Ready | Stage::Retained => self.connection.is_stalled(),
         };
         self.wait.is_some_and(|wait| !wait.is_over)
+            || self.sequel.is_some()
             || self.session.is_congested()
             || self.awaits_listener()
             || (self.recheck.as_ref().is_some_and(|recheck| recheck.holds_client) && self.session.is_idle())
@@ -331,6 +342,9 @@ impl Client {
 
     /// Moves what the client has sent to the backend. Returns whether anything has happened.
     fn relay_requests(&mut self, buffer: &mut [u8], context: &mut EventLoop) -> Result<bool, End> {
+        if self.sequel.is_some() && self.pursue(context)? {
+            return Ok(true);
+        }
         if !self.is_blocked() && self.welcome.is_some() {
             return self.begin_welcome(context).map(|()| true);
         }
@@ -405,6 +419,9 @@ impl Client {
         };
         if self.session.is_quiet() || begins {
             checkout.query_began = context.now;
+            if let Some(member) = context.topology.member(checkout.subpool.node) {
+                checkout.backend.link.note_flushed(member.timeline, member.lsn);
+            }
         }
         // A read that is tried on a standby stays in the input until it has succeeded.
         let trial = if let Stage::Trying(trial) = &checkout.stage {
@@ -443,11 +460,12 @@ impl Client {
 
     fn close(mut self: Box<Self>, end: End, context: &mut EventLoop) {
         if let End::Fatal(error) = end {
+            let error = self.last_error(*error);
             // libpq tries its next host after 57P03, but only if that comes in place of AuthenticationOk.
             if let Some(welcome) = self.welcome.take().filter(|_| error.code != "57P03") {
                 context.to_client.splice(..0, welcome.head);
             }
-            if !self.session.is_mid_reply() {
+            if !self.session.has_sent_part() {
                 error.put_fatal(&mut context.to_client);
             }
             _ = self.connection.send(&context.to_client);

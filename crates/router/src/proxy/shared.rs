@@ -14,6 +14,7 @@ use mio::{Poll, Registry, Token, Waker};
 use openssl::ssl::SslContext;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Secret};
+use pg_ha_router_api::outcome::Answer;
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::pool::{Action, Limits, PoolId, Pools, Routes, SubpoolKey};
@@ -66,6 +67,8 @@ pub(super) enum ClientEvent {
     Recheck,
     /// Its shared listener has news.
     Notified,
+    /// A primary's answer about its request whose backend was lost.
+    Outcome(Answer),
 }
 
 /// The clients that an administrator ends.

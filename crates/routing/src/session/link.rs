@@ -8,6 +8,7 @@ use pg_ha_router_api::directive::digest;
 
 use super::Preferences;
 use super::copies::Copies;
+use super::flight::Tags;
 use crate::wire::{self, SqlError};
 
 /// These describe a server. A client keeps the values that it got at its login.
@@ -113,6 +114,7 @@ pub struct Link {
     /// The client whose sequence values it has, and their version. None if it has no values.
     pub(super) sequences: Option<(u64, u64)>,
     pub(super) copies: Copies,
+    pub(super) tags: Tags,
     /// The names that may exist as aliases.
     pub(super) aliases: HashSet<Box<[u8]>>,
     /// Counts the Sync messages. No batch before `settled_batch` can still fail.
@@ -143,6 +145,7 @@ impl Default for Link {
             used_sequences: false,
             sequences: None,
             copies: Copies::default(),
+            tags: Tags::default(),
             aliases: HashSet::new(),
             batch: 0,
             settled_batch: 0,
@@ -169,7 +172,9 @@ impl Link {
             split_reads: report.split_reads,
             read_your_writes: report.read_your_writes,
             idle_timeout_ms: report.idle_timeout_ms,
+            retry: report.retry,
         };
+        self.tags.note_report(&report);
         self.position = self.position.max(report.position);
         if report.login != 0 {
             self.last_login = report.login;

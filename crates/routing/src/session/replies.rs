@@ -4,7 +4,9 @@ use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::directive::PARSE_REPORT;
+use pg_ha_router_api::outcome::is_result;
 
+use super::flight::Phase;
 use super::statements::text_of;
 use super::{IDLE, Link, Remainder, Reply, Session, Undo};
 use crate::wire::{self, HEADER, SqlError};
@@ -29,6 +31,18 @@ impl Session {
         input: &[u8],
         to_client: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
+        let start = to_client.len();
+        let result = self.read_replies(link, input, to_client);
+        self.flight.pass(to_client, start);
+        result
+    }
+
+    fn read_replies(
+        &mut self,
+        link: &mut Link,
+        input: &[u8],
+        to_client: &mut Vec<u8>,
+    ) -> Result<usize, SqlError> {
         let mut rest = input;
         loop {
             rest = self.reply.pass(rest, to_client);
@@ -42,11 +56,17 @@ impl Session {
                 b'D' => self.type_oids.is_watching() && length <= MAX_READ,
                 b't' => self.awaits_shape() || self.type_oids.has_moved(),
                 b'T' => self.awaits_shape(),
+                b'N' => self.flight.holds() && length <= MAX_READ,
                 _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
             };
+            if tag == b'Z' {
+                link.note_ready();
+            } else if is_result(tag) {
+                link.tags.results = link.tags.results.wrapping_add(1);
+            }
             let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
                 _ if tag == b'A' && is_read && link.takes_directives() => {
                     self.receive_notification(link, body, to_client)?;
@@ -67,7 +87,7 @@ impl Session {
         Ok(input.len() - rest.len())
     }
 
-    fn next_reply(&self) -> Option<Reply> {
+    pub(super) fn next_reply(&self) -> Option<Reply> {
         self.pending.front().map(|first| first.reply)
     }
 
@@ -126,10 +146,13 @@ impl Session {
     ) -> Result<bool, SqlError> {
         let next = self.next_reply();
         match (tag, next) {
-            (b'1', Some(Reply::Parsed))
-            | (b'2', Some(Reply::Bound))
-            | (b'3', Some(Reply::Closed))
-            | (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
+            (b'1', Some(Reply::Parsed)) | (b'2', Some(Reply::Bound)) | (b'3', Some(Reply::Closed)) => {
+                return Ok(self.complete());
+            }
+            (b'I' | b's', Some(Reply::Executed)) => {
+                self.flight.has_completion = true;
+                return Ok(self.complete());
+            }
             (b't', Some(Reply::Described)) => {
                 self.described.set_parameters(body);
                 let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
@@ -144,12 +167,18 @@ impl Session {
                 return Ok(self.complete());
             }
             // The client has had the notices about a statement when it prepared it.
-            (b'N', Some(Reply::Parsed)) => {
-                return Ok(self.pending.front().is_some_and(|first| first.is_for_client));
+            (b'N', Some(Reply::Parsed)) if self.pending.front().is_some_and(|first| !first.is_for_client) => {
+                return Ok(false);
             }
+            // The warning of a crash or an immediate shutdown is no part of the answer. Other notices must not wait.
+            (b'N', _) if matches!(wire::error_field(body, b'C'), Some(b"57P01" | b"57P02")) => {
+                return Ok(false);
+            }
+            (b'N' | b'A', _) => self.flight.is_unanswered = false,
+            (b'H' | b'W', _) => self.flight.phase = Phase::Opaque,
             (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
             (b'C', _) => {
-                self.has_ignored_sync = false;
+                (self.has_ignored_sync, self.flight.has_completion) = (false, true);
                 match body {
                     b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
                         self.note_deallocation(link);
@@ -186,9 +215,12 @@ impl Session {
                     self.type_oids.end_lookup();
                     (self.has_begun, self.may_commit) = (false, false);
                     link.settled_batch = link.batch;
+                    self.flight.end(self.status);
                     if self.status == IDLE {
                         self.deallocating.clear();
                     }
+                } else {
+                    self.flight.phase = Phase::Opaque;
                 }
                 if is_for_client {
                     self.progress.queries += 1;
@@ -204,11 +236,14 @@ impl Session {
     }
 
     /// Removes the first owed reply. Returns whether it is the client's.
-    fn complete(&mut self) -> bool {
+    pub(super) fn complete(&mut self) -> bool {
         self.pending.pop_front().is_some_and(|pending| {
             if let Undo::Name(change) = pending.undo {
                 if let Some(named) = &change.meaning {
                     named.statement.is_valid.store(true, Relaxed);
+                    if self.flight.is_whole && self.flight.phase != Phase::Opaque {
+                        self.flight.prepared.push(change.name.clone());
+                    }
                 }
                 self.names.confirm(change);
             }
@@ -245,12 +280,15 @@ impl Session {
         self.listening.note_report(&report);
         self.preferences = link.preferences;
         self.progress.needs_primary |= report.needs_primary;
-        self.progress.awaits_switchover |= report.awaits_switchover;
+        if report.awaits_switchover {
+            (self.progress.awaits_switchover, self.flight.phase) = (true, Phase::Opaque);
+        }
         Ok(false)
     }
 
     /// The server ignores every Sync until the client ends the copy. Any other request makes the copy fail.
     fn begin_copy_in(&mut self) {
+        self.flight.phase = Phase::Opaque;
         let copy = self.pending.pop_front();
         while self.next_reply() == Some(Reply::Synced) {
             self.pending.pop_front();
@@ -272,7 +310,11 @@ impl Session {
     fn receive_error(&mut self, link: &mut Link, body: &[u8], to_client: &mut Vec<u8>) -> bool {
         // The error may have come before the server read that Sync, which it then answers. Nobody else may get that.
         link.is_tainted |= std::mem::take(&mut self.has_ignored_sync);
-        self.is_copying_in = false;
+        (
+            self.is_copying_in,
+            self.flight.has_failed,
+            self.flight.is_unanswered,
+        ) = (false, true, false);
         match self.pending.front_mut() {
             Some(query) if query.reply == Reply::Ready => {
                 let undo = std::mem::replace(&mut query.undo, Undo::Nothing);

@@ -87,6 +87,7 @@ impl Session {
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
         self.type_oids.enter(link.catalog)?;
+        self.begin_again(to_server);
         let mut rest = input;
         loop {
             rest = self.request.pass(rest, to_server);
@@ -132,7 +133,9 @@ impl Session {
                 };
             }
         }
-        Ok(input.len() - rest.len())
+        let used = input.len() - rest.len();
+        self.flight.keep(&input[..used]);
+        Ok(used)
     }
 
     /// Whether the backend must answer before [`Session::requests`] is called again.
@@ -186,6 +189,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Result<Option<usize>, SqlError> {
         const UNCHANGED: Option<usize> = Some(0);
+        self.flight.note_message(request.tag, self.status);
         match request.tag {
             b'X' => {
                 self.is_terminated = true;
@@ -240,6 +244,7 @@ impl Session {
             (b'D', [b'S', name @ ..]) => {
                 let (target, _) = self.resolve(link, string(name)?.0, now, out)?;
                 wire::put(out, b'D', &[b"S", target.name(), b"\0"]);
+                self.flight.describes = true;
                 let undo = match target.name() {
                     b"" => Undo::UnnamedShape(self.unnamed.serial),
                     _ => Undo::Nothing,
@@ -270,6 +275,7 @@ impl Session {
 
     /// Keeps track of whether the loss of the backend would leave a commit in doubt.
     fn note_execution(&mut self, kind: Kind) {
+        self.flight.note_execution(kind, self.status);
         match kind {
             Kind::Begin => self.has_begun = true,
             Kind::Read | Kind::Plain if self.status != IDLE || self.has_begun => {}

@@ -53,6 +53,10 @@ impl Session {
                     let Some(error) = self.refusal.take() else {
                         break Need::Backend;
                     };
+                    if self.flight.lost_begin.is_some() {
+                        self.status = FAILED;
+                    }
+                    self.flight.end(FAILED);
                     match self.text(&request, None).map(lexer::kind_of_query) {
                         Some(Kind::Rollback) if self.status == FAILED && error.code == "40001" => {
                             break Need::Backend;

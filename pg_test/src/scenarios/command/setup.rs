@@ -80,6 +80,7 @@ fn group(stage: &Stage) -> Result<()> {
         "a standby did not inherit a setting"
     );
     ensure!(user.sql(&superuser, "SHOW ha.router_refuse_after")? == "10s");
+    ensure!(user.sql(&superuser, "SHOW ha.router_retry")? == "on");
     let link = user.sql(
         &superuser,
         "SELECT substring(min(dsn) FROM 'password=(\\w+)') FROM ha.node_catalog",

@@ -167,15 +167,15 @@ fn fail_over(cluster: &Cluster) -> Result<()> {
 
     let begin = || client("BEGIN; INSERT INTO t VALUES (1)");
     let (mut open, mut committing, mut busy) = (begin()?, begin()?, begin()?);
-    let (mut listener, mut in_doubt) = (client("LISTEN n")?, client("")?);
+    let (mut listener, mut single) = (client("LISTEN n")?, client("")?);
     busy.send(&[&query("SELECT pg_sleep(600)")])?;
-    in_doubt.send(&[&query("INSERT INTO t SELECT 2 FROM pg_sleep(600)")])?;
+    single.send(&[&query("INSERT INTO t SELECT 2 FROM pg_sleep(600)")])?;
     primary.eventually(SLEEPING, "2")?;
     primary.kill_server()?;
 
     let status = |client: &mut Wire, wanted: &str| client.expect(wanted).map(|answer| answer.status);
     ensure!(
-        status(&mut in_doubt, "ERROR 08007")?.is_none() && status(&mut listener, "ERROR 57P01")?.is_none()
+        status(&mut single, "ERROR 40001")? == Some('I') && status(&mut listener, "ERROR 57P01")?.is_none()
     );
     ensure!(status(&mut busy, "ERROR 40001")? == Some('E'));
     idle.check("INSERT INTO t VALUES (3); SHOW work_mem", "7MB")?;

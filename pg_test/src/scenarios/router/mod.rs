@@ -13,6 +13,7 @@ mod login;
 mod login_cache;
 mod lost_host;
 mod memory;
+mod outcome;
 mod pooling;
 mod postgres_19;
 mod reads;
@@ -37,6 +38,7 @@ use crate::runner::scenario::{Scenario, Stage};
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    outcome::SCENARIOS,
     failover::SCENARIOS,
     job_queues::SCENARIOS,
     listener_switchover::SCENARIOS,

@@ -118,7 +118,6 @@ fn cut(stage: &Stage) -> Result<()> {
         client.send(&[&query("COMMIT")])?;
     }
     expect_end(&mut own, "ERROR 08007")?;
-    expect_end(&mut remote, "ERROR 08007")?;
     expect_end(&mut plain, "")?;
     expect_end(&mut plain_blocked, "ERROR 57P01")?;
     blocked.expect("ERROR 40001")?;
@@ -128,6 +127,7 @@ fn cut(stage: &Stage) -> Result<()> {
     ensure_in_time(fault)?;
     await_waiting(old, "SyncRep", 2)?;
     old.expect(ROWS, "none")?;
+    remote.expect("ERROR 40001")?;
 
     // A client that waits for a primary is sent away, and so is a new one.
     idle.send(&[&insert(4)])?;
@@ -240,13 +240,13 @@ fn stalled_controller(stage: &Stage) -> Result<()> {
     let controller = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha controller'";
     let _controller = Stalled::new(&cluster.nodes[..1], controller)?;
     let fault = Instant::now();
-    expect_end(&mut own, "ERROR 08007")?;
     expect_end(&mut plain, "")?;
     expect_end(&mut blocked, "ERROR 57P01")?;
     ensure_in_time(fault)?;
     old.expect(ROWS, "none")?;
 
     let new = group::other_primary(&cluster, old)?;
+    own.expect("ERROR 40001")?;
     idle.run("INSERT INTO acknowledged VALUES (3)")?;
     connect(&cluster, old)?.run("INSERT INTO acknowledged VALUES (4)")?;
     new.expect(ROWS, "3,4")
@@ -272,7 +272,6 @@ fn frozen_member(stage: &Stage) -> Result<()> {
     reader.send(&[&query(ROWS)])?;
     writer.send(&[&query("COMMIT")])?;
     reader.expect("ERROR 40001")?;
-    expect_end(&mut writer, "ERROR 08007")?;
     ensure_in_time(fault)?;
     // Without ha.router_refuse_after the router holds its clients.
     let mut held = connect(&cluster, entry)?;
@@ -280,7 +279,10 @@ fn frozen_member(stage: &Stage) -> Result<()> {
     primary.thaw()?;
     standby.thaw()?;
     ensure!(held.expect("")?.tags == "CZ", "the held client has failed");
-    Ok(())
+    // The old backend reads its COMMIT, unless it is ended first.
+    let answer = writer.answer()?;
+    ensure!(answer.status == Some('I'), "the writer got {answer:?}");
+    primary.expect(ROWS, if answer.tags == "CZ" { "1,2" } else { "2" })
 }
 
 fn short_fence(stage: &Stage) -> Result<()> {

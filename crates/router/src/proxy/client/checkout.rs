@@ -10,6 +10,7 @@ use pg_ha_routing::session::{Loss, ReadRequest};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
+use super::outcome::Sequel;
 use super::{Client, End};
 use crate::host::lock;
 use crate::proxy::backend::Backend;
@@ -376,7 +377,8 @@ impl Client {
                 self.session.abandon(link);
                 Ok(())
             }
-            _ => self.session.lose(link, loss, &mut context.to_client),
+            _ => (self.session.recover(link, loss, &mut context.to_client))
+                .map(|recovery| self.sequel = Sequel::of(recovery, link, context.now)),
         };
         self.release(false, context);
         result?;
@@ -385,6 +387,7 @@ impl Client {
     }
 
     pub(super) fn on_cancel(&mut self, requester: Connection, context: &mut EventLoop) {
+        self.session.note_cancel();
         let is_unsent = match self.checkout.as_ref().map(|checkout| &checkout.stage) {
             Some(Stage::Granted | Stage::Checking | Stage::Probing(_) | Stage::Ready) => true,
             _ => self.wait.is_some(),

@@ -192,7 +192,7 @@ impl Client {
         if limit > 0 && !self.only_moves_channels() && context.now >= wait.since + limit {
             let error = self.wait_timeout(context);
             self.stop_waiting(context);
-            if self.welcome.is_some() {
+            if self.welcome.is_some() || self.is_in_doubt() {
                 return Err(error.into());
             }
             self.session.refuse(error);

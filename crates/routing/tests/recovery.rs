@@ -1,0 +1,234 @@
+//! The loss of a backend at every byte of an answer. A client gets what a server would have sent, or an error that is true.
+
+use pg_ha_router_api::backend::{BackendReport, REPORT};
+use pg_ha_router_api::outcome::{Answer, Completion, Tag, Trail};
+use pg_ha_routing::session::{Link, Loss, Recovery, Registry, Session};
+use pg_ha_routing::wire::{self, HEADER, SqlError};
+
+const TRAIL: Trail = Trail {
+    token: 7,
+    instance: 1,
+    lineage: 1,
+    timeline: 1,
+    position: 100,
+    request: 1,
+};
+
+fn messages(all: &[(u8, &str)]) -> Vec<u8> {
+    let mut out = Vec::new();
+    all.iter()
+        .for_each(|(tag, body)| wire::put(&mut out, *tag, &[body.as_bytes()]));
+    out
+}
+
+fn report(trail: Option<Trail>, position: u64) -> String {
+    let report = BackendReport {
+        catalog: 1,
+        pool_limit: Some(0),
+        retry: true,
+        position,
+        trail,
+        ..BackendReport::default()
+    };
+    format!("{REPORT}\0{}\0", report.encode())
+}
+
+/// A session on a backend, and all that its client has got.
+struct Client {
+    session: Session,
+    link: Link,
+    registry: Registry,
+    got: Vec<u8>,
+}
+
+impl Client {
+    fn new(trail: Option<Trail>) -> Client {
+        let mut client = Client {
+            session: Session::new(1, 1, ";".into()),
+            link: Link::default(),
+            registry: Registry::default(),
+            got: Vec::new(),
+        };
+        client.attach(trail);
+        client
+    }
+
+    fn attach(&mut self, trail: Option<Trail>) {
+        self.link = Link::default();
+        assert!(self.link.note_parameter(report(trail, 0).as_bytes()).is_ok());
+        self.link.note_ready();
+        self.session.attach(&mut self.link, &mut Vec::new());
+        self.receive(&messages(&[(b'1', ""), (b'Z', "I")]));
+    }
+
+    /// Returns what the backend gets.
+    fn send(&mut self, request: &[u8]) -> Vec<u8> {
+        let mut sent = Vec::new();
+        let used = (self.session).requests(&mut self.link, &self.registry, request, 1, &mut sent);
+        assert_eq!(used, Ok(request.len()));
+        sent
+    }
+
+    fn receive(&mut self, replies: &[u8]) {
+        assert!(
+            self.session
+                .replies(&mut self.link, replies, &mut self.got)
+                .is_ok()
+        );
+    }
+
+    fn lose(&mut self) -> Result<Recovery, SqlError> {
+        self.session
+            .recover(&mut self.link, Loss::default(), &mut self.got)
+    }
+
+    fn conclude(&mut self, answer: Answer) -> Result<Recovery, SqlError> {
+        self.session.conclude(&mut self.link, &answer, &mut self.got)
+    }
+}
+
+fn committed(results: u32, flags: u8) -> Answer {
+    let completion = Completion::parse(b"INSERT 0 2\0");
+    let tag = Tag {
+        completion,
+        results,
+        flags,
+        ..Tag::default()
+    };
+    Answer::Committed(tag, 0)
+}
+
+fn code(result: Result<Recovery, SqlError>) -> String {
+    result.err().map(|error| error.code).unwrap_or_default()
+}
+
+const INSERT: (u8, &str) = (b'Q', "insert\0");
+const EXTENDED: [(u8, &str); 5] = [
+    (b'P', "\0insert\0\0\0"),
+    (b'B', "\0\0\0\0\0\0\0\0"),
+    (b'D', "P\0"),
+    (b'E', "\0\0\0\0\0"),
+    (b'S', ""),
+];
+const ROWS: [(u8, &str); 3] = [(b'T', "\0\0"), (b'D', "\0\0first"), (b'D', "\0\0second")];
+
+#[test]
+fn an_answer_that_is_cut_anywhere_is_completed_or_sent_again_or_stays_unknown() {
+    let parsed = [(b'1', ""), (b'2', "")];
+    for (request, start, results) in [
+        (messages(&[INSERT]), Vec::new(), 0),
+        (messages(&[INSERT]), messages(&ROWS), 3),
+        (
+            messages(&EXTENDED),
+            messages(&[parsed[0], parsed[1], (b'n', "")]),
+            0,
+        ),
+        (
+            messages(&EXTENDED),
+            [messages(&parsed), messages(&ROWS)].concat(),
+            3,
+        ),
+    ] {
+        let (completion, ready) = ((b'C', "INSERT 0 2\0"), (b'Z', "I"));
+        let plain = [start.clone(), messages(&[completion, ready])].concat();
+        let sent = [
+            start.clone(),
+            messages(&[completion, (b'S', &report(None, 500)), ready]),
+        ]
+        .concat();
+        for cut in 0..sent.len() {
+            let lost = || {
+                let mut client = Client::new(Some(TRAIL));
+                client.send(&request);
+                client.receive(&sent[..cut]);
+                // The commit's own position lies behind its tag.
+                let trail = Trail { request: 2, ..TRAIL };
+                assert!(matches!(client.lose(), Ok(Recovery::Ask(question)) if question.trail == trail));
+                client
+            };
+            let mut client = lost();
+            match client.conclude(committed(results, 0)) {
+                Ok(_) => assert!(client.got == plain && client.session.is_idle(), "cut at {cut}"),
+                result => assert!(
+                    code(result) == "08007" && results > 0 && cut < start.len(),
+                    "cut at {cut}"
+                ),
+            }
+            let mut client = lost();
+            assert_eq!(
+                client.conclude(Answer::NotCommitted),
+                Ok(Recovery::Resend(request.clone()))
+            );
+            assert!(client.got.is_empty() && client.session.is_idle(), "cut at {cut}");
+        }
+    }
+}
+
+#[test]
+fn a_request_is_sent_again_only_once() {
+    let mut client = Client::new(Some(TRAIL));
+    for is_first in [true, false, true] {
+        client.send(&messages(&[INSERT]));
+        assert!(matches!(client.lose(), Ok(Recovery::Ask(_))));
+        let is_resent = matches!(client.conclude(Answer::NotCommitted), Ok(Recovery::Resend(_)));
+        let got = std::mem::take(&mut client.got);
+        let error = wire::error_field(got.get(HEADER..).unwrap_or_default(), b'C');
+        assert_eq!(
+            (is_resent, error),
+            (is_first, (!is_first).then_some(&b"40001"[..]))
+        );
+        client.attach(Some(TRAIL));
+    }
+}
+
+#[test]
+fn what_cannot_be_proved_stays_unknown() {
+    let execute = &EXTENDED[1..4];
+    for (trail, request) in [
+        // A backend of release 0.5.0, or one without a synchronous standby.
+        (None, messages(&[INSERT])),
+        (Some(TRAIL), messages(&[INSERT, INSERT])),
+        (Some(TRAIL), messages(&EXTENDED[..4])),
+        (
+            Some(TRAIL),
+            messages(&[&EXTENDED[..4], execute, &EXTENDED[4..]].concat()),
+        ),
+        (
+            Some(TRAIL),
+            messages(&[(b'Q', "select \"ha\" . switchover ('n2')\0")]),
+        ),
+        (Some(TRAIL), messages(&[(b'Q', "commit prepared 'x'\0")])),
+        (Some(TRAIL), messages(&[(b'Q', "call p()\0")])),
+    ] {
+        let mut client = Client::new(trail);
+        client.send(&request);
+        assert_eq!(code(client.lose()), "08007", "{}", request.escape_ascii());
+    }
+    let answers = [Tag::AWAITS_GROUPS, Tag::UNLOGGED, 16].map(|flags| committed(0, flags));
+    for answer in answers
+        .into_iter()
+        .chain([committed(1, 0), Answer::Unknown(String::new())])
+    {
+        let mut client = Client::new(Some(TRAIL));
+        client.send(&messages(&[INSERT]));
+        assert!(matches!(client.lose(), Ok(Recovery::Ask(_))));
+        assert_eq!(code(client.conclude(answer)), "08007");
+        assert!(client.got.is_empty());
+    }
+}
+
+#[test]
+fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
+    let begin = messages(&[(b'Q', "begin read only\0")]);
+    let mut client = Client::new(Some(TRAIL));
+    client.send(&begin);
+    client.receive(&messages(&[(b'C', "BEGIN\0"), (b'Z', "T")]));
+    client.got.clear();
+    assert_eq!(client.lose(), Ok(Recovery::Done));
+    client.attach(Some(TRAIL));
+    let rollback = messages(&[(b'Q', "rollback\0")]);
+    assert_eq!(client.send(&rollback), [begin, rollback].concat());
+    assert_eq!(client.lose(), Ok(Recovery::Done));
+    assert_eq!(client.got, messages(&[(b'C', "ROLLBACK\0"), (b'Z', "I")]));
+    assert!(client.session.is_idle());
+}
