@@ -79,7 +79,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 29] = [
+const STANDALONE: [(&str, Part); 30] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -113,6 +113,7 @@ const STANDALONE: [(&str, Part); 29] = [
         sites::run(site, arguments.only.as_deref())
     }),
     ("sysbench", |site, _| product::sysbench(site)),
+    ("crash", |site, _| product::crash(site)),
     ("lease", |site, _| failover::lease::run(site)),
     ("saturation", |site, _| saturation::run(site)),
     ("sharding", |site, _| sharding::against_patroni(site)),

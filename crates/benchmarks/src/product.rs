@@ -1,4 +1,5 @@
-//! The benchmark of the whole product (`--parts sysbench`): sysbench against Patroni with HAProxy and PgBouncer.
+//! The benchmark of the whole product against Patroni with HAProxy and PgBouncer: sysbench (`--parts sysbench`), and the
+//! clients' errors in a crash (`--parts crash`).
 
 use std::fs;
 use std::path::Path;
@@ -159,4 +160,72 @@ pub(super) fn sysbench(site: &Site<'_>) -> Result<Section> {
         method,
         &rows,
     ))
+}
+
+/// The clients that a crash of the primary gives an error, and those of them that cannot tell whether they have committed.
+fn count_errors(site: &Site<'_>, manager: Manager) -> Result<[f64; 2]> {
+    const INSERT: &str = "INSERT INTO orders DEFAULT VALUES;";
+    let mut cluster = Cluster::start(site, manager, &[3])?;
+    let (_proxies, port) = match manager {
+        Manager::UnshardedPatroni => start_proxies(site, &mut cluster)?,
+        _ => (Vec::new(), cluster.groups[0][1].port + ROUTER_OFFSET),
+    };
+    cluster.sql("CREATE TABLE orders (id serial)")?;
+    let psql = || {
+        let mut psql = cluster.program("psql");
+        psql.args([
+            "-Xq",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-v",
+            "VERBOSITY=sqlstate",
+            &dsn(port),
+        ]);
+        psql
+    };
+    // Each ends at its first error, and long before the end of its script.
+    let mut clients = Vec::new();
+    for (number, transaction) in [INSERT.to_owned(), format!("BEGIN; {INSERT} COMMIT;")]
+        .iter()
+        .enumerate()
+    {
+        let script = cluster.directory.join(format!("{number}.sql"));
+        fs::write(&script, format!("{transaction}\n").repeat(500_000))?;
+        for _ in 0..CLIENTS / 2 {
+            clients.push(psql().arg("-f").arg(&script).stderr(Stdio::piped()).spawn()?);
+        }
+    }
+    sleep(Duration::from_secs(2));
+    let writes = || succeeds(psql().args(["-c", INSERT]));
+    let has_recovered =
+        (cluster.kill(0, 0)).map(|()| testkit::poll(LIMIT, Duration::from_millis(200), writes));
+    sleep(Duration::from_secs(3));
+    let mut counts = [0.0; 2];
+    for mut client in clients {
+        let has_failed = client.try_wait()?.is_some_and(|status| !status.success());
+        client.kill()?;
+        let is_rolled_back = String::from_utf8_lossy(&client.wait_with_output()?.stderr).contains("40001");
+        counts[0] += f64::from(has_failed);
+        counts[1] += f64::from(has_failed && !is_rolled_back);
+    }
+    ensure!(has_recovered?, "no member has taken over");
+    Ok(counts)
+}
+
+pub(super) fn crash(site: &Site<'_>) -> Result<Section> {
+    apt::install(&[&PATRONI_PACKAGES[..], &["haproxy", "pgbouncer"]].concat())?;
+    let figures = site.alternate([Manager::UnshardedPatroni, Manager::Unsharded], |manager, _| {
+        count_errors(site, manager)
+    })?;
+    let names = [
+        "Clients, of 8, that get an error",
+        "Those whose error is not 40001, and that must reconnect",
+    ];
+    let row = |(work, samples)| Row::new(work, "", "Patroni", samples);
+    let rows: Vec<Row> = names.into_iter().zip(figures).map(row).collect();
+    let method = "8 clients insert rows without a pause, half of them in transaction blocks, and all processes of the primary \
+                  are killed. The groups are those of the sysbench part. No proxy is lost: pg_ha's clients use a standby's \
+                  router, and HAProxy and the PgBouncers go on. Medians of alternating rounds.";
+    let title = "A crash, against Patroni with HAProxy and PgBouncer";
+    Ok(section(Page::Product, "crash", title, method, &rows))
 }
