@@ -308,8 +308,8 @@ pub(crate) fn user_for(relation: pg_sys::Oid, operation: Operation) -> ApplyUser
     let owner = ApplyUser::for_owner(relation::owner(relation).unwrap_or(NOBODY));
     let user = ApplyUser::for_table(relation);
     let is_needed = || match operation {
-        Operation::Read => owners::of_keys(relation).is_some(),
-        Operation::Delete | Operation::Truncate => owners::of_keys(relation)
+        Operation::Read => owners::of_lookups(relation).is_some(),
+        Operation::Delete | Operation::Truncate => owners::of_lookups(relation)
             .or(owners::of_triggers(relation))
             .is_some(),
         Operation::Insert | Operation::Update => true,

@@ -186,6 +186,12 @@ impl Scope {
         self
     }
 
+    /// For TRUNCATE. It prepares the expressions of indexes, but has no row for which to evaluate them.
+    pub(crate) fn truncating(mut self) -> Scope {
+        self.state.truncates = true;
+        self
+    }
+
     /// For a statement that tries a value of `role`, which the server refuses while the user is switched.
     pub(crate) fn allowing_set_role(mut self) -> Scope {
         self.context = UserContext::plain(self.context.user());

@@ -99,6 +99,11 @@ fn check_expression(state: State, function: Oid) {
         }
         return;
     }
+    // Without a row, the build of an index only folds immutable calls.
+    let builds_index = context.is_restricted() && !state.was_restricted;
+    if state.truncates && builds_index && !function.is_immutable {
+        return;
+    }
     let can_be_switched =
         context.is_switched() && !function.is_ours() && !is_left_to_planner(state, function);
     let is_harmless = match function.is_interpreted() {

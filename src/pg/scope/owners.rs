@@ -68,9 +68,9 @@ pub(crate) fn acting_for(table: Oid) -> Oid {
     role
 }
 
-/// The role for the ordinary code in the types by which a table's rows are looked up: those of the columns that have a
-/// constraint or an index.
-pub(crate) fn of_keys(table: Oid) -> Option<Oid> {
+/// The role for the ordinary code that a look-up of a table's rows runs. That is in the types of the columns that have a
+/// constraint or an index, and in the parameters' defaults that the planner evaluates.
+pub(crate) fn of_lookups(table: Oid) -> Option<Oid> {
     let mut columns = HashSet::new();
     systable::each_matching(DEPEND, BY_REFERENCED, &[(4, RELATION), (5, table)], |row| {
         if [RELATION, CONSTRAINT].contains(&oid_in(&row, c"classid")) {
@@ -85,7 +85,9 @@ pub(crate) fn of_keys(table: Oid) -> Option<Oid> {
             types.push((TYPE, oid_in(&row, c"refobjid")));
         }
     });
-    search(types)
+    let mut planned = used_by_parts((RELATION, table), &[RELATION, CONSTRAINT, STATISTICS]);
+    planned.retain(|(class, _)| *class == FUNCTION);
+    search([types, planned].concat())
 }
 
 /// The role for the ordinary code in the rules and triggers of a superuser's table and its partitions.

@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(super) has_author: bool,
     /// The planner may inline functions that are not immutable.
     pub(super) inlines: bool,
+    /// The only indexes that the server builds are those of empty tables.
+    pub(super) truncates: bool,
     /// A user's function is running.
     pub(super) is_in_call: bool,
     pub(super) is_own_statement: bool,
@@ -62,6 +64,7 @@ impl State {
         stands_in: false,
         has_author: false,
         inlines: false,
+        truncates: false,
         is_in_call: false,
         is_own_statement: false,
         is_own_change: false,

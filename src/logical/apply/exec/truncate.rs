@@ -69,7 +69,7 @@ pub(crate) fn truncate(tables: &[&Target], restart_sequences: bool) -> Result<()
         }
         for (scope, oids) in parts(wanted, lock) {
             or_raise(leftovers::while_rebuilding(|| {
-                scope.run(|| command(&oids, restart_sequences, lock))
+                scope.truncating().run(|| command(&oids, restart_sequences, lock))
             }));
         }
         if restart_sequences {

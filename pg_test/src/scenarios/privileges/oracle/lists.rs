@@ -275,9 +275,9 @@ impl Cell {
         self.who.author != self.who.owner
     }
 
-    /// Whether planning a query of a superuser's table evaluates another role's default, which pg_ha refuses.
-    pub(super) fn is_unreadable(&self) -> bool {
-        self.who.owner == SUPERUSER && self.form.name == "parameter's default"
+    /// Whether the indexes of a superuser's table evaluate another role's default.
+    pub(super) fn has_default_for_superuser(&self) -> bool {
+        self.who.writer == SUPERUSER && self.form.name == "parameter's default"
     }
 
     pub(super) fn label(&self, place: &str) -> String {

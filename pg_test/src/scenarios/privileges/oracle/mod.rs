@@ -307,9 +307,7 @@ fn run_commands(watch: &mut Watch<'_>) -> Result<()> {
         let mut command = node.install.command("pg_ha", None);
         let output = command.args([subcommand, "-d", &node.dsn()]).output()?;
         let name = format!("pg_ha {subcommand}");
-        // A comparison may refuse a superuser's table whose index has another role's stable default.
-        let is_refusal = String::from_utf8_lossy(&output.stderr).contains("as a superuser");
-        if output.stdout.is_empty() && !is_refusal {
+        if output.stdout.is_empty() {
             watch
                 .report
                 .add(String::from_utf8_lossy(&output.stderr).trim(), &name, "");
@@ -321,11 +319,14 @@ fn run_commands(watch: &mut Watch<'_>) -> Result<()> {
 
 fn resynchronize(watch: &mut Watch<'_>) -> Result<()> {
     let name = "resynchronization";
-    watch.run(name, 2, |cell| {
-        // Its copy would keep failing, and hold up the later steps.
-        if cell.is_unreadable() {
-            return Script::new();
+    // A copy checks a deferrable exclusion constraint by building its index, as the table's owner. That is refused.
+    watch.compare("DROP", Kind::Ddl, &[1], |cell| {
+        match cell.has_default_for_superuser() {
+            true => cell.by_owner("ALTER TABLE IF EXISTS @s.t DROP CONSTRAINT t_k_excl"),
+            false => Script::new(),
         }
+    })?;
+    watch.run(name, 2, |cell| {
         cell.by(
             SUPERUSER,
             "SELECT ha.sub_resync_table('from_n1', '@s.t'), ha.sub_resync_table('from_n1', '@s.parts')",
