@@ -137,9 +137,11 @@ fn await_new_primary(
 ) -> Result<String> {
     let (group, began) = (session.group.clone(), Instant::now());
     let unanswered = failure.clone().filter(|error| !error.is_interruption());
+    // One that ends a site's wait for another region begins no generation, and perhaps no epoch.
+    let promoted = (change == Change::ForcedPromotion && failure.is_none()).then(|| session.name.clone());
     watch::poll(session, |connection| {
         let now = Knowledge::read(connection)?;
-        let has_happened = change.has_happened(before, &now);
+        let has_happened = change.has_happened(before, &now) || promoted.is_some() && now.primary == promoted;
         if has_happened && now.primary.is_some() {
             return Ok(now.primary);
         }
