@@ -119,9 +119,10 @@ fn fenced_error(act: &str, reason: ClosedReason) -> Report {
     };
     Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
         .detail(reason.detail())
-        .hint(match primary {
-            Some(primary) => format!("The primary is {primary}."),
-            None => "The primary is not known yet. Try again, and connect with several hosts and \
+        .hint(match (reason.cure(), primary) {
+            (Some(cure), _) => cure.to_owned(),
+            (None, Some(primary)) => format!("The primary is {primary}."),
+            (None, None) => "The primary is not known yet. Try again, and connect with several hosts and \
                  target_session_attrs=read-write to find it."
                 .to_owned(),
         })

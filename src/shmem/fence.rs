@@ -29,10 +29,14 @@ pub(crate) enum ClosedReason {
     SynchronizationPending,
     /// The server is a clone, or its state directory does not belong to it.
     NotAMember,
+    /// `sync_strict` asks for more standbys than stream.
+    TooFewStandbys,
+    /// The site has restarted, and `isolated_start_delay` has not passed.
+    AwaitsRegion,
 }
 
 impl ClosedReason {
-    const ALL: [ClosedReason; 7] = [
+    const ALL: [ClosedReason; 9] = [
         ClosedReason::Starting,
         ClosedReason::LeaseLapsed,
         ClosedReason::Deposed,
@@ -40,6 +44,8 @@ impl ClosedReason {
         ClosedReason::PostmasterGone,
         ClosedReason::SynchronizationPending,
         ClosedReason::NotAMember,
+        ClosedReason::TooFewStandbys,
+        ClosedReason::AwaitsRegion,
     ];
 
     fn from_number(number: u32) -> ClosedReason {
@@ -76,6 +82,24 @@ impl ClosedReason {
             ClosedReason::NotAMember => {
                 "Its data belongs to a group of which this server, as configured, is not a member."
             }
+            ClosedReason::TooFewStandbys => "Too few standbys stream from it, and sync_strict is on.",
+            ClosedReason::AwaitsRegion => {
+                "Its site has restarted and waits for another region, which may have taken over (isolated_start_delay)."
+            }
+        }
+    }
+
+    /// What an operator can do, if no other member will accept the commit either.
+    pub(crate) fn cure(self) -> Option<&'static str> {
+        match self {
+            ClosedReason::TooFewStandbys => Some(
+                "Start a standby. To write without one, or to add or remove a member, first call \
+                 ha.config_set('sync_strict', 'off').",
+            ),
+            ClosedReason::AwaitsRegion => Some(
+                "Restore the link. If you are sure that no other site has taken over, run \"pg_ha promote --force\" here.",
+            ),
+            _ => None,
         }
     }
 }

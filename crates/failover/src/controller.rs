@@ -343,7 +343,11 @@ impl Controller {
         note_start_wait(view, self.returning.wait);
         let permitted = match self.primary.permitted(view, target, leases, self.data_check) {
             // The only voter needs no lease.
-            Ok((_, Millis(u64::MAX))) if view.awaits_other_region() => Err(FenceReason::Starting),
+            Ok((_, Millis(u64::MAX))) | Err(FenceReason::Starting | FenceReason::LeaseLapsed)
+                if view.awaits_other_region() =>
+            {
+                Err(FenceReason::AwaitsRegion)
+            }
             permitted => permitted,
         };
         set_fence(view, permitted, outbox);

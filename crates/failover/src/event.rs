@@ -102,6 +102,8 @@ pub enum FenceReason {
     NamesUnknown,
     /// Fewer standbys than `sync_strict` asks for.
     TooFewStandbys,
+    /// The site has restarted, and `isolated_start_delay` has not passed.
+    AwaitsRegion,
     /// The member has left the group, or belongs to a stale generation.
     Removed,
 }

@@ -147,9 +147,9 @@ impl Controller {
             FenceReason::LeaseLapsed => ClosedReason::LeaseLapsed,
             FenceReason::NotPrimary | FenceReason::Deposed => ClosedReason::Deposed,
             FenceReason::Switchover => ClosedReason::Switchover,
-            FenceReason::Unconfirmed | FenceReason::NamesUnknown | FenceReason::TooFewStandbys => {
-                ClosedReason::SynchronizationPending
-            }
+            FenceReason::Unconfirmed | FenceReason::NamesUnknown => ClosedReason::SynchronizationPending,
+            FenceReason::TooFewStandbys => ClosedReason::TooFewStandbys,
+            FenceReason::AwaitsRegion => ClosedReason::AwaitsRegion,
             FenceReason::Removed => ClosedReason::NotAMember,
         };
         fence::close(&area.fence, reason);

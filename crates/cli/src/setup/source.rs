@@ -196,7 +196,10 @@ impl Source {
         let is_near = |node: &Node| !self.session.is_sharded || node.group == self.session.group;
         let mut nodes = self.session.nodes.iter();
         match nodes.find(|node| node.name == *name || node.address() == local.address()) {
-            None => self.check_catalog(name, is_standby).map(|()| false),
+            None => {
+                self.require_commits()?;
+                self.check_catalog(name, is_standby).map(|()| false)
+            }
             Some(node) if node.name == *name && node.address() == local.address() && is_near(node) => Ok(true),
             Some(node) => Err(Error::new(format!(
                 "the cluster has a node \"{}\" at {}",
@@ -209,6 +212,22 @@ impl Source {
                 shell_word(&node.name)
             ))),
         }
+    }
+
+    /// A new member is registered by a commit, so it cannot be the standby for which `sync_strict` waits.
+    fn require_commits(&self) -> Result<()> {
+        let sql = "SELECT FROM ha.config WHERE option = 'sync_strict' AND value = 'on' \
+                      AND current_setting('transaction_read_only')::boolean \
+                      AND NOT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state <> 'async')";
+        if !self.connection().exists(sql, &[])? {
+            return Ok(());
+        }
+        Err(Error::new(format!(
+            "node \"{}\" cannot register a new member",
+            self.node.name
+        ))
+        .detail("It accepts no writes, because no standby streams from it and sync_strict is on.")
+        .hint("Call ha.config_set('sync_strict', 'off'), and turn it on again when the new member streams."))
     }
 
     /// Takes a registered node back if a forced promotion has detached it. Its new server has nothing to lose by that.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{EAST, Layout, Sites, WEST};
 use crate::harness::install::run;
-use crate::harness::node::Node;
+use crate::harness::node::{Node, free_port};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -272,6 +272,19 @@ fn takeover(stage: &Stage) -> Result<()> {
     expect_no_clone(&sites)
 }
 
+/// Waits until the error for a write has these words.
+fn expect_refusal(node: &Node, words: &str) -> Result<()> {
+    wait::until(
+        &format!("{} refuses writes with \"{words}\"", node.name),
+        TIMEOUT,
+        || {
+            let error = node.exec("INSERT INTO acknowledged VALUES (-100)").err();
+            let text = error.map_or_else(String::new, |error| format!("{error:#}"));
+            Ok(Probe::when(text.contains(words), &text))
+        },
+    )
+}
+
 fn start_delay(stage: &Stage) -> Result<()> {
     let sites = Sites::start(stage, layout(1, 1))?;
     let (old, new) = (sites.node("e1")?, sites.node("w1")?);
@@ -286,8 +299,8 @@ fn start_delay(stage: &Stage) -> Result<()> {
     sites.kill(EAST)?;
     sites.restart(EAST)?;
     old.eventually(waits, "1")?;
-    let answer = force(old)?;
-    ensure!(answer.contains("no longer waits"), "the answer was {answer}");
+    expect_refusal(old, "isolated_start_delay")?;
+    reports::succeeds(old, "promote --force --yes", "no longer waits")?;
     old.exec("INSERT INTO acknowledged VALUES (-1)")?;
     sites.heal();
     wait_replayed(old, &[new])?;
@@ -495,6 +508,24 @@ fn forced_under_strict(stage: &Stage) -> Result<()> {
     ensure_rows!(
         new.exec(&insert(-2)).is_err(),
         "a commit was acknowledged alone after a restart"
+    );
+    expect_refusal(new, "sync_strict is on")?;
+    let (mut standby, port) = (new.client("pg_ha"), free_port()?.to_string());
+    standby.args([
+        "standby",
+        "--name",
+        "n3",
+        "--port",
+        &port,
+        "--from",
+        &new.dsn(),
+        "-D",
+    ]);
+    let output = standby.arg(new.directory.join("n3")).output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        said.contains("cannot register a new member"),
+        "pg_ha standby said: {said}"
     );
 
     new.exec("SELECT ha.config_set('sync_strict', 'off')")?;
