@@ -551,14 +551,21 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
             }) =>
         {
             note(SETTINGS);
-            // pg_ha's own functions run in ordinary commits, and leave the session as it is.
-            // SAFETY: a catalog lookup in the caller's transaction, of a function that exists.
-            if !server::is_own_schema(unsafe { pg_sys::get_func_namespace(function) }) {
+            if !keeps_session(function) {
                 tags::note_session_change();
             }
         }
         _ => {}
     }
+}
+
+/// Whether a function in C is known to leave the session as it is. Such functions make the keys of ordinary commits.
+fn keeps_session(function: pg_sys::Oid) -> bool {
+    let library = PgProc::new(function).and_then(|function| function.probin());
+    let name = library.as_deref().and_then(|path| path.rsplit('/').next());
+    matches!(name, Some("uuid-ossp" | "pgcrypto"))
+        // SAFETY: a catalog lookup in the caller's transaction, of a function that exists.
+        || server::is_own_schema(unsafe { pg_sys::get_func_namespace(function) })
 }
 
 /// This module's part of the executor hook: identity columns advance their sequences without a function call.

@@ -30,7 +30,7 @@ const OUTSIDE: [(&str, &str); 3] = [
 
 /// A request that has committed and is not answered: what ran before it, the request, its answer, and the next statement with
 /// its answer.
-const COMMITTED: [(&[&str], &str, &str, &str, &str); 20] = [
+const COMMITTED: [(&[&str], &str, &str, &str, &str); 22] = [
     // An unlogged table is empty after the failover.
     (
         &["BEGIN", INSERT, "INSERT INTO cache VALUES (1)"],
@@ -102,7 +102,21 @@ const COMMITTED: [(&[&str], &str, &str, &str, &str); 20] = [
         "SELECT lastval()",
         "ERROR 55000",
     ),
+    (
+        &["BEGIN", INSERT, "SELECT set_limit(0.5)"],
+        "COMMIT",
+        "",
+        "SELECT 1",
+        ENDED,
+    ),
     // It has not.
+    (
+        &["BEGIN", INSERT, "SELECT uuid_generate_v4(), gen_salt('bf')"],
+        "COMMIT",
+        "",
+        "SELECT 1",
+        "1",
+    ),
     (
         &["SET app.a = 'x'", "BEGIN", "SET LOCAL app.a = 'y'", INSERT],
         "COMMIT",
@@ -158,6 +172,7 @@ const RUNNING: [(&[&str], &str, &str); 5] = [
 const TABLES: &str = "CREATE UNLOGGED TABLE cache (a int); CREATE UNLOGGED TABLE other_cache (a int);
     CREATE TABLE parts (a int) PARTITION BY LIST (a); CREATE UNLOGGED TABLE part PARTITION OF parts DEFAULT;
     CREATE TABLE locked (); CREATE SEQUENCE counter START 5;
+    CREATE EXTENSION \"uuid-ossp\"; CREATE EXTENSION pgcrypto; CREATE EXTENSION pg_trgm;
     CREATE FUNCTION loud() RETURNS bigint LANGUAGE plpgsql
         AS $$ BEGIN RAISE NOTICE 'begun'; RETURN count(*) FROM locked; END $$;
     CREATE FUNCTION deaf() RETURNS bigint LANGUAGE plpgsql
