@@ -95,7 +95,8 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
         "",
     ),
     (
-        "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b))",
+        "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b));
+         INSERT INTO base VALUES (1, 2)",
         "Index public.near fails",
         "DROP INDEX near",
     ),
