@@ -62,18 +62,24 @@ pub fn needs_no_snapshot(text: &[u8]) -> bool {
     (is_any(first, &CONTROL) || is_any(first, &OTHERS)) && !trim(text).contains(&b';')
 }
 
+/// Whether a text begins with `ROLLBACK TO`.
+pub fn is_rollback_to(text: &[u8]) -> bool {
+    let (first, rest) = split_word(text);
+    is_any(first, &["rollback"]) && is_any(split_word(after_noise_word(rest)).0, &["to"])
+}
+
+/// What follows the optional word of `COMMIT WORK` or `ROLLBACK TRANSACTION`.
+fn after_noise_word(text: &[u8]) -> &[u8] {
+    match split_word(text) {
+        (word, rest) if is_any(word, &["work", "transaction"]) => rest,
+        _ => text,
+    }
+}
+
 /// The kind of a text that holds one statement.
 pub fn kind_of_statement(text: &[u8]) -> Kind {
     let (first, rest) = split_word(text);
-    let is_whole = || {
-        let (second, after) = split_word(rest);
-        let rest = if is_any(second, &["work", "transaction"]) {
-            after
-        } else {
-            rest
-        };
-        skip_space(trim(rest)).is_empty()
-    };
+    let is_whole = || skip_space(trim(after_noise_word(rest))).is_empty();
     if is_any(first, &["select", "with", "values", "table"]) || (first.is_empty() && rest.starts_with(b"(")) {
         Kind::Read
     } else if is_any(
@@ -90,8 +96,11 @@ pub fn kind_of_statement(text: &[u8]) -> Kind {
             "set",
             "show",
             "deallocate",
+            "lock",
+            "declare",
         ],
-    ) {
+    ) || is_rollback_to(text)
+    {
         Kind::Plain
     } else if is_any(first, &["begin", "start"]) {
         Kind::Begin
@@ -122,7 +131,9 @@ mod tests {
             ("END WORK;", Kind::Commit),
             ("commit prepared 'x'", Kind::Other),
             ("rollback", Kind::Rollback),
-            ("rollback transaction to s", Kind::Other),
+            ("rollback transaction to s", Kind::Plain),
+            ("rollback and chain", Kind::Other),
+            ("lock table t", Kind::Plain),
             ("/* select", Kind::Other),
         ] {
             assert_eq!(kind_of_query(text.as_bytes()), kind, "{text}");

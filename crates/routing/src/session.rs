@@ -536,8 +536,7 @@ impl Session {
             return Err(SqlError::new("08006", "connection to the server was lost")
                 .detail("The transaction was rolled back."));
         }
-        let error = SqlError::new("40001", "transaction was rolled back because its server was lost")
-            .hint("The transaction might succeed if retried.");
+        let error = lost_transaction();
         if self.status != IDLE || self.has_begun {
             self.status = FAILED;
         }
@@ -554,6 +553,11 @@ impl Session {
         }
         Ok(())
     }
+}
+
+fn lost_transaction() -> SqlError {
+    SqlError::new("40001", "transaction was rolled back because its server was lost")
+        .hint("The transaction might succeed if retried.")
 }
 
 fn unmovable(state: &str) -> SqlError {

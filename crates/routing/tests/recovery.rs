@@ -2,7 +2,7 @@
 
 use pg_ha_router_api::backend::{BackendReport, REPORT};
 use pg_ha_router_api::outcome::{Answer, Completion, Tag, Trail};
-use pg_ha_routing::session::{Link, Loss, Recovery, Registry, Session};
+use pg_ha_routing::session::{Link, Loss, Need, Recovery, Registry, Session};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 const TRAIL: Trail = Trail {
@@ -231,4 +231,32 @@ fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
     assert_eq!(client.lose(), Ok(Recovery::Done));
     assert_eq!(client.got, messages(&[(b'C', "ROLLBACK\0"), (b'Z', "I")]));
     assert!(client.session.is_idle());
+}
+
+#[test]
+fn a_lost_transaction_cannot_be_saved_by_a_client_that_ignores_errors() {
+    for (in_flight, next) in [
+        ("", "ROLLBACK TO s\0"),
+        ("ROLLBACK TO s\0", "ROLLBACK TO s; RELEASE s\0"),
+    ] {
+        let mut client = Client::new(Some(TRAIL));
+        for (text, completion) in [("BEGIN\0", "BEGIN\0"), ("insert\0", "INSERT 0 1\0")] {
+            client.send(&messages(&[(b'Q', text)]));
+            client.receive(&messages(&[(b'C', completion), (b'Z', "T")]));
+        }
+        if !in_flight.is_empty() {
+            client.send(&messages(&[(b'Q', in_flight)]));
+        }
+        assert_eq!(client.lose(), Ok(Recovery::Done));
+        for (text, status) in [(next, "E"), (next, "E"), ("COMMIT\0", "I")] {
+            let (request, mut got) = (messages(&[(b'Q', text)]), Vec::new());
+            assert_eq!(
+                client.session.advance(&request, &mut got),
+                Ok((request.len(), Need::Input))
+            );
+            let (tag, body) = wire::message(&got, usize::MAX).unwrap().unwrap();
+            assert_eq!((tag, &*SqlError::parse(body).code), (b'E', "40001"), "{text}");
+            assert!(got.ends_with(&messages(&[(b'Z', status)])), "{text}");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use pg_ha_router_api::directive::digest;
 
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, Registry, Session};
+use super::{FAILED, IDLE, Registry, Session, lost_transaction};
 use crate::lexer::{self, Kind, uses};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -50,7 +50,7 @@ impl Session {
                 b'H' | b'd' | b'c' | b'f' => {}
                 _ if self.is_skipping => {}
                 _ => {
-                    let Some(error) = self.refusal.take() else {
+                    let Some(error) = self.refusal.take().or_else(|| self.repeated_loss(&request)) else {
                         break Need::Backend;
                     };
                     if self.flight.lost_begin.is_some() {
@@ -74,6 +74,13 @@ impl Session {
             self.request = request.remainder(false);
         };
         Ok((input.len() - rest.len(), need))
+    }
+
+    /// The error for a request that would save a lost transaction, or a part of it. The client may not have heard of the
+    /// loss, since drivers ignore errors of `ROLLBACK TO`. A backend would answer `COMMIT` without an error.
+    fn repeated_loss(&self, request: &Request<'_>) -> Option<SqlError> {
+        let text = self.text(request, None).filter(|_| self.status == FAILED)?;
+        (lexer::kind_of_query(text) == Kind::Commit || lexer::is_rollback_to(text)).then(lost_transaction)
     }
 
     /// The SQL text that a message holds or names. `parse` is the Parse message before it.
