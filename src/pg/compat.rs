@@ -494,6 +494,9 @@ pub(crate) unsafe fn insert_index_entries(
     }
 }
 
+/// Whether `REINDEX`, `REFRESH` and `ANALYZE` run functions with only `pg_catalog` in the search path.
+pub(crate) const RESTRICTS_MAINTENANCE_PATH: bool = cfg!(not(any(feature = "pg15", feature = "pg16")));
+
 /// Whether each asynchronous commit wakes the WAL writer, see [`super::walwriter`].
 pub(crate) const COMMITS_WAKE_WAL_WRITER: bool = cfg!(any(feature = "pg15", feature = "pg16"));
 

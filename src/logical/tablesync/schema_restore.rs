@@ -3,6 +3,7 @@
 //! A superuser runs the statements, since an owner may lack the privileges to create its objects again. The expressions that
 //! the server evaluates meanwhile run as their [`Author`].
 
+use pg_ha_model::sql::lexer;
 use pg_ha_replication::dump_script::column_order::{self, ReorderedTable};
 use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
 use pgrx::PgSqlErrorCode as Code;
@@ -11,7 +12,7 @@ use pgrx::pg_sys::Oid;
 use crate::node::peer::connection::Peer;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::scope::{Author, NOBODY, Scope, call, user_path};
-use crate::pg::{search_path, server, session, spi, subxact};
+use crate::pg::{compat, search_path, server, session, spi, subxact};
 
 /// The provider's extensions. Each keeps its version if this server has that.
 pub(crate) fn extensions(peer: &mut Peer) -> SqlResult<Vec<Extension>> {
@@ -143,10 +144,18 @@ fn run_command(command: &str, author: Option<Oid>) -> SqlResult<()> {
         true => Scope::of_author(author).allowing_set_role(),
         false => Scope::of_author(author),
     };
-    scope
-        .with_users_path()
-        .run(|| spi::execute_for_user(command, &[]))?;
+    let scope = match compat::RESTRICTS_MAINTENANCE_PATH && is_maintenance(command) {
+        true => scope,
+        false => scope.with_users_path(),
+    };
+    scope.run(|| spi::execute_for_user(command, &[]))?;
     Ok(())
+}
+
+/// No dump has such a command. The rehearsal of an upgrade runs it to see what a user's would do.
+fn is_maintenance(command: &str) -> bool {
+    let (word, _) = lexer::split_word(command.as_bytes());
+    [&b"REINDEX"[..], b"REFRESH", b"ANALYZE"].contains(&word)
 }
 
 fn role_oid(quoted: &str) -> SqlResult<Oid> {

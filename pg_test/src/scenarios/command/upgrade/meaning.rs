@@ -97,13 +97,21 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     (
         "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b));
          INSERT INTO base VALUES (1, 2)",
-        "Index public.near fails",
+        "A row of table public.base fails",
         "DROP INDEX near",
     ),
     (
         "CREATE FUNCTION uuidv7() RETURNS int RETURN 7",
         "with the names of: public.uuidv7()",
         "",
+    ),
+    // A join finds the superuser's function, and a later REINDEX does not. This is last, since its schema gets new objects.
+    (
+        "CREATE SCHEMA AUTHORIZATION CURRENT_USER; CREATE FUNCTION own_inner(int) RETURNS int IMMUTABLE RETURN $1;
+         CREATE FUNCTION own_outer(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN own_inner($1); END';
+         CREATE TABLE own (k int PRIMARY KEY); INSERT INTO own VALUES (1); CREATE INDEX by_own ON own (own_outer(k))",
+        ".by_own fails",
+        "DROP TABLE own",
     ),
 ];
 
