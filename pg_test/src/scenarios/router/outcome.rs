@@ -28,7 +28,7 @@ const WRONG: &str = "after the loss of the primary a client gets no outcome for 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "router_outcome_drivers",
-        "psycopg or JDBC gets 08007, loses its connection or is told a wrong outcome in one of many losses of the primary",
+        "psycopg or JDBC gets 08007, loses its connection or gets a wrong outcome in one of many losses of the primary",
         drivers::scenario,
     )
     .needs(&[Need::Drivers])
