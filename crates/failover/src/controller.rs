@@ -3,6 +3,8 @@
 
 mod invariants;
 pub(crate) mod observe;
+#[cfg(test)]
+mod tests;
 
 use pg_ha_model::group::{Command, GroupState, PrimaryState};
 use pg_ha_model::{Epoch, Millis, NodeId};
@@ -25,7 +27,7 @@ use crate::replay;
 use crate::returning::Returning;
 use crate::slots::Holdback;
 use crate::stale_data::DataCheck;
-use crate::state_table::TargetAction;
+use crate::state_table::{Condition, TargetAction};
 use crate::switchover::preparation::Preparation;
 use crate::takeover::{Takeover, TakeoverPlan, TakeoverProgress};
 use crate::view::{MemberView, StartWait};
@@ -404,17 +406,17 @@ impl Controller {
         else {
             return;
         };
-        if view.server.end >= *at_least {
-            let order = Order::Promote {
+        let is_complete = view.server.end >= *at_least;
+        let order = match source.filter(|_| !is_complete) {
+            Some(source) if view.server.upstream != Upstream::Node(source) => Order::Follow(source),
+            None if view.condition() == Condition::WrongUpstream => Order::Detach,
+            None if is_complete => Order::Promote {
                 epoch: state.epoch,
                 timeline: *timeline,
-            };
-            outbox.order(view, order);
-        } else if let Some(source) = *source
-            && view.server.upstream != Upstream::Node(source)
-        {
-            outbox.order(view, Order::Follow(source));
-        }
+            },
+            _ => return,
+        };
+        outbox.order(view, order);
     }
 }
 

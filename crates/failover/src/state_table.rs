@@ -90,7 +90,7 @@ pub enum TargetAction {
     Detach, // Must survive a restart.
     /// Report the end of the local WAL.
     Report,
-    /// Fetch any missing WAL from the member that the log names, then promote.
+    /// Fetch any missing WAL from the member that the log names, leave any other upstream, then promote.
     Promote,
     /// Set `synchronous_standby_names`, wait for the standbys to have the recovered WAL, then ask for confirmation.
     SeekConfirmation,
@@ -125,7 +125,9 @@ pub const fn target_action(condition: Condition, role: AssignedRole) -> TargetAc
         (C::Recovering, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
         (C::Recovering, W::Unknown | W::Removed) => TargetAction::Wait,
 
-        (C::WrongUpstream, W::Vacant | W::ChosenMe) => TargetAction::Detach,
+        (C::WrongUpstream, W::Vacant) => TargetAction::Detach,
+        // It also has this condition from the order to fetch the missing WAL until the server has reloaded.
+        (C::WrongUpstream, W::ChosenMe) => TargetAction::Promote,
         (C::WrongUpstream, W::ChosenOther | W::ConfirmedOther) => TargetAction::Follow,
         (C::WrongUpstream, W::ConfirmedMe | W::SwitchoverMe) => TargetAction::Resign,
         // Without a role, any stream is better than none: nothing relies on this member.
