@@ -165,6 +165,15 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     fs::rename(&away, &segment)?;
     ask(writer.question(None), "committed")?;
 
+    // The search ends after 1 GB, and says nothing about a tag beyond that.
+    primary.exec("ALTER SYSTEM SET wal_keep_size = '2GB'")?;
+    primary.exec("SELECT pg_reload_conf()")?;
+    let mut late = open("shop")?;
+    let switches = "FOR i IN 0..64 LOOP PERFORM place_order(4), pg_switch_wal(); COMMIT; END LOOP";
+    primary.exec(&format!("DO $$ BEGIN {switches}; END $$"))?;
+    late.wire.run("SELECT place_order(5)")?;
+    ask(late.question(None), "unknown More than 1 GB")?;
+
     // Without a synchronous standby the history can change again.
     primary.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     wait::until("a new backend writes no tags", TIMEOUT, || {

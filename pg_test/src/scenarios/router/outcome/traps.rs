@@ -273,18 +273,25 @@ pub(super) fn other_groups(stage: &Stage) -> Result<()> {
     cluster.node(1)?.exec("SELECT ha.set_schema_mode('automatic')")?;
     let (old, entry) = (cluster.node(1)?, cluster.node(2)?);
     await_router(entry)?;
-    let (mut waiting, mut local) = (connect(cluster, entry)?, connect(cluster, entry)?);
-    waiting.run("SET ha.commit_groups = 'all'")?;
-    let mut pauses = Vec::new();
-    for (client, id) in [(&mut waiting, 1), (&mut local, 2)] {
+    old.exec("DROP TABLE counted, noted")?;
+    old.exec("SELECT ha.set_consistency('synchronous')")?;
+    let (mut pauses, mut clients) = (Vec::new(), Vec::new());
+    // The default is that of the mode `synchronous`.
+    let levels = [("'all'", UNKNOWN), ("DEFAULT", UNKNOWN), ("'local'", "")];
+    for (id, (level, answer)) in levels.into_iter().enumerate() {
+        let mut client = connect(cluster, entry)?;
+        client.run(&format!("SET ha.commit_groups = {level}"))?;
         let pause = points.pause("commit_unanswered")?;
         client.send(&[&query(&format!("INSERT INTO written VALUES ({id}, 'a')"))])?;
         pause.wait_reached()?;
         pauses.push(pause);
+        clients.push((client, level, answer));
     }
     old.kill_server()?;
-    waiting.expect(UNKNOWN)?;
-    local.expect("").map(drop)
+    for (mut client, level, answer) in clients {
+        client.expect(answer).context(level)?;
+    }
+    Ok(())
 }
 
 /// On the catalog of 0.5.0: first the lost backend is of that release, and then the next primary.
