@@ -292,6 +292,12 @@ fn create(primary: &Session, name: &str, owner: &str) -> Result<()> {
             }));
         }
         password::save(&entries)?;
+        let port: u32 = connection.port().parse().unwrap_or_default();
+        password::save_for_routers(
+            &[port + 1000, port + 1001].map(|port| port.to_string()),
+            owner,
+            &password,
+        )?;
         roles::put(
             connection,
             owner,

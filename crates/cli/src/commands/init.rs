@@ -271,7 +271,9 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
         return Ok(());
     };
     if !roles::exists(&connection, owner)? {
-        put(owner, password::generate()?)?;
+        let password = password::generate()?;
+        password::save_for_routers(&local.router_ports()?, owner, &password)?;
+        put(owner, password)?;
     }
     match has_database {
         true => Ok(()),

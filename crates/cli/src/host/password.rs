@@ -73,6 +73,9 @@ fn parent(file: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
+/// The host of an entry that holds for all hosts.
+const ANY_HOST: &str = "*";
+
 /// A line of the password file, for all databases.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -106,6 +109,7 @@ impl Entry {
         let escape = |field: &str| field.replace('\\', r"\\").replace(':', r"\:").replace('*', r"\*");
         let [host, port, role, password] =
             [&self.host, &self.port, &self.role, &self.password].map(|field| escape(field));
+        let host = if self.host == ANY_HOST { ANY_HOST } else { &host };
         format!("{host}:{port}:*:{role}:{password}\n")
     }
 
@@ -121,6 +125,18 @@ pub(crate) fn saved_for(host: &str, port: &str) -> Vec<Entry> {
         .filter_map(Entry::parse)
         .filter(|entry| entry.host == host && entry.port == port)
         .collect()
+}
+
+/// Saves an application's password for these routers' ports on every host. Its connection string lists members that do not
+/// exist yet, or the router on its own host.
+pub(crate) fn save_for_routers(ports: &[String], role: &str, password: &str) -> Result<()> {
+    let entry = |port: &String| Entry {
+        host: ANY_HOST.to_owned(),
+        port: port.clone(),
+        role: role.to_owned(),
+        password: password.to_owned(),
+    };
+    save(&ports.iter().map(entry).collect::<Vec<_>>())
 }
 
 /// Adds entries to the password file, in place of older ones for the same address and role.
@@ -141,13 +157,20 @@ fn add_to(file: &Path, entries: &[Entry]) -> Result<()> {
     directory::edit_file(file, |text| merge(text, entries))
 }
 
-/// The file's text with these entries. They come first, because libpq takes the first line that matches.
+/// The file's text with these entries. They come first, because libpq takes the first line that matches. Those for all
+/// hosts come last, so that they hide no other server's.
 fn merge(text: &str, entries: &[Entry]) -> String {
     let kept = text
         .lines()
         .filter(|line| !Entry::parse(line).is_some_and(|old| entries.iter().any(|new| new.replaces(&old))));
-    let lines = entries.iter().map(Entry::line);
-    lines.chain(kept.map(|line| format!("{line}\n"))).collect()
+    let lines = |is_general| {
+        let chosen = entries
+            .iter()
+            .filter(move |entry| (entry.host == ANY_HOST) == is_general);
+        chosen.map(Entry::line)
+    };
+    let kept = kept.map(|line| format!("{line}\n"));
+    lines(false).chain(kept).chain(lines(true)).collect()
 }
 
 #[cfg(test)]
@@ -169,6 +192,10 @@ mod tests {
         assert_eq!(
             merge(old, &[entry("h", "a", "new")]),
             "h:5432:*:a:new\n# mine\nh:5432:db:a:other\n*:*:*:b:x\n"
+        );
+        assert_eq!(
+            merge("*:5432:*:a:old\nh:5432:*:a:other", &[entry(ANY_HOST, "a", "new")]),
+            "h:5432:*:a:other\n*:5432:*:a:new\n"
         );
     }
 

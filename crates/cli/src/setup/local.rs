@@ -524,14 +524,17 @@ impl<'a> Local<'a> {
         Ok(router.map_or(self.port, |(_, port)| *port))
     }
 
-    /// Lets this user log in to this server and its router as these roles, without typing their passwords.
-    pub(crate) fn save_passwords(&self, logins: &[(String, String)]) -> Result<()> {
-        let mut ports = vec![self.port];
+    pub(crate) fn router_ports(&self) -> Result<Vec<String>> {
         let routers = self
             .service_ports()?
             .into_iter()
             .filter(|(setting, _)| *setting != "ha.http_port");
-        ports.extend(routers.map(|(_, port)| port));
+        Ok(routers.map(|(_, port)| port.to_string()).collect())
+    }
+
+    /// Lets this user log in to this server and its router as these roles, without typing their passwords.
+    pub(crate) fn save_passwords(&self, logins: &[(String, String)]) -> Result<()> {
+        let ports = [vec![self.port.to_string()], self.router_ports()?].concat();
         let both = ["127.0.0.1", "localhost"];
         let hosts = if both.contains(&self.host.as_str()) {
             both.to_vec()
@@ -546,7 +549,7 @@ impl<'a> Local<'a> {
             {
                 entries.push(password::Entry {
                     host: (*host).to_owned(),
-                    port: port.to_string(),
+                    port: port.clone(),
                     role: role.clone(),
                     password: password.clone(),
                 });
