@@ -18,6 +18,7 @@ pub(crate) mod router_backends;
 pub(crate) mod seen_history;
 pub(crate) mod shard;
 pub(crate) mod shared_listeners;
+pub(crate) mod standalone_routers;
 pub(crate) mod streams;
 pub(crate) mod subscription;
 pub(crate) mod table_stats;

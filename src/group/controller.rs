@@ -41,6 +41,7 @@ mod session_probe;
 mod shards;
 mod slot_sync;
 mod stalled_processes;
+mod standalone_routers;
 mod status;
 mod streams;
 mod sync_standby_names;

@@ -87,6 +87,8 @@ unsafe extern "C-unwind" fn on_object_access(
             or_raise(large_objects::before_change(object, false))
         }
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
+            // First, because it may refuse the whole request.
+            session::function_called(object);
             scope::call::function_called(object);
             if wrappers::is_writer(object) {
                 gate::before_write();
@@ -98,7 +100,6 @@ unsafe extern "C-unwind" fn on_object_access(
             rewrite::repack::function_called(object);
             sequence::function_called(object);
             redirect::function_called(object);
-            session::function_called(object);
             notifications::function_called(object);
             sequences::function_called(object);
             consumers::function_called(object);

@@ -14,6 +14,7 @@ mod pins;
 mod sequences;
 mod settings;
 mod shared_listener;
+mod standalone;
 mod statements;
 pub(crate) mod tags;
 
@@ -28,6 +29,7 @@ use pg_ha_router_api::backend::{
 };
 use pg_ha_router_api::directive::TEXT_BETWEEN;
 use pg_ha_router_api::outcome::is_result;
+use pg_ha_router_api::standalone::STANDALONE;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
@@ -105,7 +107,7 @@ pub(crate) fn register() {
             &raw mut KIND,
             0,
             0,
-            LISTENER,
+            LISTENER + c_int::from(STANDALONE),
             pg_sys::GucContext::PGC_BACKEND,
             flags as c_int,
             None,
@@ -132,7 +134,13 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
             pg_sys::post_parse_analyze_hook = Some(after_analysis);
             pg_sys::ExecutorEnd_hook = Some(on_executor_end);
             wrap_functions();
-            match kind {
+            match kind - c_int::from(STANDALONE) {
+                ..0 => {}
+                0 => standalone::activate(standalone::Purpose::Inquiry),
+                LISTENER => standalone::activate(standalone::Purpose::Listener),
+                _ => standalone::activate(standalone::Purpose::Clients),
+            }
+            match kind % c_int::from(STANDALONE) {
                 GUARDED => guard::install(),
                 LISTENER => shared_listener::activate(),
                 _ => {}
@@ -187,11 +195,15 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
             0 => &[][..],
             _ => std::slice::from_raw_parts(body.cast::<u8>(), length),
         };
+        standalone::before_message(tag as u8, bytes());
         if is_result(tag as u8) {
             tags::count_result();
         }
         match tag as u8 {
-            b'Z' => report(),
+            b'Z' => {
+                report();
+                standalone::before_ready(bytes() == b"I");
+            }
             b'C' | b's' => tags::before_completion(bytes()),
             b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
@@ -229,6 +241,7 @@ unsafe extern "C-unwind" fn after_analysis(
     query: *mut pg_sys::Query,
     jumble: compat::planner::Jumble,
 ) {
+    standalone::pass_gate();
     // SAFETY: the hook's own arguments, passed on to the previous hook.
     unsafe {
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY
@@ -287,6 +300,7 @@ extern "C-unwind" fn report_termination(error: &&[u8]) {
 
 /// Tells the router that this statement waits for a switchover. The drain would otherwise wait for the statement.
 pub(crate) fn exempt_from_drain() {
+    standalone::exempt_from_drain();
     if let Some(methods) = SERVERS_METHODS.get()
         && let Some(lasting) = REPORTED.with_borrow(|reported| reported.lasting)
     {
@@ -303,7 +317,10 @@ pub(crate) fn exempt_from_drain() {
 #[pg_guard]
 extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
-    if reported.lasting.is_none() && fence::awaits_first_opening() && !shared_listener::is_active() {
+    if reported.lasting.is_none()
+        && fence::awaits_first_opening()
+        && !(shared_listener::is_active() || standalone::is_inquiry())
+    {
         // A router that has not heard of a crash would show its clients commits that a failover can still lose.
         pgrx::ereport!(
             PgLogLevel::FATAL,
@@ -416,6 +433,7 @@ fn examine(pins: &mut Pins) -> Changes {
         if changed & START != 0 {
             liveness::start();
             tags::start();
+            standalone::read_login();
             OWN_LOGIN.store(login::digest(), Relaxed);
             LOGIN.store(OWN_LOGIN.load(Relaxed), Relaxed);
         }
@@ -524,8 +542,11 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
     // All functions for session-level advisory locks have consecutive numbers.
     const ADVISORY: std::ops::RangeInclusive<u32> =
         pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL;
+    if !is_active() {
+        return;
+    }
+    standalone::pass_gate();
     match function.to_u32() {
-        _ if !is_active() => {}
         pg_sys::F_PG_BACKEND_PID => HAS_SHOWN_PID.store(true, Relaxed),
         pg_sys::F_SET_CONFIG => {
             note(SETTINGS);

@@ -505,6 +505,7 @@ impl Area {
     /// Gives every guarded value its lock.
     pub(crate) fn assign_locks(&self) {
         self.group.assign_lock(3);
+        self.router.standalone.view.assign_lock(3);
         self.slots.assign_lock(4);
         self.holds.assign_lock(5);
         self.streams.rule.assign_lock(6);

@@ -9,6 +9,7 @@ use pg_ha_router_api::status::Monitor;
 use super::databases::MAX_FURTHER;
 use super::router_backends::RouterBackends;
 use super::shared_listeners::SharedListeners;
+use super::standalone_routers::StandaloneRouters;
 use crate::pg::latch;
 
 /// The members of a group stop one at a time, but all of a coordinator's drain together for a shard group.
@@ -49,6 +50,7 @@ pub(crate) struct RouterState {
     moved_databases: [AtomicU32; MAX_FURTHER + 1],
     pub(crate) listeners: SharedListeners,
     pub(crate) backends: RouterBackends,
+    pub(crate) standalone: StandaloneRouters,
 }
 
 impl RouterState {

@@ -8,7 +8,7 @@ use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
 use crate::commands::{
-    backup, compare, database, init, part, restore, shard, standby, status, tls, uninstall, upgrade,
+    backup, compare, database, init, part, restore, router, shard, standby, status, tls, uninstall, upgrade,
 };
 use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
@@ -27,7 +27,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
         "Set up",
         &["init", "standby", "witness", "join", "run", "uninstall"],
     ),
-    ("Start and stop", &["start", "stop", "restart"]),
+    ("Start and stop", &["start", "stop", "restart", "router"]),
     ("Inspect", &["status", "doctor", "history", "help"]),
     (
         "Operate a group",
@@ -87,6 +87,8 @@ pub(crate) enum Command {
     },
     /// Stop a server on this machine; if it is a primary, its group fails over
     Stop(LocalServer),
+    /// Lead the clients of this host to the primary, through the loss of any member; it needs no server
+    Router(router::RouterOptions),
     #[command(flatten)]
     Client(ClientCommand),
     /// Print the manual page or a completion script

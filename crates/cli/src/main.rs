@@ -20,7 +20,7 @@ use crate::cluster::session::Session;
 use crate::cluster::{access, operations, target};
 use crate::commands::{
     backup, compare, database, doctor, dry_run, group, init, join, part, rejoin, restore, restore_point,
-    rotate_password, run, server, shard, standby, status, tls, uninstall, upgrade, witness,
+    rotate_password, router, run, server, shard, standby, status, tls, uninstall, upgrade, witness,
 };
 use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
@@ -58,6 +58,7 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Join(options) => join::run(options)?,
         Command::Restore(options) => restore::run(options)?,
         Command::Run(options) => return run::run(options),
+        Command::Router(options) => router::run(options)?,
         Command::Start { server, foreground } => server::start(server, *foreground)?,
         Command::Stop(server) => server::stop(server)?,
         Command::Generate { what, directory } => arguments::generate(what, directory.as_ref())?,

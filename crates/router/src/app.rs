@@ -149,13 +149,17 @@ fn prepare_process() -> io::Result<()> {
     nix::sys::prctl::set_name(c"pg_ha_router")?;
     // Without its keeper's lock, a second router could start.
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    prepare_to_serve()
+}
+
+pub(crate) fn prepare_to_serve() -> io::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // Some sandboxes forbid it; the router then has fewer clients.
     let _raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        // The other threads would serve on without this one. The keeper starts a new router.
+        // The other threads would serve on without this one. The keeper or the service manager starts a new router.
         std::process::abort();
     }));
     Ok(())

@@ -2,12 +2,14 @@
 //! to the agent. While the server restarts there is no agent, and they wait here.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use pg_ha_model::calendar;
 use pg_ha_router_api::changes;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LoginQuestion, LoginVerdict};
@@ -81,6 +83,8 @@ pub(crate) struct Host {
     topology: Mutex<Arc<Topology>>,
     outbox: Mutex<Outbox>,
     closing: AtomicBool,
+    /// There is no server, so no agent will ever come.
+    is_standalone: bool,
 }
 
 /// A panic aborts the process, so no lock is ever poisoned.
@@ -97,6 +101,14 @@ pub(crate) fn wall_time() -> i64 {
 }
 
 impl Host {
+    pub(crate) fn standalone(config: Config) -> Host {
+        Host {
+            config: Mutex::new(Arc::new(config)),
+            is_standalone: true,
+            ..Host::default()
+        }
+    }
+
     /// Notes that the server is about to stop. Returns false if that was known.
     pub(crate) fn close(&self) -> bool {
         !self.closing.swap(true, Relaxed)
@@ -161,8 +173,17 @@ impl Host {
         }
     }
 
-    /// Writes a line to the server log.
+    /// Writes a line to the server log, or without a server to standard error.
     pub(crate) fn log(&self, message: impl Into<String>) {
+        if self.is_standalone {
+            let (time, line) = (
+                calendar::format(wall_time(), ' '),
+                message.into().replace(char::is_control, " "),
+            );
+            // A log that nothing reads must not end the router.
+            _ = io::stderr().write_all(format!("{time} UTC pg_ha router: {line}\n").as_bytes());
+            return;
+        }
         let (mut outbox, line) = (lock(&self.outbox), message.into());
         if outbox.agent.is_some() {
             outbox.send(FromRouter::Log(line));

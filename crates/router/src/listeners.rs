@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,13 @@ pub(crate) struct Listeners {
 }
 
 /// A listening socket. Dropping it ends the accepting.
-struct Listener(Arc<TcpListener>);
+pub(crate) struct Listener(Arc<TcpListener>);
+
+impl Listener {
+    pub(crate) fn socket(&self) -> Arc<TcpListener> {
+        Arc::clone(&self.0)
+    }
+}
 
 impl Drop for Listener {
     fn drop(&mut self) {
@@ -132,16 +138,17 @@ impl Listeners {
             }
         }
         let none_works = failures.len() == addresses.len();
-        let lacks_family = |error: &io::Error| {
-            let errno = error.raw_os_error().map(Errno::from_raw);
-            matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
-        };
         let serious = failures.iter().find(|(_, error)| !lacks_family(error));
         match serious.or(failures.first().filter(|_| none_works)) {
             Some((address, error)) => Err(format!("could not listen on {address}: {error}")),
             None => Ok(()),
         }
     }
+}
+
+pub(crate) fn lacks_family(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw);
+    matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }
 
 fn wanted(config: &Config) -> Vec<Wanted> {
@@ -164,7 +171,7 @@ fn wanted(config: &Config) -> Vec<Wanted> {
     resolved.collect()
 }
 
-fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+pub(crate) fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     if host == "*" {
         return Ok(vec![
             (Ipv4Addr::UNSPECIFIED, port).into(),
@@ -177,7 +184,7 @@ fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
         .map_err(|error| format!("could not resolve \"{host}\": {error}"))
 }
 
-fn listen(app: &Arc<App>, service: Service, address: SocketAddr) -> io::Result<Listener> {
+pub(crate) fn bind(address: SocketAddr) -> io::Result<Listener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
@@ -186,24 +193,31 @@ fn listen(app: &Arc<App>, service: Service, address: SocketAddr) -> io::Result<L
     proxy::set_client_options(&socket)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    let listener = Arc::new(TcpListener::from(socket));
-    let shared = Arc::clone(&listener);
+    Ok(Listener(Arc::new(socket.into())))
+}
+
+fn listen(app: &Arc<App>, service: Service, address: SocketAddr) -> io::Result<Listener> {
+    let listener = bind(address)?;
+    let shared = listener.socket();
     let proxy = || app.proxy.get().ok_or(io::ErrorKind::NotConnected);
     match service {
         Service::ReadWrite => proxy()?.listen(shared, PortKind::ReadWrite)?,
         Service::Read => proxy()?.listen(shared, PortKind::Read)?,
         Service::Http => {
             let app = Arc::clone(app);
-            app::spawn("listener", move || accept_http(&app, &shared))?;
+            app::spawn("listener", move || {
+                accept_all(&shared, |client| http::accept(&app, client))
+            })?;
         }
     }
-    Ok(Listener(listener))
+    Ok(listener)
 }
 
-fn accept_http(app: &Arc<App>, listener: &TcpListener) {
+/// Returns when the socket is shut down.
+pub(crate) fn accept_all(listener: &TcpListener, serve: impl Fn(TcpStream)) {
     loop {
         match listener.accept() {
-            Ok((client, _)) => http::accept(app, client),
+            Ok((client, _)) => serve(client),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Err(_) => std::thread::sleep(ACCEPT_RETRY),
         }

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Connections that each server keeps for its controllers, replication's workers and direct clients.
+const SPARE_CONNECTIONS: u32 = 10;
+
 /// The values of `ha.router`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolMode {
@@ -116,4 +119,12 @@ pub struct Config {
     pub lease_file: Option<String>,
     /// The agent understands [`crate::message::FromRouter::Refresh`]. Before release 0.4.0, monitors run unasked.
     pub monitors_on_request: bool,
+}
+
+impl Config {
+    /// The connections of a server that all routers share.
+    pub fn available_connections(&self) -> u32 {
+        let available = self.max_connections.saturating_sub(self.reserved_connections);
+        available - SPARE_CONNECTIONS.min(available / 2)
+    }
 }

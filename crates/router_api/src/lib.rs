@@ -12,6 +12,7 @@ pub mod login;
 pub mod message;
 pub mod outcome;
 pub mod sequences;
+pub mod standalone;
 pub mod statistics;
 pub mod status;
 pub mod topology;

@@ -142,6 +142,11 @@ pub struct Guest {
 /// Added to the ids of another group's members. Once a group has parted, its ids can be in use there.
 const OTHER_GROUP: u32 = 1 << 16;
 
+/// The id by which a member's own group knows it.
+pub fn id_within_group(id: u32) -> u32 {
+    id % OTHER_GROUP
+}
+
 impl Topology {
     /// The member with this id, which may be in the group that clients were moved to.
     pub fn member(&self, id: u32) -> Option<&Member> {

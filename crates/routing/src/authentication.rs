@@ -20,14 +20,29 @@ pub struct Credentials {
     scram: Option<ClientKey>,
     md5: Option<String>,
     password: Option<Vec<u8>>,
+    /// They are a standalone router's: the password serves for every method, and each server must ask for it.
+    is_standalone: bool,
 }
 
 impl Credentials {
+    /// Turns a password that a client has claimed into the credentials of a standalone router.
+    pub fn into_standalone(mut self, user: &[u8]) -> Credentials {
+        self.md5 = self.password.as_ref().map(|password| md5(password, user));
+        self.is_standalone = true;
+        self
+    }
+
+    /// Whether they are a standalone router's.
+    pub fn is_standalone(&self) -> bool {
+        self.is_standalone
+    }
+
     /// Adds what another client of the same role and password has proved.
     pub fn merge(&mut self, other: Credentials) {
         self.scram = other.scram.or(self.scram.take());
         self.md5 = other.md5.or(self.md5.take());
         self.password = other.password.or(self.password.take());
+        self.is_standalone |= other.is_standalone;
     }
 
     /// Whether the client has sent its password in clear text.
@@ -211,6 +226,7 @@ pub struct Responder {
     nonce: Nonce,
     /// An exchange in which the server has not yet proved itself.
     exchange: Option<ClientExchange>,
+    was_asked: bool,
 }
 
 impl Responder {
@@ -221,6 +237,19 @@ impl Responder {
             binding,
             nonce,
             exchange: None,
+            was_asked: false,
+        }
+    }
+
+    /// Whether the server has asked for the password.
+    pub fn was_asked(&self) -> bool {
+        self.was_asked
+    }
+
+    /// After a login: saves the key that it has derived, unless `credentials` have another password by now.
+    pub fn save_key(self, credentials: &mut Credentials) {
+        if credentials.is_standalone && credentials.shares_password(&self.credentials) {
+            credentials.scram = self.credentials.scram;
         }
     }
 
@@ -234,6 +263,12 @@ impl Responder {
             )
         };
         let (code, data) = wire::number(body).ok_or_else(unexpected)?;
+        self.was_asked |= matches!(code, 3 | 5 | 10);
+        let derivable = self
+            .credentials
+            .password
+            .as_deref()
+            .filter(|_| self.credentials.is_standalone);
         match (code, &mut self.exchange) {
             (0, None) => return Ok(true),
             (3, None) => wire::put(
@@ -246,7 +281,10 @@ impl Responder {
                 wire::put(out, b'p', &[md5(&hash.as_bytes()[3..], data).as_bytes(), b"\0"]);
             }
             (10, None) => {
-                let key = self.credentials.scram.clone().ok_or_else(missing)?;
+                let key = self.credentials.scram.clone();
+                if key.is_none() && derivable.is_none() {
+                    return Err(missing());
+                }
                 let plus = data
                     .split(|byte| *byte == 0)
                     .any(|name| name == scram::MECHANISM_PLUS.as_bytes());
@@ -260,8 +298,10 @@ impl Responder {
                 );
                 self.exchange = Some(exchange);
             }
-            (11, Some(exchange)) => wire::put(out, b'p', &[exchange.answer(data)?.as_bytes()]),
-            (12, Some(exchange)) if exchange.verify(data) => self.exchange = None,
+            (11, Some(exchange)) => wire::put(out, b'p', &[exchange.answer(data, derivable)?.as_bytes()]),
+            (12, Some(exchange)) if exchange.verify(data) => {
+                self.credentials.scram = self.exchange.take().and_then(|exchange| exchange.key);
+            }
             (_, Some(_)) => return Err(unexpected()),
             (_, None) => return Err(missing()),
         }

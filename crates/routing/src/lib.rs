@@ -7,6 +7,7 @@ pub mod absence;
 pub mod authentication;
 pub mod balance;
 pub mod console;
+pub mod discovery;
 pub mod lexer;
 pub mod pool;
 pub mod proxy_header;

@@ -15,6 +15,9 @@ pub const MECHANISM: &str = "SCRAM-SHA-256";
 pub const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
 const BINDING_HEADER: &str = "p=tls-server-end-point,,";
 
+/// A server that asks for more would keep a thread busy for many seconds.
+const MAX_DERIVED_ITERATIONS: u32 = 10_000_000;
+
 type Key = [u8; 32];
 
 fn hmac(key: &[u8], message: &[u8]) -> Key {
@@ -26,6 +29,23 @@ fn hmac(key: &[u8], message: &[u8]) -> Key {
 
 fn xor(left: &Key, right: &Key) -> Key {
     std::array::from_fn(|index| left[index] ^ right[index])
+}
+
+fn salted(password: &[u8], salt: &str, iterations: u32) -> Option<Key> {
+    let prepared = str::from_utf8(password)
+        .ok()
+        .and_then(|text| stringprep::saslprep(text).ok());
+    let password = prepared.as_ref().map_or(password, |text| text.as_bytes());
+    let mut round = hmac(
+        password,
+        &[&BASE64.decode(salt).ok()?[..], &[0, 0, 0, 1]].concat(),
+    );
+    let mut salted = round;
+    for _ in 1..iterations {
+        round = hmac(password, &round);
+        salted = xor(&salted, &round);
+    }
+    Some(salted)
 }
 
 fn decode_key(text: &str) -> Option<Key> {
@@ -75,20 +95,15 @@ impl Verifier {
 
     /// Checks a clear-text password.
     pub fn check_password(&self, password: &[u8]) -> Option<ClientKey> {
-        let prepared = str::from_utf8(password)
-            .ok()
-            .and_then(|text| stringprep::saslprep(text).ok());
-        let password = prepared.as_ref().map_or(password, |text| text.as_bytes());
-        let mut round = hmac(
-            password,
-            &[&BASE64.decode(&self.salt).ok()?[..], &[0, 0, 0, 1]].concat(),
-        );
-        let mut salted = round;
-        for _ in 1..self.iterations {
-            round = hmac(password, &round);
-            salted = xor(&salted, &round);
-        }
-        self.check_key(hmac(&salted, b"Client Key"))
+        self.check_key(hmac(
+            &salted(password, &self.salt, self.iterations)?,
+            b"Client Key",
+        ))
+    }
+
+    /// The attributes by which a server names its salt and rounds.
+    fn parameters(&self) -> String {
+        format!("s={},i={}", self.salt, self.iterations)
     }
 
     fn check_key(&self, key: Key) -> Option<ClientKey> {
@@ -104,6 +119,26 @@ impl Verifier {
 pub struct ClientKey {
     key: Key,
     verifier: Verifier,
+}
+
+impl ClientKey {
+    /// The key of a password, for the salt and rounds that a server has named.
+    fn derive(password: &[u8], parameters: &str) -> Option<ClientKey> {
+        let (salt, iterations) = parameters.strip_prefix("s=")?.split_once(",i=")?;
+        let iterations = iterations
+            .parse()
+            .ok()
+            .filter(|count| *count <= MAX_DERIVED_ITERATIONS)?;
+        let salted = salted(password, salt, iterations)?;
+        let key = hmac(&salted, b"Client Key");
+        let verifier = Verifier {
+            iterations,
+            salt: salt.to_owned(),
+            stored_key: Sha256::digest(key).into(),
+            server_key: hmac(&salted, b"Server Key"),
+        };
+        Some(ClientKey { key, verifier })
+    }
 }
 
 /// The server's side of an exchange, after the first message.
@@ -194,7 +229,8 @@ impl ServerExchange {
 
 /// The client's side of an exchange.
 pub struct ClientExchange {
-    key: ClientKey,
+    /// None until it is derived from the password.
+    pub(crate) key: Option<ClientKey>,
     nonce: String,
     /// The header and the binding data.
     channel: Vec<u8>,
@@ -204,7 +240,7 @@ pub struct ClientExchange {
 impl ClientExchange {
     /// Gives the mechanism and the first message. `binding` is the hash of the server's certificate.
     pub fn begin(
-        key: ClientKey,
+        key: Option<ClientKey>,
         offers_plus: bool,
         binding: Option<&[u8]>,
         random: &[u8],
@@ -229,26 +265,34 @@ impl ClientExchange {
         )
     }
 
-    /// Answers the server's first message.
-    pub fn answer(&mut self, message: &[u8]) -> Result<String, SqlError> {
+    /// Answers the server's first message. With `password` it derives the key if it has none that fits.
+    pub fn answer(&mut self, message: &[u8], password: Option<&[u8]>) -> Result<String, SqlError> {
         let message = str::from_utf8(message).unwrap_or_default();
         let (nonce, parameters) = message
             .strip_prefix("r=")
             .and_then(|rest| rest.split_once(','))
             .filter(|(nonce, _)| nonce.starts_with(&self.nonce) && nonce.len() <= 1024)
             .ok_or_else(|| malformed("The server's nonce is invalid."))?;
-        let verifier = &self.key.verifier;
-        if parameters != format!("s={},i={}", verifier.salt, verifier.iterations) {
-            return Err(SqlError::new(
-                "28P01",
-                "the role's password has changed since this client logged in",
-            )
-            .hint("Connect again."));
-        }
+        let known = self
+            .key
+            .take()
+            .filter(|key| key.verifier.parameters() == parameters);
+        let ClientKey { key, verifier } = self.key.insert(match (known, password) {
+            (Some(key), _) => key,
+            (None, Some(password)) => ClientKey::derive(password, parameters)
+                .ok_or_else(|| malformed("The server's salt or iteration count is invalid."))?,
+            (None, None) => {
+                return Err(SqlError::new(
+                    "28P01",
+                    "the role's password has changed since this client logged in",
+                )
+                .hint("Connect again."));
+            }
+        });
         let signed = format!("c={},r={nonce}", BASE64.encode(&self.channel));
         let transcript = format!("n=,r={},{message},{signed}", self.nonce);
         self.server_signature = Some(hmac(&verifier.server_key, transcript.as_bytes()));
-        let proof = xor(&self.key.key, &hmac(&verifier.stored_key, transcript.as_bytes()));
+        let proof = xor(key, &hmac(&verifier.stored_key, transcript.as_bytes()));
         Ok(format!("{signed},p={}", BASE64.encode(proof)))
     }
 
@@ -298,7 +342,7 @@ mod tests {
         let key = verifier.check_password(b"pencil").unwrap();
         let login = |offers_plus, client_sees: Option<&[u8]>, server_has: Option<&[u8]>| {
             let (mut client, mechanism, first) =
-                ClientExchange::begin(key.clone(), offers_plus, client_sees, b"a");
+                ClientExchange::begin(Some(key.clone()), offers_plus, client_sees, b"a");
             let (server, answer) = ServerExchange::begin(
                 verifier.clone(),
                 mechanism.as_bytes(),
@@ -307,7 +351,7 @@ mod tests {
                 b"b",
             )?;
             let (_, last) = server
-                .finish(client.answer(answer.as_bytes())?.as_bytes())?
+                .finish(client.answer(answer.as_bytes(), None)?.as_bytes())?
                 .unwrap();
             Ok::<_, SqlError>(client.verify(last.as_bytes()))
         };

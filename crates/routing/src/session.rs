@@ -14,6 +14,7 @@ mod link;
 mod listening;
 mod names;
 mod recovery;
+mod refusal;
 mod replies;
 mod requests;
 mod shape;
@@ -36,6 +37,7 @@ use self::listening::Listening;
 pub use self::listening::Move;
 use self::names::{Change, Names};
 pub use self::recovery::{Inquiry, Recovery, in_doubt};
+pub use self::refusal::Unanswered;
 use self::shape::{Shape, SharedShape};
 use self::standby::StandbyRead;
 pub use self::statements::Registry;
@@ -149,7 +151,7 @@ pub struct Progress {
 pub struct Loss {
     /// The server is known to stop or to be no longer the primary.
     pub is_server_leaving: bool,
-    /// The backend ran on a standby, so nothing can have been committed.
+    /// The backend ran on a standby or has refused the request, so nothing can have been committed.
     pub was_standby: bool,
 }
 

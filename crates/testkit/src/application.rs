@@ -59,6 +59,11 @@ pub fn patroni() -> Result<PathBuf> {
     environment_of("/usr/bin/python3", "patroni", requirements)
 }
 
+/// The Python that has Django and psycopg.
+pub fn django() -> Result<PathBuf> {
+    Ok(environment("django", include_str!("../applications/django.txt"))?.join("python"))
+}
+
 /// Writes `procrastinate_queue.py` into `directory`, and returns the Python that can run it.
 pub fn procrastinate(directory: &Path) -> Result<PathBuf> {
     fs::write(

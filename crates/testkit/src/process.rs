@@ -21,6 +21,11 @@ pub fn signal(pid: u32, signal: Signal) {
     }
 }
 
+/// Makes pgbench finish its transactions and report, as when the time of `-T` is over.
+pub fn finish_pgbench(pid: u32) {
+    signal(pid, Signal::SIGALRM);
+}
+
 /// The fields of `/proc/<pid>/stat`, from the state on.
 struct Stat(Vec<String>);
 

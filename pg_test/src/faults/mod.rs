@@ -110,6 +110,11 @@ impl Network {
         Ok(())
     }
 
+    /// Plugs a node's cable in, or pulls it. Clients lose sight of it too.
+    pub(crate) fn set_link(&self, number: usize, is_up: bool) -> Result<()> {
+        self.switch.set_link(number, is_up)
+    }
+
     /// One node loses sight of all the others.
     pub(crate) fn isolate(&self, number: usize) -> Result<()> {
         (1..=self.switch.members())

@@ -3,7 +3,8 @@
 //!
 //! A drain request is a random number in this member's status. Each member passes it to its router, and adds the number
 //! to its own status once that router has no transaction open here. A guest, the router of a group that has moved its
-//! clients to this one, reports to each member directly.
+//! clients to this one, reports to each member directly. Standalone routers report nothing: their backends here count
+//! their own transactions.
 //!
 //! The coordinator of a sharded cluster is a guest of each shard group. To fulfil a request from there, its primary
 //! announces a *hold*, and every member drains itself until the hold ends.
@@ -24,7 +25,7 @@ use super::listeners::Listeners;
 use super::log_throttle::log_once;
 use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
-use super::{Controller, View, observe};
+use super::{Controller, View, observe, standalone_routers};
 use crate::group::clients::{self, Clients};
 use crate::group::sharded;
 use crate::guc;
@@ -93,6 +94,7 @@ impl Routers {
             finished: false,
         });
         drain.repeated_at = now;
+        standalone_routers::set_draining(true);
         let (number, waited) = (drain.number, now - drain.since);
         if drain.finished {
             return true;
@@ -157,6 +159,7 @@ impl Routers {
                 let is_busy = request.is_none_or(|number| !guest.drained.contains(&number));
                 is_busy.then(|| guest.name.clone())
             }))
+            .chain(standalone_routers::are_busy().then(|| "other hosts".to_owned()))
             .collect()
     }
 
@@ -176,9 +179,10 @@ impl Routers {
         }
     }
 
-    /// Keeps the agent running, and passes on at once what routers wait for.
-    fn step(&mut self, view: &View, is_stopping: bool, drain_ignores: Vec<i32>) {
-        let Some(area) = shmem::area() else { return };
+    /// Keeps the agent running, and passes on at once what routers wait for. Returns whether more than WAL positions
+    /// have changed.
+    fn step(&mut self, view: &View, is_stopping: bool, drain_ignores: Vec<i32>) -> bool {
+        let Some(area) = shmem::area() else { return false };
         if !area.router.has_agent() {
             self.start_agent();
         }
@@ -202,6 +206,7 @@ impl Routers {
             self.drain
                 .take_if(|drain| has_resumed || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
         }
+        standalone_routers::set_draining(self.drain.is_some());
         let [port, http_port] = area.router.ports();
         let moved = area.router.moved_databases().count();
         self.report = Some(RouterReport {
@@ -232,17 +237,20 @@ impl Routers {
                 .chain([(false, self.report.clone())])
                 .collect(),
         );
-        if self.announced != current {
+        let has_news = self.announced != current;
+        if has_news {
             self.announced = current;
             area.router.wake_agent();
         }
         let (progress, positions) = self.digests(view, area);
-        if std::mem::replace(&mut self.progress, progress) != progress {
+        let has_progress = std::mem::replace(&mut self.progress, progress) != progress;
+        if has_progress {
             area.router.note_progress();
         }
         if std::mem::replace(&mut self.positions, positions) != positions {
             area.router.note_new_positions();
         }
+        has_news || has_progress
     }
 
     /// These change with the rest of what the agent tells the router: the second with WAL positions, the first otherwise.
@@ -318,12 +326,15 @@ impl Controller {
         if let Some(until) = self.routers.listeners.held_lease() {
             self.open_fence(until);
         }
-        self.routers.step(&self.view, is_stopping, drain_ignores);
+        let has_changed = self.routers.step(&self.view, is_stopping, drain_ignores);
         if self.observer.router != self.routers.report {
             self.observer.router.clone_from(&self.routers.report);
             // Makes a heartbeat due.
             self.with_core(|core| core.announce());
             self.poll_fast();
+        }
+        if standalone_routers::is_view_due(has_changed) {
+            standalone_routers::publish(self.group_status());
         }
     }
 

@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use pg_ha_router_api::directive;
+use pg_ha_router_api::standalone::LoginFacts;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
@@ -10,6 +11,7 @@ use crate::pg::error::Report;
 use crate::pg::{compat, encoding, systable};
 
 const DB_ROLE_SETTING_INDEX: Oid = Oid::from_u32(2965);
+const PG_MONITOR: Oid = Oid::from_u32(3373);
 
 /// A digest, never 0, of the role's attribute SUPERUSER and of the settings of role and database.
 ///
@@ -39,6 +41,40 @@ pub(super) unsafe fn digest() -> u64 {
             });
         }
         directive::digest(facts.join("\0").as_bytes()).max(1)
+    }
+}
+
+/// What a standalone router must know about this backend's login.
+///
+/// # Safety
+/// In a transaction.
+pub(super) unsafe fn facts() -> LoginFacts {
+    use pg_sys::SysCacheIdentifier::{AUTHOID, DATABASEOID};
+    // SAFETY: catalog reads in the caller's transaction. Both columns are integers, which outlive their rows.
+    unsafe {
+        let user = pg_sys::GetAuthenticatedUserId();
+        let is_superuser = pg_sys::superuser_arg(user);
+        let limit = |cache: pg_sys::SysCacheIdentifier::Type, oid: Oid, column: u32| {
+            let (row, mut is_null) = (pg_sys::SearchSysCache1(cache as _, oid.into()), true);
+            if row.is_null() {
+                return None;
+            }
+            let value = pg_sys::SysCacheGetAttr(cache as _, row, column as i16, &raw mut is_null);
+            pg_sys::ReleaseSysCache(row);
+            let limit = <i32 as pgrx::FromDatum>::from_datum(value, is_null)?;
+            u32::try_from(limit).ok().filter(|_| !is_superuser)
+        };
+        LoginFacts {
+            role_id: user.to_u32(),
+            is_superuser,
+            is_monitor: pg_sys::has_privs_of_role(user, PG_MONITOR),
+            role_limit: limit(AUTHOID, user, pg_sys::Anum_pg_authid_rolconnlimit),
+            database_limit: limit(
+                DATABASEOID,
+                pg_sys::MyDatabaseId,
+                pg_sys::Anum_pg_database_datconnlimit,
+            ),
+        }
     }
 }
 

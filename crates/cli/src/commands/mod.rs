@@ -13,6 +13,7 @@ pub(crate) mod rejoin;
 pub(crate) mod restore;
 pub(crate) mod restore_point;
 pub(crate) mod rotate_password;
+pub(crate) mod router;
 pub(crate) mod run;
 pub(crate) mod server;
 pub(crate) mod shard;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_router_api::statistics::{BUCKETS_US, Histogram, PoolRow, Statistics};
-use pg_ha_router_api::topology::{Member, Role};
+use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
 
 use super::observed::Snapshot;
@@ -121,6 +121,20 @@ fn text<'a>(row: &'a Value, column: &str) -> &'a str {
 }
 
 impl Exposition {
+    fn new(scope: &str, name: &str) -> Exposition {
+        Exposition {
+            common_labels: labels(&[("scope", scope), ("name", name)]),
+            order: Vec::new(),
+            families: BTreeMap::new(),
+            series: BTreeSet::new(),
+        }
+    }
+
+    fn into_text(mut self) -> String {
+        let names = self.order.iter();
+        names.filter_map(|name| self.families.remove(name)).collect()
+    }
+
     fn sample(&mut self, family: (&str, &str, &str), suffix: &str, pairs: &[(&str, &str)], value: f64) {
         let (name, kind, help) = family;
         let comma = if pairs.is_empty() { "" } else { "," };
@@ -167,15 +181,7 @@ impl Exposition {
 }
 
 pub(super) fn render(snapshot: &Snapshot, router: Option<&Statistics>) -> String {
-    let mut out = Exposition {
-        common_labels: labels(&[
-            ("scope", &snapshot.topology.group),
-            ("name", &snapshot.local.name),
-        ]),
-        order: Vec::new(),
-        families: BTreeMap::new(),
-        series: BTreeSet::new(),
-    };
+    let mut out = Exposition::new(&snapshot.topology.group, &snapshot.local.name);
     add_patroni(&mut out, snapshot);
     add_server(&mut out, snapshot);
     for member in &snapshot.topology.members {
@@ -192,10 +198,23 @@ pub(super) fn render(snapshot: &Snapshot, router: Option<&Statistics>) -> String
     if let Some(statistics) = router {
         add_router(&mut out, statistics);
     }
-    out.order
-        .iter()
-        .filter_map(|name| out.families.remove(name))
-        .collect()
+    out.into_text()
+}
+
+/// A standalone router's view of the members has names of its own, so that the members' alerts do not count it.
+#[rustfmt::skip]
+pub(super) fn render_standalone(topology: &Topology, is_ready: bool, statistics: &Statistics) -> String {
+    let mut out = Exposition::new(&topology.group, "router");
+    out.add("pg_ha_router_info", "Always 1; the label is the router's version.", &[("version", env!("CARGO_PKG_VERSION"))], 1.0);
+    out.add("pg_ha_router_ready", "1 if the clients have a primary; without a client, if a server answers.", &[], flag(is_ready));
+    out.add("pg_ha_router_epoch", "The group's epoch, as the router last heard it.", &[], topology.epoch.1 as f64);
+    for member in topology.members.iter().filter(|member| member.role != Role::Witness) {
+        let pairs = [("member", member.name.as_str())];
+        out.add("pg_ha_router_member_up", "1 unless the router or the group misses the member.", &pairs, flag(member.reachable));
+        out.add("pg_ha_router_member_primary", "1 if the router sends writes to the member.", &pairs, flag(topology.primary == Some(member.id)));
+    }
+    add_router(&mut out, statistics);
+    out.into_text()
 }
 
 #[rustfmt::skip]

@@ -11,6 +11,7 @@ pub(crate) mod observed;
 mod patroni;
 mod request;
 mod response;
+pub(crate) mod standalone;
 mod ui;
 
 use std::collections::VecDeque;
@@ -82,13 +83,11 @@ impl Server {
         }
         auth::check_file(&http.auth_file)
     }
-}
 
-/// Serves a new client.
-pub(crate) fn accept(app: &Arc<App>, client: TcpStream) {
-    let socket = Arc::new(client);
-    {
-        let mut connections = lock(&app.http.connections);
+    /// Serves a new client. `answer` gives the bytes of a response.
+    fn accept(&self, client: TcpStream, answer: impl Fn(&Request) -> Vec<u8> + Send + 'static) {
+        let socket = Arc::new(client);
+        let mut connections = lock(&self.connections);
         connections.retain(|connection| connection.strong_count() > 0);
         if connections.len() >= MAX_CONNECTIONS
             && let Some(oldest) = connections.pop_front().and_then(|oldest| oldest.upgrade())
@@ -96,10 +95,17 @@ pub(crate) fn accept(app: &Arc<App>, client: TcpStream) {
             let _closed = oldest.shutdown(Shutdown::Both);
         }
         connections.push_back(Arc::downgrade(&socket));
+        drop(connections);
+        let transport = lock(&self.transport).clone();
+        // Without a thread the client is disconnected. Clients' failures are not logged: health checkers reset connections.
+        let _started = app::spawn("http", move || drop(serve(transport, &socket, &answer)));
     }
-    let app = Arc::clone(app);
-    // Without a thread the client is disconnected. Clients' failures are not logged: health checkers reset connections.
-    let _started = app::spawn("http", move || drop(serve(&app, &socket)));
+}
+
+/// Serves a new client of a member.
+pub(crate) fn accept(app: &Arc<App>, client: TcpStream) {
+    let shared = Arc::clone(app);
+    app.http.accept(client, move |request| answer(&shared, request));
 }
 
 /// A socket whose reads and writes share one deadline.
@@ -133,17 +139,16 @@ impl Write for Timed<'_> {
     }
 }
 
-fn serve(app: &App, socket: &TcpStream) -> io::Result<()> {
+fn serve(transport: Transport, socket: &TcpStream, answer: &dyn Fn(&Request) -> Vec<u8>) -> io::Result<()> {
     let mut timed = Timed(socket, Instant::now() + TIMEOUT);
-    let transport = lock(&app.http.transport).clone();
     match transport {
         Transport::Closed => return Ok(()),
-        Transport::Plain => exchange(app, &mut timed)?,
+        Transport::Plain => exchange(&mut timed, answer)?,
         Transport::Tls(context) => {
             let mut stream = Ssl::new(&context)?
                 .accept(timed)
                 .map_err(|_| io::ErrorKind::InvalidData)?;
-            exchange(app, &mut stream)?;
+            exchange(&mut stream, answer)?;
             stream.shutdown().map_err(io::Error::other)?;
         }
     }
@@ -151,19 +156,21 @@ fn serve(app: &App, socket: &TcpStream) -> io::Result<()> {
     io::copy(&mut timed.take(MAX_DISCARDED_BYTES), &mut io::sink()).map(drop)
 }
 
-fn exchange(app: &App, stream: &mut (impl Read + Write)) -> io::Result<()> {
+fn exchange(stream: &mut (impl Read + Write), answer: &dyn Fn(&Request) -> Vec<u8>) -> io::Result<()> {
     let bytes = match request::read(stream)? {
-        Ok(request) => {
-            let access = auth::access(&app.host.config(), request.authorization.as_deref());
-            if access.is_ok() && request.method == Method::Get {
-                refresh(app, &request.path);
-            }
-            let snapshot = lock(&app.observed).snapshot(&app.host.topology());
-            respond(app, &request, &snapshot, access).encode(request.method == Method::Get)
-        }
+        Ok(request) => answer(&request),
         Err(rejection) => rejection.encode(true),
     };
     stream.write_all(&bytes)
+}
+
+fn answer(app: &App, request: &Request) -> Vec<u8> {
+    let access = auth::access(&app.host.config(), request.authorization.as_deref());
+    if access.is_ok() && request.method == Method::Get {
+        refresh(app, &request.path);
+    }
+    let snapshot = lock(&app.observed).snapshot(&app.host.topology());
+    respond(app, request, &snapshot, access).encode(request.method == Method::Get)
 }
 
 /// Asks for the reports that a path shows.

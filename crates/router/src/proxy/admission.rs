@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pg_ha_router_api::login::{LoginQuestion, LoginVerdict, Method, Secret};
 
 use super::clear_password::ClearPassword;
+use super::standalone::Claim;
 
 /// What a client has proved.
 pub(super) enum Proof {
@@ -19,7 +20,9 @@ pub(super) enum Proof {
 pub(super) struct Admission {
     pub(super) question: LoginQuestion,
     pub(super) proof: Proof,
-    role_id: u32,
+    /// Set for the client of a standalone router.
+    pub(super) claim: Option<Claim>,
+    pub(super) role_id: u32,
     pub(super) is_connect_unchecked: bool,
     /// Its verdict may be used again, so the server is no standby and counts its changes.
     pub(super) is_reusable: bool,
@@ -41,6 +44,7 @@ impl Admission {
         Admission {
             question,
             proof,
+            claim: None,
             role_id: verdict.role_id,
             is_connect_unchecked: verdict.is_connect_unchecked,
             is_reusable: verdict.reusable_until.is_some(),

@@ -9,6 +9,7 @@ use openssl::ssl::{Ssl, SslContext, SslMethod, SslMode, SslVerifyMode};
 use pg_ha_router_api::backend::MARKER;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::LocalRoute;
+use pg_ha_router_api::standalone::STANDALONE;
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication::{self, Responder};
 use pg_ha_routing::pool::{Access, PoolId, Pooled, SubpoolKey};
@@ -21,7 +22,7 @@ use socket2::{SockAddr, Socket, Type};
 use super::clear_password::Turn;
 use super::connection::{Connection, Received};
 use super::shared::{self, ClientEvent, PoolData, Shared, lossy};
-use super::{cancel, certificate, login};
+use super::{cancel, certificate, login, standalone};
 use crate::host::lock;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -189,6 +190,8 @@ pub(super) enum Purpose {
     Clients(Access),
     /// A shared listener, which may start on a standby that is about to be promoted.
     Listener,
+    /// A standalone router's check of a login, or its question for the topology.
+    Inquiry,
 }
 
 /// Whether a connection uses TLS.
@@ -318,8 +321,27 @@ pub(super) fn encrypt(
     }
 }
 
-/// Logs in, up to the first ReadyForQuery. The router writes the startup packet itself: nothing of a client's is in it
-/// but the role and the database.
+/// The router writes the startup packet itself: nothing of a client's is in it but the role and the database.
+fn startup_message(purpose: Purpose, pool: &PoolData, is_standalone: bool) -> Vec<u8> {
+    let kind = match purpose {
+        Purpose::Listener => b'3',
+        Purpose::Clients(Access::Guarded) => b'2',
+        Purpose::Clients(_) => b'1',
+        Purpose::Inquiry => b'0',
+    };
+    let marker = [kind + if is_standalone { STANDALONE } else { 0 }];
+    let mut parameters = vec![
+        ("user", &pool.user[..]),
+        ("database", &pool.database),
+        (MARKER, &marker),
+    ];
+    if purpose == Purpose::Inquiry {
+        parameters.push(("application_name", b"pg_ha router"));
+    }
+    startup::startup_message(&parameters)
+}
+
+/// Logs in, up to the first ReadyForQuery.
 fn log_in(
     mut connection: Connection,
     address: &SockAddr,
@@ -329,13 +351,8 @@ fn log_in(
     access: &shared::Access,
     now: u64,
 ) -> Result<Box<Backend>, SqlError> {
-    let kind: &[u8] = match purpose {
-        Purpose::Listener => b"3",
-        Purpose::Clients(Access::Guarded) => b"2",
-        Purpose::Clients(_) => b"1",
-    };
-    let mut out =
-        startup::startup_message(&[("user", &pool.user), ("database", &pool.database), (MARKER, kind)]);
+    let is_standalone = access.credentials.is_standalone();
+    let mut out = startup_message(purpose, pool, is_standalone);
     let binding = connection
         .tls()
         .and_then(|tls| certificate::binding(&*tls.peer_certificate()?));
@@ -358,7 +375,10 @@ fn log_in(
         match tag {
             b'E' => {
                 // A standby that cannot reach the directory must not take the password from the primary.
-                let is_standby = matches!(purpose, Purpose::Clients(Access::Standby | Access::Guarded));
+                let is_standby = matches!(
+                    purpose,
+                    Purpose::Clients(Access::Standby | Access::Guarded) | Purpose::Inquiry
+                );
                 return Err(match turn {
                     Some(turn) => Turn::fail(turn, is_standby.then_some(server), SqlError::parse(body)),
                     None => SqlError::parse(body),
@@ -398,6 +418,10 @@ fn log_in(
             "the server has not loaded a version of pg_ha that supports the router",
         ));
     }
+    if is_standalone && !responder.was_asked() {
+        return Err(standalone::not_asked());
+    }
+    responder.save_key(&mut lock(&pool.access).credentials);
     if purpose == Purpose::Clients(Access::Primary) && link.is_standby() {
         return Err(SqlError::new("57P03", "the server is a standby"));
     }
@@ -418,7 +442,7 @@ fn log_in(
 }
 
 /// The line that a server's `pg_hba.conf` lacks, if it has refused a connection from this socket.
-fn hba_hint(connection: &Connection, pool: &PoolData) -> String {
+fn hba_hint(connection: &Connection, pool: &PoolData, is_standalone: bool) -> String {
     let source = connection
         .socket()
         .local_addr()
@@ -432,13 +456,31 @@ fn hba_hint(connection: &Connection, pool: &PoolData) -> String {
         ),
         None => format!("local \"{database}\" \"{user}\""),
     };
+    let limit = match is_standalone {
+        true => "The router presents no client certificate, so it cannot use the method cert.",
+        false => "For clients that give no password, the method must be trust.",
+    };
     format!(
         "The router logs in with its client's credentials. That node's pg_hba.conf needs a line like: {line} \
-         scram-sha-256. For clients that give no password, the method must be trust."
+         scram-sha-256. {limit}"
     )
 }
 
 pub(super) fn try_open(
+    shared: &Shared,
+    purpose: Purpose,
+    pool: &PoolData,
+    member: &Member,
+    is_local: bool,
+) -> Result<Box<Backend>, SqlError> {
+    let opened = try_ways(shared, purpose, pool, member, is_local);
+    match shared.standalone.get() {
+        Some(standalone) => standalone.accept(member, purpose, opened),
+        None => opened,
+    }
+}
+
+fn try_ways(
     shared: &Shared,
     purpose: Purpose,
     pool: &PoolData,
@@ -464,7 +506,7 @@ pub(super) fn try_open(
                 continue;
             }
         };
-        let hint = hba_hint(&connection, pool);
+        let hint = hba_hint(&connection, pool, access.credentials.is_standalone());
         let result = encrypt(connection, mode, || {
             client_tls(member, is_local, shared.host.config().root_certificate.as_deref())
         })
@@ -491,6 +533,10 @@ pub(super) fn try_open(
             }
             Err(error) if error.code == "28P01" => {
                 let (mut current, until) = (lock(&pool.access), shared.now() + micros(MISMATCH_PAUSE));
+                // A standalone router's primary has the last word, since its clients gave the password itself.
+                let is_final =
+                    access.credentials.is_standalone() && purpose == Purpose::Clients(Access::Primary);
+                let until = if is_final { u64::MAX } else { until };
                 if current.secret == access.secret {
                     current
                         .mismatches

@@ -9,6 +9,7 @@ mod notifications;
 mod outcome;
 mod recheck;
 mod routing;
+mod standalone;
 mod welcome;
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use pg_ha_router_api::backend::SessionState;
 use pg_ha_router_api::config::PoolMode;
 use pg_ha_routing::console::ServerSummary;
 use pg_ha_routing::pool::Access;
-use pg_ha_routing::session::{Need, Session, in_doubt};
+use pg_ha_routing::session::{Need, Session, Unanswered, in_doubt};
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::{self, SqlError};
 
@@ -60,6 +61,8 @@ pub(super) struct Client {
     checkout: Option<Checkout>,
     wait: Option<Wait>,
     sequel: Option<Sequel>,
+    /// Only a standalone router's backends refuse requests.
+    unanswered: Option<Box<Unanswered>>,
     /// Set while its pool's shared listener has channels for it.
     subscription: Option<Subscription>,
     /// It needs a backend to move its channels, even without a request.
@@ -117,6 +120,7 @@ impl Client {
             checkout: None,
             wait: None,
             sequel: None,
+            unanswered: context.shared.standalone.get().map(|_| Box::default()),
             subscription: None,
             must_move_channels: false,
             welcome: Some(Box::new(Welcome {
@@ -291,6 +295,11 @@ impl Client {
         }
         checkout.has_unread_replies = self.session.refuses_replies() && !backend.connection.input.is_empty();
         let is_lost = backend.link.fatal.is_some();
+        if let Some(report) = backend.link.server_report.take()
+            && let Some(standalone) = context.shared.standalone.get()
+        {
+            standalone.note_report(*report);
+        }
         // Before the client hears of its commit, so that its next read on any connection waits for it.
         match std::mem::take(&mut backend.link.position) {
             0 => {}
@@ -419,6 +428,9 @@ impl Client {
         };
         if self.session.is_quiet() || begins {
             checkout.query_began = context.now;
+            self.unanswered
+                .iter_mut()
+                .for_each(|unanswered| unanswered.clear());
             if let Some(member) = context.topology.member(checkout.subpool.node) {
                 checkout.backend.link.note_flushed(member.timeline, member.lsn);
             }
@@ -439,6 +451,9 @@ impl Client {
             &mut context.to_server,
         );
         let sent = sent.inspect_err(|_| link.is_tainted = true)?;
+        if let Some(unanswered) = &mut self.unanswered {
+            unanswered.add(&request[..sent], &self.session);
+        }
         checkout.usage.received += sent as u64;
         checkout.backend.last_user = self.peer.address.id;
         let result = checkout.backend.connection.send(&context.to_server);

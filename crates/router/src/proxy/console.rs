@@ -92,7 +92,10 @@ impl Console {
                     let admission = Arc::clone(&self.admission);
                     context.shared.spawn(move |shared| {
                         // It has no backend, so pg_terminate_backend() cannot end it.
-                        let verdict = shared.host.decide(&admission.question, VERDICT_TIMEOUT);
+                        let verdict = match shared.standalone.get().zip(admission.claim.as_ref()) {
+                            Some((standalone, claim)) => claim.decide(standalone, VERDICT_TIMEOUT),
+                            None => shared.host.decide(&admission.question, VERDICT_TIMEOUT),
+                        };
                         if verdict
                             .as_ref()
                             .is_some_and(|verdict| admission.has_lapsed(verdict))

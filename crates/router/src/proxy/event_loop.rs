@@ -252,6 +252,7 @@ impl EventLoop {
                 Slot::Acceptor(acceptor) => acceptor.must_retry,
                 Slot::Login(_) => true,
                 Slot::Client(client) => {
+                    client.report_silence(self);
                     client.is_waiting()
                         || (is_rerouted && client.has_backend())
                         || client.waits_in_vain(self)

@@ -27,6 +27,7 @@ use super::console::Console;
 use super::directory::{self, Way};
 use super::event_loop::{Cause, EventLoop, Slot};
 use super::shared::{self, Address, ClientEvent, Eviction, Mail, PoolData, State, lossy};
+use super::standalone::{self, Verification};
 use super::{cancel, certificate, other_group};
 use crate::host::{Host, PortKind, lock};
 use crate::tls;
@@ -101,6 +102,8 @@ enum Stage {
     Directory(Box<LoginVerdict>, Box<Credentials>, Option<Way>),
     /// The group that the clients were moved to checks the login too; true while that is under way.
     OtherGroup(Box<LoginVerdict>, Box<Credentials>, bool),
+    /// The router has no server, and the primary checks the login.
+    Standalone(Box<Verification>),
 }
 
 /// The result of a step.
@@ -243,8 +246,11 @@ impl Login {
                         Ok(admitted) => {
                             context.shared.logins.fetch_add(1, Relaxed);
                             self.log_connection(context);
-                            let admission =
+                            let mut admission =
                                 Admission::new(self.question(context), &verdict, password, context.now);
+                            if let Stage::Standalone(verification) = &self.stage {
+                                admission.claim = Some(verification.claim());
+                            }
                             let Login {
                                 connection,
                                 peer,
@@ -279,6 +285,10 @@ impl Login {
 
     fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<Step, SqlError> {
         match (&mut self.stage, result) {
+            (Stage::Standalone(verification), result) => Ok(match verification.on_checked(result)? {
+                true => Step::Continue,
+                false => Step::Wait,
+            }),
             (Stage::OtherGroup(_, _, is_under_way), Err(error)) if other_group::is_transient(&error) => {
                 // The next tick tries again.
                 *is_under_way = false;
@@ -307,6 +317,14 @@ impl Login {
         );
         let refuse_after = context.config.refuse_after_ms * 1000;
         let is_refused = self.wants_primary() && refuse_after > 0 && age >= refuse_after;
+        if let (Stage::Standalone(verification), Some(standalone)) =
+            (&self.stage, context.shared.standalone.get())
+        {
+            return match age >= context.config.wait_timeout_ms * 1000 {
+                true => Err(verification.timeout(standalone)),
+                false => Ok(Step::Continue),
+            };
+        }
         match self.stage {
             Stage::ProxyHeader | Stage::Startup | Stage::Handshake
                 if age >= limit.min(micros(STARTUP_TIMEOUT)) =>
@@ -329,34 +347,33 @@ impl Login {
         }
     }
 
+    fn shake_hands(&mut self, context: &EventLoop) -> Result<Step, SqlError> {
+        Ok(match self.connection.handshake() {
+            Ok(false) => Step::Wait,
+            Ok(true) if self.is_direct_tls && !self.connection.tls().is_some_and(tls::speaks_postgresql) => {
+                return Err(SqlError::protocol(
+                    "received direct SSL connection request without ALPN protocol negotiation extension",
+                ));
+            }
+            Ok(true) => {
+                self.stage = Stage::Startup;
+                Step::Continue
+            }
+            Err(error) => {
+                let remote = self.peer.remote;
+                context
+                    .shared
+                    .host
+                    .log(format!("could not accept SSL connection from {remote}: {error}"));
+                Step::Close
+            }
+        })
+    }
+
     /// Handles what has been received, or else reads more.
     fn step(&mut self, context: &mut EventLoop, out: &mut Vec<u8>) -> Result<Step, SqlError> {
         match &mut self.stage {
-            Stage::Handshake => {
-                return Ok(match self.connection.handshake() {
-                    Ok(false) => Step::Wait,
-                    Ok(true)
-                        if self.is_direct_tls
-                            && !self.connection.tls().is_some_and(tls::speaks_postgresql) =>
-                    {
-                        return Err(SqlError::protocol(
-                            "received direct SSL connection request without ALPN protocol negotiation extension",
-                        ));
-                    }
-                    Ok(true) => {
-                        self.stage = Stage::Startup;
-                        Step::Continue
-                    }
-                    Err(error) => {
-                        let remote = self.peer.remote;
-                        context
-                            .shared
-                            .host
-                            .log(format!("could not accept SSL connection from {remote}: {error}"));
-                        Step::Close
-                    }
-                });
-            }
+            Stage::Handshake => return self.shake_hands(context),
             Stage::ProxyHeader => {
                 if let Some((remote, length)) = proxy_header::parse(&self.connection.input)? {
                     let remote = remote.unwrap_or(self.peer.remote);
@@ -390,6 +407,11 @@ impl Login {
                     let Some(credentials) = credentials else {
                         return Ok(Step::Continue);
                     };
+                    if let Some(standalone) = context.shared.standalone.get() {
+                        let verification = Verification::begin(standalone, &self.startup, credentials);
+                        self.stage = Stage::Standalone(Box::new(verification));
+                        return Ok(Step::Continue);
+                    }
                     let verdict = verdict.clone();
                     let Method::Directory { uses_tls } = verdict.method else {
                         return Ok(Step::Authenticated(verdict, credentials));
@@ -419,8 +441,12 @@ impl Login {
                 }
                 return Ok(Step::Wait);
             }
-            Stage::Verdict { .. } if self.connection.input.len() >= MAX_INPUT => return Ok(Step::Wait),
+            Stage::Standalone(verification) => verification.step(&context.shared, self.peer.address)?,
             Stage::Verdict { .. } => {}
+        }
+        let is_waiting = matches!(self.stage, Stage::Verdict { .. } | Stage::Standalone(_));
+        if is_waiting && self.connection.input.len() >= MAX_INPUT {
+            return Ok(Step::Wait);
         }
         Ok(match self.connection.fill(&mut context.buffer[..MAX_INPUT]) {
             Received::Bytes(_) => Step::Continue,
@@ -442,6 +468,13 @@ impl Login {
                 self.startup = startup;
                 if self.wants_primary() && context.topology.serving(&self.startup.database).is_cut_off {
                     return Err(cut_off());
+                }
+                if context.shared.standalone.get().is_some() {
+                    let has_tls = self.connection.tls().is_some();
+                    return self.challenge(
+                        Box::new(standalone::first_verdict(&self.startup, &self.peer, has_tls)?),
+                        out,
+                    );
                 }
                 let question = self.question(context);
                 if let Some(verdict) = context.shared.host.recall(&question) {
@@ -546,6 +579,9 @@ impl Login {
     }
 
     fn challenge(&mut self, verdict: Box<LoginVerdict>, out: &mut Vec<u8>) -> Result<Step, SqlError> {
+        if let Stage::Standalone(verification) = &self.stage {
+            return Ok(Step::Accepted(verdict, verification.credentials()));
+        }
         // It needs neither a nonce nor the certificate's hash.
         if verdict.method == Method::Trust {
             return Ok(Step::Authenticated(verdict, Credentials::default()));

@@ -19,6 +19,7 @@ mod login;
 mod other_group;
 mod shared;
 mod shared_listener;
+mod standalone;
 mod statistics;
 
 use std::io;
@@ -27,11 +28,13 @@ use std::sync::Arc;
 
 use pg_ha_router_api::statistics::{ClientRow, Statistics};
 use pg_ha_router_api::topology::Member;
+use pg_ha_routing::discovery::Seeds;
 
 use self::acceptor::Acceptor;
 pub(crate) use self::acceptor::set_client_options;
 use self::event_loop::EventLoop;
 use self::shared::Shared;
+use self::standalone::{Health, Standalone};
 use crate::host::{Host, PortKind};
 
 pub(crate) struct Proxy(Arc<Shared>);
@@ -50,6 +53,16 @@ impl Proxy {
                 .spawn(move || event_loop.run(poll))?;
         }
         Ok(Proxy(shared))
+    }
+
+    /// Makes it find its group by itself. Called before it has a client.
+    pub(crate) fn stand_alone(&self, seeds: Seeds) {
+        Standalone::start(&self.0, seeds);
+    }
+
+    /// None for a member's router.
+    pub(crate) fn health(&self) -> Option<Health> {
+        self.0.standalone.get().map(Standalone::health)
     }
 
     /// Accepts clients from this socket until it is shut down.

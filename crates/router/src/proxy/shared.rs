@@ -7,7 +7,7 @@ use std::os::fd::RawFd;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
 use mio::{Poll, Registry, Token, Waker};
@@ -31,13 +31,12 @@ use super::clear_password::{ClearPassword, ClearPasswords};
 use super::connection::Connection;
 use super::login::Login;
 use super::shared_listener::SharedListener;
+use super::standalone::Standalone;
 use super::statistics::ClientCounts;
 use crate::host::{Host, lock};
 
 /// The token of a mailbox. All others are file descriptors.
 pub(super) const MAILBOX: Token = Token(usize::MAX);
-/// Connections that each server keeps for its controllers, replication's workers and direct clients.
-const SPARE_CONNECTIONS: u32 = 10;
 
 /// Where a client is served. The id tells it from a later client with the same descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -253,6 +252,8 @@ struct Tls {
 
 pub(super) struct Shared {
     pub(super) host: Arc<Host>,
+    /// Set if the router has no server beside it.
+    pub(super) standalone: OnceLock<Standalone>,
     pub(super) cancel_keys: CancelKeys,
     pub(super) passwords: ClearPasswords,
     pub(super) statements: session::Registry,
@@ -282,6 +283,7 @@ impl Shared {
         };
         Ok(Shared {
             host,
+            standalone: OnceLock::new(),
             cancel_keys: CancelKeys::default(),
             passwords: ClearPasswords::default(),
             statements: session::Registry::default(),
@@ -425,7 +427,7 @@ impl Shared {
             let routes = routes(&topology);
             state.pools.limits = limits(&config, &topology);
             state.pools.shares = match config.max_backends {
-                0 => pg_ha_routing::share::by_region(&topology, available_connections(&config) as usize),
+                0 => pg_ha_routing::share::by_region(&topology, config.available_connections() as usize),
                 _ => Default::default(),
             };
             let is_rerouted = std::mem::replace(&mut state.pools.routes, routes) != state.pools.routes;
@@ -479,12 +481,6 @@ fn routes(topology: &Topology) -> Routes {
     }
 }
 
-/// The connections of a server that all routers share.
-fn available_connections(config: &Config) -> u32 {
-    let available = config.max_connections.saturating_sub(config.reserved_connections);
-    available - SPARE_CONNECTIONS.min(available / 2)
-}
-
 fn limits(config: &Config, topology: &Topology) -> Limits {
     // Every member with data may run a router, and all of them may turn to one server.
     let routers = |group: &Topology| {
@@ -492,7 +488,7 @@ fn limits(config: &Config, topology: &Topology) -> Limits {
         members.count() + group.guests.len()
     };
     let routers = routers(topology).max(topology.moved.as_ref().map_or(0, |moved| routers(&moved.to)));
-    let available = available_connections(config);
+    let available = config.available_connections();
     Limits {
         pool_size: config.pool_size as usize,
         per_server: match config.max_backends {

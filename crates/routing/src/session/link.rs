@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pg_ha_router_api::backend::{BackendReport, EMPTY_STATE, Pins, REPORT, Setting};
 use pg_ha_router_api::directive::digest;
+use pg_ha_router_api::standalone::{SERVER_REPORT, ServerReport};
 
 use super::Preferences;
 use super::copies::Copies;
@@ -98,6 +99,10 @@ pub struct Link {
     pub fatal: Option<SqlError>,
     /// An administrator has ended it, and not its whole server.
     pub is_terminated: bool,
+    /// For a standalone router: the latest report on its server, until the caller takes it.
+    pub server_report: Option<Box<ServerReport>>,
+    /// It has run nothing since its last ReadyForQuery, and exits.
+    pub has_refused: bool,
     /// [`BackendReport::pool_limit`].
     pub pool_limit: Option<u32>,
     /// [`BackendReport::login`] as the backend started, and at the last check of a login.
@@ -134,6 +139,8 @@ impl Default for Link {
             position: 0,
             fatal: None,
             is_terminated: false,
+            server_report: None,
+            has_refused: false,
             pool_limit: None,
             first_login: 0,
             last_login: 0,
@@ -159,6 +166,15 @@ impl Link {
         let invalid = || SqlError::protocol("invalid ParameterStatus message from the server");
         let (name, rest) = wire::string(body).ok_or_else(invalid)?;
         let (value, _) = wire::string(rest).ok_or_else(invalid)?;
+        if name == SERVER_REPORT.as_bytes() {
+            let report = ServerReport::decode(value).ok_or_else(invalid)?;
+            if report.state.has_refused {
+                self.has_refused = true;
+                self.fatal = Some(SqlError::new("57P01", "the server begins no more transactions"));
+            }
+            self.server_report = Some(Box::new(report));
+            return Ok(None);
+        }
         if name != REPORT.as_bytes() {
             self.parameters.set(name, value);
             return Ok(None);

@@ -16,16 +16,23 @@ use anyhow::{Context, Result, ensure};
 
 use self::generator::Generator;
 use super::trio;
-use super::wire::{Wire, query, startup};
+use super::wire::{Wire, message, query, startup};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
+use crate::harness::standalone_router::{StandaloneRouter, addresses};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "router_differential",
         "random sessions get other answers through the router than on a direct connection",
-        |stage| scenario(stage, &[1, 2, 3], 500),
+        |stage| scenario(stage, &[1, 2, 3], 500, false),
+    )
+    .full_only(),
+    Scenario::new(
+        "router_differential_standalone",
+        "random sessions get other answers through a standalone router than on a direct connection",
+        |stage| scenario(stage, &[1, 2, 3, 4, 5, 6], 500, true),
     )
     .full_only(),
     Scenario::new(
@@ -34,7 +41,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         |stage| {
             let new = (0..stage.repetitions(0, 180)).map(|_| stage.random(0..u64::MAX));
             let seeds: Vec<u64> = (101..=124).chain(new).collect();
-            scenario(stage, &seeds, 1000)
+            scenario(stage, &seeds, 1000, false)
         },
     )
     .full_only(),
@@ -49,6 +56,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const CLIENTS: usize = 4;
 const POOL_SIZE: usize = 2;
 const DATABASES: [&str; 2] = ["direct", "routed"];
+
+/// The servers ask for the password as a standalone router does.
+const PASSWORD_RULES: &str = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n\
+                              local replication all trust\nhost replication all 127.0.0.1/32 trust\n";
 
 const SCHEMA: &str = "
     CREATE SCHEMA other; CREATE TABLE other.t AS SELECT 7::float4 AS price;
@@ -67,16 +78,23 @@ enum Route {
     ReadPort,
 }
 
-fn scenario(stage: &Stage, seeds: &[u64], steps: usize) -> Result<()> {
+fn scenario(stage: &Stage, seeds: &[u64], steps: usize, is_standalone: bool) -> Result<()> {
     let cluster = trio(stage, |plan| {
         plan.with("ha.router_pool_size", &POOL_SIZE.to_string())
             .with("app.key", "unset")
             .with("autovacuum", "off")
+            .with("ha.router_pool_limit", &POOL_SIZE.to_string())
+            .node(1, |spec| {
+                spec.hba = is_standalone.then(|| PASSWORD_RULES.to_owned())
+            })
     })?;
     let primary = cluster.node(1)?;
+    let standalone =
+        is_standalone.then(|| StandaloneRouter::start(stage, None, &addresses(&cluster.nodes), &[]));
+    let standalone = standalone.transpose()?;
     primary
         .on("postgres")
-        .exec("CREATE ROLE app LOGIN; CREATE ROLE admin ROLE app")?;
+        .exec("CREATE ROLE app LOGIN PASSWORD 'secret'; CREATE ROLE admin ROLE app")?;
     for database in DATABASES {
         primary
             .on("postgres")
@@ -89,6 +107,7 @@ fn scenario(stage: &Stage, seeds: &[u64], steps: usize) -> Result<()> {
     for (&seed, route) in seeds.iter().zip(routes) {
         let mut run = Run {
             cluster: &cluster,
+            standalone_port: standalone.as_ref().map(|router| router.port),
             route,
             generator: Generator::new(seed, route == Route::ReadPort, primary)?,
             history: Vec::new(),
@@ -117,6 +136,7 @@ struct Pair {
 
 struct Run<'a> {
     cluster: &'a Cluster,
+    standalone_port: Option<u16>,
     route: Route,
     generator: Generator,
     history: Vec<String>,
@@ -160,9 +180,10 @@ impl Run<'_> {
 
     fn connect(&mut self, number: usize) -> Result<Option<Pair>> {
         let (primary, mut parameters) = (self.cluster.node(1)?, self.generator.startup_parameters());
+        let routed = self.standalone_port.unwrap_or(primary.router_port());
         let ports = match self.route {
-            Route::ReadPort => [self.cluster.node(2)?.port, primary.router_read_port()],
-            _ => [primary.port, primary.router_port()],
+            Route::ReadPort => [self.cluster.node(2)?.port, routed + 1],
+            _ => [primary.port, routed],
         };
         parameters.push(match self.route {
             Route::Primary => ("ha.router_split_reads", "off"),
@@ -178,6 +199,9 @@ impl Run<'_> {
                 0,
                 &[&[("user", "app"), ("database", database)], &parameters[..]].concat(),
             )])?;
+            if self.standalone_port.is_some() {
+                wire.send(&[&message(b'p', &[b"secret\0"])])?;
+            }
             answers.push(transcript(wire, 1)?);
         }
         let is_admitted = answers[0].last().is_some_and(|last| last == "Z I");

@@ -46,16 +46,16 @@ impl Directory {
         ))
     }
 
-    fn password(&self) -> String {
+    pub(super) fn password(&self) -> String {
         format!("{SECRET}{}", "!".repeat(self.version.load(SeqCst)))
     }
 
-    fn change_password(&self) {
+    pub(super) fn change_password(&self) {
         self.version.fetch_add(1, SeqCst);
         self.failures.store(0, SeqCst);
     }
 
-    fn expect_failures(&self, wanted: usize) -> Result<()> {
+    pub(super) fn expect_failures(&self, wanted: usize) -> Result<()> {
         let seen = self.failures.load(SeqCst);
         ensure!(seen == wanted, "the directory has seen {seen} wrong passwords");
         Ok(())

@@ -20,6 +20,7 @@ mod reads;
 mod release;
 mod session;
 mod sharing;
+mod standalone;
 mod unconfirmed;
 mod upgrade;
 mod wagtail;
@@ -40,6 +41,7 @@ use crate::runner::scenario::{Scenario, Stage};
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     outcome::SCENARIOS,
     failover::SCENARIOS,
+    standalone::SCENARIOS,
     job_queues::SCENARIOS,
     listener_switchover::SCENARIOS,
     release::SCENARIOS,

@@ -341,15 +341,20 @@ impl Client {
     /// Gives up a backend that has gone, or must not be used any more.
     pub(super) fn lose_backend(&mut self, context: &mut EventLoop) -> Result<(), End> {
         let paused = self.abandon_pause(context);
+        if self.take_back_refused() {
+            self.release(false, context);
+            return paused.and_then(|()| self.send_to_client(context));
+        }
         let Some(checkout) = &mut self.checkout else {
             return Ok(());
         };
         let topology = context.topology.serving(&self.pool.database);
         let member = topology.member(checkout.subpool.node);
         let loss = Loss {
-            is_server_leaving: member.is_none_or(|member| member.drain.is_some())
+            is_server_leaving: checkout.backend.link.has_refused
+                || member.is_none_or(|member| member.drain.is_some())
                 || (checkout.is_on_primary() && topology.primary != Some(checkout.subpool.node)),
-            was_standby: checkout.backend.link.is_standby(),
+            was_standby: checkout.backend.link.is_standby() || checkout.backend.link.has_refused,
         };
         let (subpool, link) = (checkout.subpool, &mut checkout.backend.link);
         if link.is_terminated && !loss.is_server_leaving {

@@ -22,7 +22,7 @@ pub(in crate::proxy) fn lapsed() -> SqlError {
 }
 
 pub(super) fn dismissed() -> SqlError {
-    terminated().detail("This member is stopping. No transaction was open; connect again.")
+    terminated().detail("The router is stopping. No transaction was open; connect again.")
 }
 
 impl Client {

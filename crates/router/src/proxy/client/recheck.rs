@@ -41,6 +41,10 @@ impl Client {
     }
 
     fn ask_agent(&self, context: &EventLoop) {
+        if let Some((standalone, claim)) = context.shared.standalone.get().zip(self.admission.claim.as_ref())
+        {
+            return claim.recheck(standalone, self.peer.address, self.admission.role_id);
+        }
         let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
         let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
         context
@@ -65,6 +69,10 @@ impl Client {
     }
 
     pub(super) fn on_verdict(&mut self, verdict: &LoginVerdict, context: &EventLoop) -> Result<(), End> {
+        // A late second answer to the login at a standalone router.
+        if self.admission.claim.is_some() {
+            return Ok(());
+        }
         if self.admission.has_lapsed(verdict) {
             return Err(eviction::lapsed().into());
         }

@@ -1,0 +1,70 @@
+//! The router and its HTTP server: beside a server as the program `pg_ha_router`, or [`standalone`] as `pg_ha router`.
+#![deny(unsafe_code)]
+#![allow(
+    clippy::print_stderr,
+    reason = "standard error is the log, or the parent process copies it there"
+)]
+
+mod app;
+mod contact;
+mod control;
+mod drain;
+mod guest;
+mod host;
+mod http;
+mod keeper;
+mod libpq;
+mod listeners;
+mod postmaster;
+mod proxy;
+pub mod standalone;
+mod system;
+mod tls;
+mod watch;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use postmaster::Postmaster;
+
+const USAGE: &str = "pg_ha_router is started by the pg_ha extension. Set ha.router or ha.http in postgresql.conf, \
+                     or run \"pg_ha router\" on a host without a server.";
+
+/// The program `pg_ha_router`.
+pub fn run_beside_server() -> ExitCode {
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let parsed = match arguments.as_slice() {
+        [mode, directory, pid, rest @ ..] => pid.to_str().and_then(|pid| pid.parse().ok()).map(|pid| {
+            (
+                mode.to_str(),
+                Path::new(directory),
+                Postmaster::new(pid),
+                rest.first(),
+            )
+        }),
+        _ => None,
+    };
+    match parsed {
+        Some((Some("keeper"), directory, postmaster, _)) => {
+            if let Err(error) = keeper::run(directory, &postmaster) {
+                eprintln!("{error}");
+            }
+            ExitCode::SUCCESS
+        }
+        Some((Some("serve"), directory, postmaster, last_failure)) => {
+            let last_failure = last_failure.map(|text| text.to_string_lossy().into_owned());
+            match app::run(directory, postmaster, last_failure) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => {
+                    eprintln!("{error}");
+                    ExitCode::FAILURE
+                }
+            }
+        }
+        _ => {
+            eprintln!("pg_ha_router {}\n{USAGE}", env!("CARGO_PKG_VERSION"));
+            ExitCode::from(2)
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Faults: what a failed connection says about an address, in words that help to correct it.
+
+use std::time::Duration;
+
+use pg_ha_router_api::backend::MARKER;
+use pg_ha_router_api::topology::Member;
+use pg_ha_routing::discovery::Fault;
+use pg_ha_routing::wire::SqlError;
+use socket2::SockAddr;
+
+use crate::proxy::backend::{self, unreachable};
+use crate::proxy::connection::Received;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// GSSENCRequest. Each server answers it with one byte, and logs nothing if the connection then ends.
+const PROBE: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
+const OWN_PORT_HINT: &str = "Give --from the members' own ports, which are 5432 by default.";
+
+fn unfit(message: &str, hint: &str) -> (Fault, SqlError) {
+    (Fault::Unfit, SqlError::new("55000", message).hint(hint))
+}
+
+pub(super) fn no_view() -> (Fault, SqlError) {
+    (
+        Fault::Down,
+        SqlError::new("57P03", "the server's controller has not started"),
+    )
+}
+
+/// Such a rule would admit the router's host or its user, whatever the client has proved.
+pub(in crate::proxy) fn not_asked() -> SqlError {
+    SqlError::new(
+        "28000",
+        "the router does not support authentication methods \"trust\", \"peer\" and \"ident\"",
+    )
+    .detail("The server has admitted the router without asking for the password.")
+    .hint("Give the router's host a line of pg_hba.conf with the method scram-sha-256.")
+}
+
+/// For the error of a login.
+pub(super) fn classify(member: &Member, error: SqlError) -> (Fault, SqlError) {
+    let says = |words: &str| error.message.contains(words);
+    match &*error.code {
+        // The value is out of range, or release 0.1.0 has no such setting.
+        "22023" | "42602" | "42704" if says(MARKER) => unfit(
+            "the server runs a release of pg_ha before 0.6.0",
+            "Upgrade pg_ha there, or connect the application to the members' routers.",
+        ),
+        "55P02" | "08P01" if says(MARKER) => unfit("that is a router or pooler, not a server", OWN_PORT_HINT),
+        "55000" if says("a version of pg_ha") => unfit(
+            "the server is a PostgreSQL without pg_ha, or with a release before 0.6.0",
+            "Give --from the members of a group. Their \"shared_preload_libraries\" has pg_ha.",
+        ),
+        "08001" if says("certificate verify failed") => unfit(
+            "the server's certificate could not be verified",
+            "Check \"sslrootcert\" in --from, and that the certificate names this host.",
+        ),
+        "08001" if says("does not support SSL") => unfit(
+            "the server does not support SSL, but \"sslmode\" requires it",
+            "Run \"pg_ha tls enable\" on a member.",
+        ),
+        "08001" if backend::resolve(member, member.port).is_err() => (Fault::Unresolved, error),
+        code if code.starts_with("08") || code.starts_with("57") => (Fault::Down, error),
+        _ => (Fault::Refused, error),
+    }
+}
+
+/// Finds out without a login whether a PostgreSQL server answers.
+pub(super) fn probe(member: &Member) -> Result<(), (Fault, SqlError)> {
+    let addresses = match member.host.starts_with('/') {
+        true => {
+            SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port)).map(|address| vec![address])
+        }
+        false => backend::resolve(member, member.port),
+    };
+    let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
+    for address in addresses.map_err(|error| (Fault::Unresolved, unreachable(error)))? {
+        connected = connected.or_else(|_| backend::connect(&address));
+    }
+    let mut connection = connected.map_err(|error| (Fault::Down, unreachable(error)))?;
+    let is_sent =
+        connection.socket().set_read_timeout(Some(PROBE_TIMEOUT)).is_ok() && connection.send(&PROBE).is_ok();
+    if !(is_sent && matches!(connection.fill_blocking(), Received::Bytes(_))) {
+        return Err((Fault::Down, backend::closed()));
+    }
+    match connection.input[..] {
+        // The error of a server that could not start a process.
+        [b'G' | b'N'] | [b'E', ..] => Ok(()),
+        _ => Err(unfit("that is not a PostgreSQL server", OWN_PORT_HINT)),
+    }
+}

@@ -1,0 +1,163 @@
+//! Endpoints: the addresses of servers, and those that a standalone router is given.
+
+use core::net::IpAddr;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use pg_ha_router_api::standalone::HOSTADDR;
+use pg_ha_router_api::topology::Member;
+
+const DEFAULT_PORT: u16 = 5432;
+const SSL_MODES: [&str; 6] = [
+    "disable",
+    "allow",
+    "prefer",
+    "require",
+    "verify-ca",
+    "verify-full",
+];
+
+/// Where a server listens.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Endpoint {
+    /// A name, an IP address or a socket directory.
+    pub host: String,
+    /// The IP address that stands for `host`.
+    pub hostaddr: Option<String>,
+    /// The port.
+    pub port: u16,
+}
+
+impl Endpoint {
+    /// None if the member has no address.
+    pub fn of(member: &Member) -> Option<Endpoint> {
+        (!member.host.is_empty()).then(|| Endpoint {
+            host: member.host.clone(),
+            hostaddr: member.options.get(HOSTADDR).cloned(),
+            port: member.port,
+        })
+    }
+
+    /// Whether it means another server on each host.
+    fn is_local(&self) -> bool {
+        let host = self.hostaddr.as_ref().unwrap_or(&self.host);
+        host.starts_with(['/', '@'])
+            || host == "localhost"
+            || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(formatter, "[{}]:{}", self.host, self.port),
+            false => write!(formatter, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+/// The addresses that a router is given, and how it encrypts its connections to all members.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Seeds {
+    /// In the given order.
+    pub endpoints: Vec<Endpoint>,
+    /// `sslmode`, `sslrootcert` and `sslcrl`.
+    pub options: BTreeMap<String, String>,
+}
+
+impl Seeds {
+    /// Reads the parameters of a libpq connection string. An error never has the value of a credential.
+    pub fn from_parameters<'a>(
+        parameters: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Seeds, String> {
+        let (mut seeds, mut lists) = (Seeds::default(), BTreeMap::new());
+        for (keyword, value) in parameters {
+            match keyword {
+                "host" | "port" | HOSTADDR => {
+                    _ = lists.insert(keyword, value.split(',').map(str::trim).collect())
+                }
+                "sslmode" if !SSL_MODES.contains(&value) => {
+                    return Err(format!("invalid sslmode \"{value}\""));
+                }
+                "sslmode" | "sslrootcert" | "sslcrl" => {
+                    _ = seeds.options.insert(keyword.into(), value.into())
+                }
+                "password" | "passfile" | "sslcert" | "sslkey" | "sslpassword" => {
+                    return Err(format!(
+                        "the router takes no \"{keyword}\", because it logs in with each client's own password"
+                    ));
+                }
+                // An application's connection string has them. The router's clients give their own.
+                "user" | "dbname" | "application_name" | "connect_timeout" | "target_session_attrs" => {}
+                _ => {
+                    return Err(format!(
+                        "the router does not support connection option \"{keyword}\""
+                    ));
+                }
+            }
+        }
+        let [hosts, addresses, ports]: [Vec<&str>; 3] =
+            ["host", HOSTADDR, "port"].map(|keyword| lists.remove(keyword).unwrap_or_default());
+        let count = hosts.len().max(addresses.len());
+        if ![0, count].contains(&hosts.len()) || ![0, count].contains(&addresses.len()) {
+            return Err("\"host\" and \"hostaddr\" differ in length".to_owned());
+        }
+        if ![0, 1, count].contains(&ports.len()) {
+            return Err(format!("could not match {} ports to {count} hosts", ports.len()));
+        }
+        for index in 0..count.max(1) {
+            let entry = |list: &[&'a str]| list.get(index).copied().filter(|text| !text.is_empty());
+            let port = match ports.get(index).or(ports.first()).filter(|port| !port.is_empty()) {
+                Some(text) => text
+                    .parse()
+                    .ok()
+                    .filter(|port| *port != 0)
+                    .ok_or(format!("invalid port \"{text}\""))?,
+                None => DEFAULT_PORT,
+            };
+            let endpoint = Endpoint {
+                host: entry(&hosts)
+                    .or(entry(&addresses))
+                    .ok_or("a host is missing")?
+                    .to_owned(),
+                hostaddr: entry(&addresses).map(str::to_owned),
+                port,
+            };
+            if !seeds.endpoints.contains(&endpoint) {
+                seeds.endpoints.push(endpoint);
+            }
+        }
+        // As in libpq: the system's authorities sign certificates for anybody.
+        if seeds
+            .options
+            .get("sslrootcert")
+            .is_some_and(|file| file == "system")
+        {
+            let mode = seeds
+                .options
+                .entry("sslmode".into())
+                .or_insert("verify-full".into());
+            if mode != "verify-full" {
+                return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
+            }
+        }
+        Ok(seeds)
+    }
+
+    /// A member's loopback address or socket counts only for a router on that host. Elsewhere the password would go to
+    /// whatever listens there.
+    pub(super) fn may_learn(&self, endpoint: &Endpoint) -> bool {
+        !endpoint.is_local() || self.endpoints.iter().any(Endpoint::is_local)
+    }
+
+    pub(super) fn apply(&self, endpoint: &Endpoint, member: &mut Member) {
+        (member.host, member.port, member.options) =
+            (endpoint.host.clone(), endpoint.port, self.options.clone());
+        member.options.extend(
+            endpoint
+                .hostaddr
+                .clone()
+                .map(|address| (HOSTADDR.to_owned(), address)),
+        );
+    }
+}

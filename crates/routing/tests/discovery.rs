@@ -1,0 +1,224 @@
+//! How a standalone router chooses its group, its primary and their addresses.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use pg_ha_router_api::standalone::GroupView;
+use pg_ha_router_api::topology::{Member, Moved, Role, Topology};
+use pg_ha_routing::discovery::{Discovery, Endpoint, Fault, Seeds};
+use pg_ha_routing::wire::SqlError;
+
+const SECOND: u64 = 1_000_000;
+
+fn seeds(parameters: &[(&str, &str)]) -> Result<Seeds, String> {
+    Seeds::from_parameters(parameters.iter().copied())
+}
+
+fn given(hosts: &str) -> Discovery {
+    Discovery::new(seeds(&[("host", hosts)]).unwrap())
+}
+
+fn at(host: &str) -> Endpoint {
+    seeds(&[("host", host)]).unwrap().endpoints.remove(0)
+}
+
+/// The view of member `local` of a group of three, whose own addresses are the group's name and their ids.
+fn view(group: &str, local: u32, epoch: (u32, u64), primary: Option<u32>) -> GroupView {
+    let member = |id| Member {
+        id,
+        host: format!("{group}{id}"),
+        port: 5432,
+        role: if primary == Some(id) {
+            Role::Primary
+        } else {
+            Role::Standby
+        },
+        reachable: true,
+        ..Member::default()
+    };
+    GroupView {
+        system_identifier: group.bytes().map(u64::from).sum(),
+        topology: Topology {
+            group: group.to_owned(),
+            epoch,
+            local,
+            primary,
+            members: (1..=3).map(member).collect(),
+            ..Topology::default()
+        },
+        ..GroupView::default()
+    }
+}
+
+fn answer(discovery: &mut Discovery, host: &str, view: GroupView, now: u64) {
+    discovery.note_view(Some(&at(host)), view, now).unwrap();
+    discovery.update(now);
+}
+
+fn fail(discovery: &mut Discovery, host: &str, fault: Fault, now: u64) {
+    discovery.note_fault(&at(host), fault, SqlError::new("55000", host), now);
+    discovery.update(now);
+}
+
+fn primary(discovery: &Discovery) -> Option<&str> {
+    discovery.primary(b"shop").map(|member| member.host.as_str())
+}
+
+#[test]
+fn the_generation_wins_then_the_epoch_and_it_never_goes_back() {
+    let mut discovery = given("a1");
+    answer(&mut discovery, "a1", view("a", 1, (1, 7), Some(1)), 0);
+    answer(&mut discovery, "a2", view("a", 2, (1, 8), Some(2)), 0);
+    assert_eq!(primary(&discovery), Some("a2"));
+    answer(&mut discovery, "a3", view("a", 3, (2, 1), Some(3)), 0);
+    answer(&mut discovery, "a2", view("a", 2, (1, 9), Some(2)), 0);
+    assert_eq!(primary(&discovery), Some("a3"));
+    fail(&mut discovery, "a3", Fault::Down, 0);
+    assert_eq!(primary(&discovery), None);
+}
+
+#[test]
+fn a_standby_that_misses_the_primary_has_the_router_ask_that() {
+    let mut discovery = given("a1");
+    answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
+    assert!(discovery.is_spared(&at("a1"), b"shop", 0) && !discovery.is_spared(&at("a2"), b"shop", 0));
+    answer(&mut discovery, "a2", view("a", 2, (1, 1), None), 0);
+    assert!(primary(&discovery) == Some("a1") && !discovery.is_spared(&at("a1"), b"shop", 0));
+    answer(&mut discovery, "a2", view("a", 2, (1, 1), None), 2 * SECOND);
+    assert_eq!(primary(&discovery), None);
+}
+
+#[test]
+fn a_given_address_comes_first_while_it_works() {
+    let mut discovery = given("outer");
+    answer(&mut discovery, "outer", view("a", 1, (1, 1), Some(1)), 0);
+    assert_eq!(discovery.endpoints(), ["outer", "a2", "a3"].map(at));
+    answer(&mut discovery, "a2", view("a", 2, (1, 1), Some(1)), 0);
+    fail(&mut discovery, "outer", Fault::Down, 0);
+    assert_eq!(primary(&discovery), Some("a1"));
+
+    let mut local = view("a", 2, (1, 1), Some(1));
+    local.topology.members[0].host = "127.0.0.1".to_owned();
+    local.topology.members.pop();
+    answer(&mut discovery, "a2", local, 0);
+    assert_eq!(discovery.endpoints(), ["outer", "a2"].map(at));
+}
+
+#[test]
+fn addresses_of_two_groups_need_a_majority() {
+    let mut discovery = given("b1,a1,a2");
+    answer(&mut discovery, "b1", view("b", 1, (1, 9), Some(1)), 0);
+    answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
+    assert_eq!(discovery.next_check(b"shop", 0, 0), Ok(None));
+    discovery.update(SECOND);
+    let detail = discovery.next_check(b"shop", 0, SECOND).unwrap_err().detail;
+    assert!(detail.contains("b1:5432 belongs to group \"b\"") && detail.contains("a1:5432"));
+    answer(&mut discovery, "a2", view("a", 2, (1, 1), Some(1)), SECOND);
+    assert_eq!(primary(&discovery), Some("a1"));
+    assert!(
+        discovery
+            .note_view(None, view("b", 1, (1, 9), Some(1)), SECOND)
+            .is_err()
+    );
+}
+
+#[test]
+fn a_slow_server_may_still_contradict_the_first() {
+    for (seconds, wanted) in [(9, None), (10, Some("b1"))] {
+        let mut discovery = given("b1,a1");
+        discovery.note_open(&at("a1"), 0);
+        for second in 0..=seconds {
+            answer(
+                &mut discovery,
+                "b1",
+                view("b", 1, (1, 1), Some(1)),
+                second * SECOND,
+            );
+        }
+        assert_eq!(primary(&discovery), wanted);
+    }
+}
+
+#[test]
+fn a_login_goes_to_one_address_at_a_time() {
+    let mut discovery = given("x,y");
+    let next = |discovery: &Discovery, since| discovery.next_check(b"shop", since, 9);
+    assert_eq!(next(&discovery, 1), Ok(Some(at("x"))));
+    fail(&mut discovery, "x", Fault::Refused, 1);
+    assert_eq!(next(&discovery, 2), Ok(Some(at("y"))));
+    fail(&mut discovery, "y", Fault::Down, 2);
+    fail(&mut discovery, "x", Fault::Unfit, 2);
+    assert_eq!(next(&discovery, 2), Ok(None));
+    fail(&mut discovery, "y", Fault::Unfit, 3);
+    assert_eq!(next(&discovery, 2).unwrap_err().message, "x");
+    assert_eq!(next(&discovery, 4), Ok(Some(at("y"))));
+}
+
+#[test]
+fn moved_clients_follow_the_other_group_after_the_first_has_gone() {
+    let (mut discovery, mut moved) = (given("a1"), view("a", 1, (1, 1), Some(1)));
+    moved.topology.moved = Some(Box::new(Moved {
+        database: b"shop".to_vec(),
+        more: Vec::new(),
+        to: view("b", 0, (0, 0), None).topology,
+    }));
+    answer(&mut discovery, "a1", moved, 0);
+    assert_eq!(discovery.next_check(b"shop", 0, 0), Ok(Some(at("b1"))));
+    answer(&mut discovery, "b1", view("b", 1, (1, 1), Some(1)), 0);
+    assert_eq!(discovery.primary(b"other").unwrap().host, "a1");
+    fail(&mut discovery, "a1", Fault::Down, 0);
+    answer(&mut discovery, "b2", view("b", 2, (1, 2), Some(2)), 0);
+    assert_eq!(primary(&discovery), Some("b2"));
+}
+
+#[test]
+fn a_group_of_one_is_reached_at_the_address_that_the_first_group_names() {
+    let (mut discovery, mut moved) = (given("a1"), view("a", 1, (1, 1), Some(1)));
+    let mut single = view("b", 1, (1, 1), Some(1));
+    single.topology.members.truncate(1);
+    moved.topology.moved = Some(Box::new(Moved {
+        database: b"shop".to_vec(),
+        more: Vec::new(),
+        to: single.topology.clone(),
+    }));
+    single.topology.members[0].host.clear();
+    answer(&mut discovery, "a1", moved, 0);
+    answer(&mut discovery, "b1", single, 0);
+    assert_eq!(primary(&discovery), Some("b1"));
+    fail(&mut discovery, "b1", Fault::Down, 0);
+    assert!(discovery.endpoints().contains(&at("b1")));
+}
+
+#[test]
+fn a_refused_login_says_nothing_about_the_primary() {
+    let mut discovery = given("a1");
+    answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
+    fail(&mut discovery, "a1", Fault::Refused, 60 * SECOND);
+    assert_eq!(primary(&discovery), Some("a1"));
+    discovery.forget_outdated(60 * SECOND);
+    discovery.update(60 * SECOND);
+    assert_eq!(primary(&discovery), None);
+}
+
+#[test]
+fn credentials_and_unknown_options_are_refused() {
+    for keyword in [
+        "password",
+        "passfile",
+        "sslcert",
+        "sslkey",
+        "service",
+        "channel_binding",
+    ] {
+        let error = seeds(&[("host", "a"), (keyword, "secret")]).unwrap_err();
+        assert!(error.contains(keyword) && !error.contains("secret"), "{error}");
+    }
+    for (hosts, ports) in [("a,b,c", "1,2"), ("a", "x"), ("a", "0"), ("a,", "1"), ("", "")] {
+        assert!(
+            seeds(&[("host", hosts), ("port", ports)]).is_err(),
+            "{hosts} {ports}"
+        );
+    }
+    let endpoints = seeds(&[("host", "a,::1"), ("port", ",7"), ("user", "shop")])
+        .unwrap()
+        .endpoints;
+    assert_eq!(format!("{} {}", endpoints[0], endpoints[1]), "a:5432 [::1]:7");
+}
