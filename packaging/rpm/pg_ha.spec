@@ -50,7 +50,8 @@ Group:          Applications/Databases
 %description -n pg_ha
 The pg_ha extension gives PostgreSQL automatic failover and multi-master
 replication. This command creates its servers, shows their status, and performs
-switchovers, restarts and backups.
+switchovers, restarts and backups. On an application's host it runs a router,
+and needs no server.
 
 %prep
 %if %{with archive}
@@ -80,7 +81,7 @@ install -D -m 644 -t %{buildroot}%{_datadir}/bash-completion/completions share/b
 install -D -m 644 -t %{buildroot}%{_datadir}/zsh/site-functions share/zsh/vendor-completions/*
 install -D -m 644 -t %{buildroot}%{_datadir}/fish/vendor_completions.d share/fish/vendor_completions.d/*
 install -D -m 644 -t %{buildroot}%{_datadir}/pg-ha/monitoring monitoring/*
-install -D -m 644 -t %{buildroot}%{_unitdir} pg_ha@.service
+install -D -m 644 -t %{buildroot}%{_unitdir} pg_ha@.service pg_ha-router.service
 
 # There are no scriptlets: installing restarts no server, and removing touches no data.
 
@@ -101,3 +102,4 @@ install -D -m 644 -t %{buildroot}%{_unitdir} pg_ha@.service
 %{_datadir}/fish/vendor_completions.d/pg_ha.fish
 %{_datadir}/pg-ha
 %{_unitdir}/pg_ha@.service
+%{_unitdir}/pg_ha-router.service

@@ -139,7 +139,8 @@ fn command(tree: &Tree, work: &Path) -> Result<Package> {
         description: "command to set up and operate PostgreSQL clusters that use pg_ha\n \
                       The pg_ha extension gives PostgreSQL automatic failover and multi-master\n \
                       replication. This command creates its servers, shows their status, and performs\n \
-                      switchovers, restarts and backups."
+                      switchovers, restarts and backups. On an application's host it runs a router,\n \
+                      and needs no server."
             .to_owned(),
     })
 }

@@ -227,6 +227,7 @@ impl Tree {
         for file in [
             "packaging/install.sh",
             "packaging/pg_ha@.service",
+            "packaging/pg_ha-router.service",
             "README.md",
             "monitoring/alerts.yml",
             "monitoring/grafana_dashboard.json",
