@@ -1,6 +1,7 @@
 //! The demo (`cargo demo`), in two parts on loopback: three nodes that all accept writes and converge; then a primary
 //! with two standbys that is killed under load.
 
+mod application;
 mod cluster;
 mod live;
 mod operator;

@@ -13,7 +13,7 @@ use testkit::instance::{Instance, free_port};
 use super::cluster::DATABASE;
 
 /// The router's two ports and that of HTTP are the server's port plus these.
-pub(super) const ROUTER_OFFSET: u16 = 1000;
+const ROUTER_OFFSET: u16 = 1000;
 pub(super) const HTTP_OFFSET: u16 = 1002;
 const PORT_OFFSETS: [u16; 3] = [ROUTER_OFFSET, ROUTER_OFFSET + 1, HTTP_OFFSET];
 

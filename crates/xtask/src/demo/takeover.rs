@@ -1,4 +1,4 @@
-//! The failover demo: a primary with two standbys under load, through one member's router. The primary is killed, a
+//! The failover demo: a primary with two standbys under load, through `pg_ha router`. The primary is killed, a
 //! standby is promoted, the old primary rejoins, and a switchover gives it its role back.
 
 use std::path::Path;
@@ -13,13 +13,14 @@ use testkit::instance::Instance;
 use testkit::instance::group::Group;
 use testkit::writer::{self, Writer};
 
+use super::application::Application;
 use super::cluster::DATABASE;
 use super::live;
 use super::operator::{self, Operator};
 
 const FIRST_PORT: u16 = 5601;
 /// How long a new state is displayed before the next phase begins.
-const DISPLAY_TIME: Duration = Duration::from_secs(4);
+const DISPLAY_TIME: Duration = Duration::from_secs(3);
 /// After so long something is broken.
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -65,25 +66,24 @@ pub(super) fn page(member: &Instance) -> String {
 )]
 pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<()> {
     let entry = group.members.last().context("a group has members")?;
-    let port = entry.port + operator::ROUTER_OFFSET;
+    let application = Application::start(group)?;
+    let (port, password) = (application.port, application.password.clone());
     say!(
         "\n{}",
-        bold("A client writes a row every 5 ms; then the primary is killed")
+        bold("pgbench runs, and a client writes a row every 5 ms; then the primary is killed")
     );
     say!(
         "{}",
         dim(&format!(
-            "it knows only the router of {}, a standby: psql -h 127.0.0.1 -p {port}",
-            entry.name
+            "they know one address, that of the router on their own host: 127.0.0.1:{port}"
         ))
     );
     say!("Watch it at {}", bold(&page(entry)));
     let (psql, user) = (prefix.program("psql"), user.clone());
-    let passwords = operator::password_file(&entry.paths.socket_directory);
     let client = Writer::start_patient(
         move || {
             let mut command = user.command(&psql);
-            command.env("PGPASSFILE", &passwords);
+            command.env("PGPASSWORD", &password);
             command
         },
         format!("host=127.0.0.1 port={port} dbname={DATABASE} application_name=writer"),
@@ -197,6 +197,7 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
         bail!("the switchover gave the client {errors} errors");
     }
     let acknowledged = client.stop();
+    let pgbench = application.finish(group.members.get(old).context("the primary is a member")?)?;
     let step = Step::begin("looking for every acknowledged row on each member");
     let missing = group.missing(&acknowledged)?;
     if missing.iter().any(|count| *count > 0) {
@@ -221,6 +222,7 @@ pub(super) fn play(group: &Group, prefix: &Prefix, user: &ServerUser) -> Result<
             pause.as_secs_f64()
         )))
     );
+    say!("{}", green(&bold(&pgbench)));
     Ok(())
 }
 
