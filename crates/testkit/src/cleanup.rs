@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::command::succeeds;
+use crate::command::{run, succeeds};
 use crate::{poll, process, server};
 
 /// In the order of removal: processes first, then what they use.
@@ -23,6 +23,8 @@ pub enum Resource {
     Process(u32),
     /// The server that runs on this data directory, whoever started it.
     Server(PathBuf),
+    /// Every process in a network namespace that the run has made.
+    ProcessesIn(String),
     Mount(PathBuf),
     Namespace(String),
     Directory(PathBuf),
@@ -134,11 +136,18 @@ pub fn release(resource: &Resource, keep_directories: bool) {
         Resource::ProcessGroup(leader) => process::end_group(*leader),
         Resource::Process(pid) => drop(process::kill_tree(*pid)),
         Resource::Server(data) => server::stop_immediately(data),
+        Resource::ProcessesIn(namespace) => end_processes_in(namespace),
         Resource::Mount(path) => _ = succeeds(Command::new("umount").arg("-l").arg(path)),
         Resource::Namespace(name) => _ = succeeds(Command::new("ip").args(["netns", "del", name])),
         Resource::Directory(path) if !keep_directories => remove_directory(path),
         Resource::Directory(_) => {}
     }
+}
+
+fn end_processes_in(namespace: &str) {
+    let listed = run(Command::new("ip").args(["netns", "pids", namespace])).unwrap_or_default();
+    let pids = listed.lines().filter_map(|pid| pid.parse().ok());
+    _ = process::wait_until_gone(&pids.flat_map(process::kill_tree).collect::<Vec<_>>());
 }
 
 /// Removes what runs that were killed have left in `parent`: the directories named `start` and a process id, and the
@@ -163,8 +172,8 @@ pub fn remove_abandoned(parent: &Path, start: &str) {
 /// The file that marks a run's directory as kept on purpose.
 pub const KEEP: &str = "keep";
 
-/// How far below a run's directory data directories can be.
-const DEPTH: u8 = 4;
+/// How far below a run's directory data directories can be. The deepest are those of a host, in `/var/lib/postgresql`.
+const DEPTH: u8 = 7;
 
 fn each_data_directory(path: &Path, depth: u8, visit: &dyn Fn(&Path)) {
     if path.join("PG_VERSION").exists() || path.join("postmaster.pid").exists() {

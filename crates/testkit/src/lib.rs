@@ -11,6 +11,7 @@ pub mod application;
 pub mod cleanup;
 pub mod command;
 pub mod group;
+pub mod host;
 pub mod installation;
 pub mod instance;
 pub mod kubernetes;

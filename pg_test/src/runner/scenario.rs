@@ -20,6 +20,8 @@ pub(crate) const JDBC_DRIVER: &str = "/usr/share/java/postgresql.jar";
 pub(crate) enum Need {
     /// Namespaces or mounts.
     Root,
+    /// Separate hosts in the layout of Debian.
+    Hosts,
     /// A C compiler, for wrong clocks and for libraries to preload.
     Compiler,
     /// Disks that can hang: loop devices and fsfreeze.
@@ -100,6 +102,7 @@ impl Need {
         let answers = |program, question| std::process::Command::new(program).arg(question).output().is_ok();
         let there = match self {
             Need::Root => install.is_root(),
+            Need::Hosts => install.user.chroot().is_none() && testkit::host::is_available(),
             Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
             Need::Openssl => answers("openssl", "version"),
@@ -162,6 +165,7 @@ impl Need {
     fn reason(self) -> &'static str {
         match self {
             Need::Root => "needs root (network namespaces or mounts)",
+            Need::Hosts => "needs root, and Debian's PostgreSQL of any version",
             Need::Compiler => "needs cc to build a library",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",

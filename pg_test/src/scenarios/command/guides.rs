@@ -11,9 +11,9 @@ use nix::sys::signal::Signal;
 use testkit::account::POSTGRES;
 use testkit::cleanup::{self, Resource};
 
-use super::hosts::{DATA, Hosts};
-use super::machines::Machines;
+use super::machines::{DATA, Machines};
 use super::operator::refused;
+use super::package_hosts::PackageHosts;
 use super::page::Page;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -60,8 +60,8 @@ pub(super) const ORDERS: &str =
     "CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
 
 /// Hosts with the packages installed and Debian's server running on db1, and the rest of the installation page.
-fn installed(stage: &Stage, addresses: &[&str]) -> Result<(Hosts, Page)> {
-    let hosts = Hosts::start(stage, addresses)?;
+fn installed(stage: &Stage, addresses: &[&str]) -> Result<(PackageHosts, Page)> {
+    let hosts = PackageHosts::start(stage, addresses)?;
     hosts.run(1, "root", "pg_ctlcluster 15 main start")?;
     let mut page = Page::parse(INSTALL)?;
     page.section(&hosts, "Install the packages")?;
@@ -69,7 +69,7 @@ fn installed(stage: &Stage, addresses: &[&str]) -> Result<(Hosts, Page)> {
 }
 
 /// A script's first line, which makes psql and pgbench the application, connected to these hosts' routers.
-pub(super) fn application(hosts: &Hosts, names: &str) -> Result<String> {
+pub(super) fn application(hosts: &PackageHosts, names: &str) -> Result<String> {
     let password = hosts
         .password("shop")
         .context("no password was generated for the application")?;

@@ -1,139 +1,97 @@
-//! Clean hosts without Rust or the checkout: each is a network namespace and an overlay on one small system.
+//! A scenario's hosts, with the PostgreSQL and pg_ha of the run. See [`testkit::host`] for what each has to itself.
 //!
-//! They are named db1, db2 and so on. No init system runs on them.
+//! A scenario asks for them with `Need::Hosts`. Its scripts name PostgreSQL 15, as the guides do, and get the run's version.
 
-use std::fs;
+use std::ops::Deref;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result};
-use testkit::cleanup::{self, Guard, Resource};
-use testkit::command::run;
-use testkit::network::Switch;
+use anyhow::{Context, Result, anyhow};
+use testkit::account::POSTGRES;
+use testkit::command::tail;
+use testkit::host::{HOME, HostNetwork, Version};
 
-use super::machines::{Machines, end_processes};
+use super::machines::{DATA, Machines};
+use super::page::Page;
 use crate::runner::scenario::Stage;
 
-pub(super) const DATA: &str = "/var/lib/postgresql/15/main";
-
-/// Where a system keeps PostgreSQL's data.
-pub(super) struct Layout {
-    /// The variable that names what xtask has prepared.
-    pub(super) variable: &'static str,
-    /// The home of the user postgres.
-    pub(super) home: &'static str,
-    pub(super) data: String,
+pub(super) struct Hosts {
+    network: HostNetwork,
+    major: u32,
 }
 
-pub(super) struct Hosts {
-    layout: Layout,
-    /// What xtask has prepared.
-    material: PathBuf,
-    directory: PathBuf,
-    /// Dropped in this order: the servers, the mounts, the network.
-    guards: Vec<Guard>,
-    pub(super) switch: Switch,
+impl Deref for Hosts {
+    type Target = HostNetwork;
+
+    fn deref(&self) -> &HostNetwork {
+        &self.network
+    }
 }
 
 impl Hosts {
-    /// Debian hosts, with the packages in root's home.
-    pub(super) fn start(stage: &Stage, addresses: &[&str]) -> Result<Self> {
-        let layout = Layout {
-            variable: "PG_HA_DEBIAN",
-            home: "/var/lib/postgresql",
-            data: DATA.to_owned(),
-        };
-        let hosts = Self::with_layout(stage, layout, addresses)?;
-        (1..=addresses.len()).try_for_each(|number| hosts.offer(number, "packages"))?;
-        Ok(hosts)
+    /// Hosts without a server. If the run has a second major version, they have its programs too.
+    pub(super) fn start(stage: &Stage, count: usize) -> Result<Self> {
+        let major = stage.install.major;
+        let other = stage.install.other.iter().filter(|other| other.major != major);
+        let versions = Vec::from_iter([&stage.install].into_iter().chain(other).map(|install| Version {
+            major: install.major,
+            bin: &install.bin,
+        }));
+        let tag = format!("ha{}{}", std::process::id(), stage.name);
+        let network = HostNetwork::start(&tag, &stage.install.base.join(stage.name), count, &versions)?;
+        Ok(Self { network, major })
     }
 
-    /// One host for each address. `shop.example.com` has all addresses.
-    pub(super) fn with_layout(stage: &Stage, layout: Layout, addresses: &[&str]) -> Result<Self> {
-        let mut hosts = Self {
-            material: std::env::var_os(layout.variable)
-                .with_context(|| format!("{} is not set", layout.variable))?
-                .into(),
-            layout,
-            directory: stage.install.base.join(stage.name),
-            guards: Vec::new(),
-            switch: Switch::create(
-                &format!("ha{}{}", std::process::id(), stage.name),
-                addresses.len(),
-            )?,
-        };
-        let names = (1..).zip(addresses).map(|(number, address)| {
-            format!("{address} db{number}.example.com\n{address} shop.example.com\n")
-        });
-        let names = format!("127.0.0.1 localhost\n{}", names.collect::<String>());
-        for (number, address) in (1..).zip(addresses) {
-            hosts.mount(number)?;
-            // Each address is in a /24, and the other networks are on the same link.
-            let script = format!(
-                "ip addr flush dev eth0; ip addr add {address}/24 dev eth0; ip route add 10.0.0.0/8 dev eth0"
-            );
-            run(Command::new("ip").args([
-                "netns",
-                "exec",
-                hosts.switch.namespace(number)?,
-                "sh",
-                "-ec",
-                &script,
-            ]))?;
-            fs::write(hosts.path(number, "/etc/hosts"), &names)?;
-            fs::write(
-                hosts.path(number, "/etc/apt/apt.conf.d/90yes"),
-                "APT::Get::Assume-Yes true;\n",
-            )?;
-            hosts.run(
-                number,
-                "root",
-                "install -d -m 1777 /dev/shm; install -d -o postgres /run/postgresql",
-            )?;
-        }
-        Ok(hosts)
+    /// Follows the installation page on db1 to db3, beginning with the server that Debian's package creates.
+    pub(super) fn create_group(&self) -> Result<()> {
+        self.run(1, "root", "pg_createcluster --start 15 main -- --no-sync")?;
+        let text = include_str!("../../../../docs/install.md");
+        let mut page = Page::parse(&text.replace("pg_dropcluster --stop 15 main", ""))?;
+        page.skip("Install the packages");
+        page.section(self, "Create a group")?;
+        page.finish()
     }
 
-    fn mount(&mut self, number: usize) -> Result<()> {
-        let [root, upper, work] =
-            ["", ".upper", ".work"].map(|part| self.directory.join(format!("db{number}{part}")));
-        for directory in [&root, &upper, &work] {
-            fs::create_dir_all(directory)?;
-        }
-        let lower = self.material.join("root").canonicalize()?;
-        let options = format!(
-            "lowerdir={},upperdir={},workdir={}",
-            lower.display(),
-            upper.display(),
-            work.display()
-        );
-        run(Command::new("mount")
-            .args(["-t", "overlay", "-o", &options, "overlay"])
-            .arg(&root))?;
-        self.guards.push(cleanup::guard(Resource::Mount(root.clone())));
-        self.guards.insert(
-            0,
-            cleanup::guard(Resource::Server(self.path(number, &self.layout.data))),
-        );
-        run(Command::new("mount")
-            .args(["-t", "proc", "proc"])
-            .arg(root.join("proc")))
-        .map(drop)
+    /// The home of the user postgres, as we see it.
+    pub(super) fn home(&self, number: usize) -> PathBuf {
+        self.path(number, HOME)
     }
 
-    /// Replaces the package files in root's home with `packages` or `newer`.
-    pub(super) fn offer(&self, number: usize, which: &str) -> Result<()> {
-        let mut copy = Command::new("sh");
-        copy.args(["-ec", "rm -f \"$1\"/*.deb; cp \"$0\"/*.deb \"$1\""]);
-        run(copy
-            .arg(self.material.join(which))
-            .arg(self.path(number, "/root")))
-        .map(drop)
+    /// The guides' data directory, as we see it.
+    pub(super) fn data(&self, number: usize) -> PathBuf {
+        self.path(number, &self.for_version(DATA))
     }
 
-    /// A host's file as we see it.
-    pub(super) fn path(&self, number: usize, path: &str) -> PathBuf {
-        self.directory.join(format!("db{number}{path}"))
+    /// The result of a query, which the superuser sends through the host's Unix socket.
+    pub(super) fn sql(&self, number: usize, database: &str, query: &str) -> Result<String> {
+        let mut psql = self.host(number)?.command(POSTGRES, "psql");
+        testkit::command::trimmed_output(psql.args(["-XqAtw", "-d", database, "-c", query]))
+    }
+
+    /// Kills the server of the guides' data directory with its children, as a power failure would.
+    pub(super) fn crash(&self, number: usize) -> Result<()> {
+        let postmaster = testkit::server::postmaster(&self.data(number)).context("the server is down")?;
+        testkit::process::wait_until_gone(&testkit::process::kill_tree(postmaster))
+    }
+
+    /// Adds the end of each server's log to an error, and that of each file `transcript` in a home.
+    pub(super) fn with_logs<T>(&self, result: Result<T>) -> Result<T> {
+        result.map_err(|error| {
+            let files = (1..=self.count()).flat_map(|number| {
+                let logs = self.path(number, "/var/log/postgresql").read_dir();
+                let logs = logs.into_iter().flatten().flatten().map(|entry| entry.path());
+                logs.chain([self.home(number).join("transcript")])
+            });
+            let ends = files
+                .filter(|file| file.is_file())
+                .map(|file| format!("\n---- {}\n{}", file.display(), tail(&file, 25)));
+            anyhow!("{error:#}{}", ends.collect::<String>())
+        })
+    }
+
+    fn for_version(&self, text: &str) -> String {
+        text.replace("postgresql/15/", &format!("postgresql/{}/", self.major))
+            .replace(" 15 main", &format!(" {} main", self.major))
     }
 }
 
@@ -143,31 +101,12 @@ impl Machines for Hosts {
     }
 
     fn password_file(&self) -> PathBuf {
-        self.path(1, self.layout.home).join(".pgpass")
+        self.home(1).join(".pgpass")
     }
 
     fn shell(&self, number: usize, user: &str, script: &str) -> Result<Command> {
-        let home = if user == "root" { "/root" } else { self.layout.home };
-        let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", self.switch.namespace(number)?, "chroot"])
-            .arg(self.path(number, ""));
-        command.args(["setpriv", "--reuid", user, "--regid", user, "--init-groups"]);
-        command.args(["env", "--chdir", home, "bash", "-ec", script]);
-        command
-            .env_clear()
-            .env("HOME", home)
-            .env("LANG", "C.UTF-8")
-            .stdin(Stdio::null());
-        command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        let mut command = self.host(number)?.command(user, "bash");
+        command.args(["-e", "-o", "pipefail", "-c", &self.for_version(script)]);
         Ok(command)
-    }
-}
-
-impl Drop for Hosts {
-    fn drop(&mut self) {
-        self.guards
-            .drain(..self.switch.members().min(self.guards.len() / 2));
-        end_processes(&self.switch);
     }
 }

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result};
-use testkit::command::{run, trimmed_output};
-use testkit::network::Switch;
+use testkit::command::trimmed_output;
 
 use crate::harness::wait::{self, Probe, TIMEOUT};
+
+/// The data directory in the guides.
+pub(super) const DATA: &str = "/var/lib/postgresql/15/main";
 
 pub(super) trait Machines {
     fn count(&self) -> usize;
@@ -44,15 +46,5 @@ pub(super) trait Machines {
         saved
             .lines()
             .find_map(|line| Some(line.split_once(&marker)?.1.to_owned()))
-    }
-}
-
-/// Ends the clients and routers too. Every process in these namespaces was started by the scenario.
-pub(super) fn end_processes(switch: &Switch) {
-    for namespace in (1..=switch.members()).filter_map(|number| switch.namespace(number).ok()) {
-        let pids = run(Command::new("ip").args(["netns", "pids", namespace])).unwrap_or_default();
-        for pid in pids.lines().filter_map(|pid| pid.parse().ok()) {
-            testkit::process::kill_tree(pid);
-        }
     }
 }

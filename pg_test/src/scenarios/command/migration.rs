@@ -3,11 +3,10 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use testkit::account::POSTGRES;
 
+use super::hosts::Hosts;
 use super::load::Background;
 use super::machines::Machines;
-use super::network_hosts::NetworkHosts;
 use super::operator::refused;
 use super::page::Page;
 use crate::runner::scenario::{Need, Scenario, Stage, old_server};
@@ -17,15 +16,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "moving from PostgreSQL 13 without a superuser loses rows, rights or the positions of sequences",
     migration,
 )
-.needs(&[Need::Root, Need::OldServer])
-.run_by(POSTGRES)
+.needs(&[Need::Hosts, Need::OldServer])
 .weight(2)
 .full_only()];
 
 const SOURCE: usize = 4;
 
 /// Only the provider is a superuser, and it cannot log in over the network.
-fn start_source(hosts: &NetworkHosts<'_>) -> Result<()> {
+fn start_source(hosts: &Hosts) -> Result<()> {
     fs::write(hosts.home(SOURCE).join("shop.sql"), include_str!("migration.sql"))?;
     let script = format!(
         "PATH={}:$PATH
@@ -40,7 +38,8 @@ fn start_source(hosts: &NetworkHosts<'_>) -> Result<()> {
 }
 
 fn migration(stage: &Stage) -> Result<()> {
-    let hosts = NetworkHosts::start(stage, SOURCE)?;
+    let hosts = Hosts::start(stage, SOURCE)?;
+    hosts.add_name(SOURCE, "old.example.com")?;
     start_source(&hosts)?;
     let mut adopt = hosts.shell(SOURCE, "postgres", "pg_ha init -D data --name n1")?;
     let message = refused(&mut adopt, 1, "PostgreSQL 13 is not supported")?;

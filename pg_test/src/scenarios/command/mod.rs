@@ -1,6 +1,7 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
 mod access;
+mod application;
 mod attached_settings;
 mod bad_input;
 mod configuration_files;
@@ -11,14 +12,15 @@ mod dry_run;
 mod failover_only;
 mod from_backup;
 mod guides;
+mod host_guides;
 mod hosts;
 mod load;
 mod machines;
 mod members;
 mod migration;
 mod minor_upgrade;
-mod network_hosts;
 mod operator;
+mod package_hosts;
 mod page;
 mod parameters;
 mod patroni;
@@ -41,6 +43,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     red_hat::SCENARIOS,
     suites::SCENARIOS,
     upgrade::SCENARIOS,
+    host_guides::SCENARIOS,
     dormant::SCENARIOS,
     failover_only::SCENARIOS,
     uninstall::SCENARIOS,

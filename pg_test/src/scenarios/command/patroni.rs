@@ -2,15 +2,16 @@
 //! roles with MD5 passwords cannot log in.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use testkit::account::POSTGRES;
+use testkit::host::HOME;
 use testkit::network::Switch;
 
+use super::hosts::Hosts;
 use super::load::Background;
-use super::machines::Machines;
-use super::network_hosts::{NetworkHosts, SOCKET};
+use super::machines::{DATA, Machines};
 use super::operator::refused;
 use super::page::Page;
 use crate::harness::sql::SECRET;
@@ -22,55 +23,50 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "adopting Patroni's servers stops them, leaves their slots, or locks out roles with MD5 passwords",
     adoption,
 )
-.needs(&[Need::Root, Need::Python, Need::Etcd])
-.run_by(POSTGRES)
+.needs(&[Need::Hosts, Need::Python, Need::Etcd])
 .weight(2)
 .full_only()];
 
 const OLD_SLOTS: &str = "psql -XAtc \"SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^db'\"";
 
 /// What systemd does to stop Patroni's unit, which has `KillMode=process`.
-const STOP_UNIT: &str = "read -r agent <patroni.pid; kill $agent
+const STOP_UNIT: &str = "read -r agent </var/lib/postgresql/patroni.pid; kill $agent
     while grep -qs '^State:.[^Z]' /proc/$agent/status; do sleep 0.1; done";
 
 /// No rule admits a client from another host: only pg_ha's lines will.
-fn configuration(hosts: &NetworkHosts<'_>, number: usize) -> String {
-    let (address, store, home) = (Switch::address(number), Switch::address(1), hosts.home(number));
+fn configuration(number: usize) -> String {
+    let address = Switch::address(number);
     format!(
         "scope: shop
 name: db{number}
 restapi: {{listen: '{address}:8008', connect_address: '{address}:8008'}}
-etcd3: {{host: '{store}:2379'}}
+etcd3: {{host: 'db1:2379'}}
 bootstrap:
   dcs: {{loop_wait: 1, synchronous_mode: true}}
   initdb: [no-sync, {{encoding: UTF8}}, {{auth: md5}}]
 postgresql:
   listen: '0.0.0.0:5432'
   connect_address: '{address}:5432'
-  data_dir: '{home}/data'
-  pgpass: '{home}/patroni.pgpass'
+  data_dir: '{HOME}/data'
+  pgpass: '{HOME}/patroni.pgpass'
   basebackup: [no-sync, {{checkpoint: fast}}]
   pg_hba: ['local all all peer', 'host all all 127.0.0.1/32 md5', 'host replication copier samenet md5']
   parameters:
-    {{password_encryption: md5, unix_socket_directories: '{SOCKET}', shared_buffers: 16MB, fsync: 'off'}}
+    {{password_encryption: md5, shared_buffers: 16MB, fsync: 'off'}}
   authentication:
     superuser: {{username: postgres, password: '{SECRET}'}}
     replication: {{username: copier, password: copy}}
-",
-        home = home.display()
+"
     )
 }
 
 /// Starts etcd and three members, and waits until the standbys stream and have their slots.
-fn start_patroni(hosts: &NetworkHosts<'_>) -> Result<Vec<Background>> {
-    let etcd = "exec etcd --data-dir etcd --listen-client-urls http://db1.example.com:2379 \
+fn start_patroni(hosts: &Hosts) -> Result<Vec<Background>> {
+    let etcd = "exec etcd --data-dir etcd --listen-client-urls http://0.0.0.0:2379 \
                 --advertise-client-urls http://db1.example.com:2379";
     let mut programs = vec![Background(hosts.spawn(1, etcd, "etcd.log")?)];
     for number in 1..=3 {
-        fs::write(
-            hosts.home(number).join("config.yml"),
-            configuration(hosts, number),
-        )?;
+        fs::write(hosts.home(number).join("config.yml"), configuration(number))?;
         let agent = hosts.spawn(
             number,
             "echo $$ >patroni.pid; exec patroni config.yml",
@@ -95,8 +91,16 @@ fn start_patroni(hosts: &NetworkHosts<'_>) -> Result<Vec<Background>> {
 }
 
 fn adoption(stage: &Stage) -> Result<()> {
-    let mut hosts = NetworkHosts::start(stage, 3)?;
-    hosts.add_programs(testkit::application::patroni()?);
+    let hosts = Hosts::start(stage, 3)?;
+    let programs = testkit::application::patroni()?;
+    for number in 1..=3 {
+        for name in ["patroni", "patronictl"] {
+            symlink(
+                programs.join(name),
+                hosts.path(number, "/usr/local/bin").join(name),
+            )?;
+        }
+    }
     let _programs = start_patroni(&hosts)?;
     let fill = format!(
         "psql -c \"CREATE ROLE shop LOGIN PASSWORD 'tea'\" -c 'CREATE DATABASE shop OWNER shop'
@@ -111,7 +115,8 @@ fn adoption(stage: &Stage) -> Result<()> {
     let before = on_all(postmasters)?;
 
     let text = include_str!("../../../../docs/guides/adoption.md")
-        .replace("/etc/patroni/", "")
+        .replace("/etc/patroni", HOME)
+        .replace(DATA, "data")
         .replace(
             r"'\password'",
             &format!("\"ALTER ROLE postgres PASSWORD '{SECRET}'\""),

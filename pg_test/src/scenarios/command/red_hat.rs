@@ -5,8 +5,8 @@ use nix::sys::signal::Signal;
 use testkit::account::POSTGRES;
 
 use super::guides::{ORDERS, SUBNET, application, holds};
-use super::hosts::{Hosts, Layout};
 use super::machines::Machines;
+use super::package_hosts::{Layout, PackageHosts};
 use super::page::Page;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -30,7 +30,7 @@ fn install(stage: &Stage) -> Result<()> {
         home: "/var/lib/pgsql",
         data: data.clone(),
     };
-    let hosts = Hosts::with_layout(stage, layout, &SUBNET[..3])?;
+    let hosts = PackageHosts::with_layout(stage, layout, &SUBNET[..3])?;
     let mut guide = page(include_str!("../../../../docs/guides/red-hat.md"))?;
     guide.skip("Install the packages");
     guide.section(&hosts, "Create a group")?;

@@ -2,11 +2,10 @@
 //! upgrade or a restore loses the private rows or their rules.
 
 use anyhow::{Result, ensure};
-use testkit::account::POSTGRES;
 use testkit::command::trimmed_output;
 
+use super::hosts::Hosts;
 use super::machines::Machines;
-use super::network_hosts::NetworkHosts;
 use super::operator::{Operator, refused};
 use super::page::Page;
 use super::setup::init;
@@ -19,8 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a step of the guide fails, or a customer's data leaves its region",
         guide,
     )
-    .needs(&[Need::Root])
-    .run_by(POSTGRES)
+    .needs(&[Need::Hosts])
     .full_only(),
     Scenario::new(
         "command_residency_upgrade",
@@ -32,7 +30,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn guide(stage: &Stage) -> Result<()> {
-    let hosts = NetworkHosts::start(stage, 3)?;
+    let hosts = Hosts::start(stage, 3)?;
     let run = |number, script: &str| hosts.run(number, "postgres", script);
     let holds =
         |number, query: &str| hosts.until(number, &format!("test \"$(psql -XAt shop -c \"{query}\")\" = t"));

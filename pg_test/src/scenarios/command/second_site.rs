@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use testkit::account::POSTGRES;
-use testkit::command::tail;
+use anyhow::{Context, Result, ensure};
 use testkit::wide_link::WideLink;
 
-use super::hosts::DATA;
-use super::machines::Machines;
-use super::network_hosts::NetworkHosts;
+use super::hosts::Hosts;
+use super::machines::{DATA, Machines};
 use super::operator::refused;
 use super::page::Page;
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -19,8 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "the guide's way from one site to two, its drill, switch or takeover fails or loses rows",
     guide,
 )
-.needs(&[Need::Root])
-.run_by(POSTGRES)
+.needs(&[Need::Hosts])
 .weight(4)
 .full_only()];
 
@@ -31,14 +27,14 @@ const MEMBERS: &str = "SELECT string_agg(node_name || CASE WHEN votes THEN '*' E
 const EAST_VOTES: &str = "n1* n2* n3* w1 w2 w3";
 const ORDERS: &str = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM orders";
 
-fn await_value(hosts: &NetworkHosts<'_>, number: usize, query: &str, wanted: &str) -> Result<()> {
+fn await_value(hosts: &Hosts, number: usize, query: &str, wanted: &str) -> Result<()> {
     let script =
         format!("found=$(psql -XAt shop -c \"{query}\"); echo \"$found\" >&2; test \"$found\" = '{wanted}'");
     hosts.until(number, &script)
 }
 
 /// Through the host's router, as the application.
-fn insert(hosts: &NetworkHosts<'_>, number: usize, id: u32) -> Result<()> {
+fn insert(hosts: &Hosts, number: usize, id: u32) -> Result<()> {
     let password = hosts
         .password("shop")
         .context("the application has no password")?;
@@ -51,21 +47,14 @@ fn insert(hosts: &NetworkHosts<'_>, number: usize, id: u32) -> Result<()> {
 }
 
 fn guide(stage: &Stage) -> Result<()> {
-    let hosts = NetworkHosts::start(stage, 6)?;
+    let hosts = Hosts::start(stage, 6)?;
     let link = hosts.switch.split(&[4, 5, 6], &[], Duration::from_millis(10))?;
     let mut page = Page::parse(&GUIDE.replace("as postgres\n", "as postgres\nexec >>transcript 2>&1\n"))?;
     let result = two_sites(&hosts, &mut page).and_then(|()| disaster(&hosts, &link, &mut page));
-    result.and_then(|()| page.finish()).map_err(|error| {
-        let describe = |number| {
-            let [said, log] = [("transcript", 70), ("data.log", 25)]
-                .map(|(file, lines)| tail(&hosts.home(number).join(file), lines));
-            format!("\n---- db{number}\n{said}\n{log}")
-        };
-        anyhow!("{error:#}{}", [1, 4].map(describe).concat())
-    })
+    hosts.with_logs(result.and_then(|()| page.finish()))
 }
 
-fn two_sites(hosts: &NetworkHosts<'_>, page: &mut Page) -> Result<()> {
+fn two_sites(hosts: &Hosts, page: &mut Page) -> Result<()> {
     let init = format!("pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop");
     hosts.run(1, "postgres", &init)?;
     let password = hosts.password("postgres").context("no password was generated")?;
@@ -118,7 +107,7 @@ fn two_sites(hosts: &NetworkHosts<'_>, page: &mut Page) -> Result<()> {
     await_value(hosts, 1, MEMBERS, EAST_VOTES)
 }
 
-fn disaster(hosts: &NetworkHosts<'_>, link: &WideLink, page: &mut Page) -> Result<()> {
+fn disaster(hosts: &Hosts, link: &WideLink, page: &mut Page) -> Result<()> {
     await_value(hosts, 4, ORDERS, "1 2")?;
     link.set_cut(true);
     insert(hosts, 1, 3)?;
@@ -128,9 +117,7 @@ fn disaster(hosts: &NetworkHosts<'_>, link: &WideLink, page: &mut Page) -> Resul
     )?;
     // The standbys first, so that n1 has the most WAL.
     for number in [3, 2, 1] {
-        let postmaster = testkit::server::postmaster(&hosts.home(number).join("data"));
-        let killed = testkit::process::kill_tree(postmaster.context("a server is down")?);
-        testkit::process::wait_until_gone(&killed)?;
+        hosts.crash(number)?;
     }
     hosts.until(
         4,
