@@ -1,5 +1,6 @@
 //! Failover within a group: the controller, the commit fence, restart and rejoin.
 
+pub(crate) mod address;
 pub(crate) mod backup_launcher;
 pub(crate) mod clients;
 pub(crate) mod consumers;

@@ -1,12 +1,17 @@
 //! SQL functions that report on the local router.
 
+use pg_ha_model::Conninfo;
 use pg_ha_router_api::message::{FromRouter, ToRouter};
 use pg_ha_router_api::topology::Topology;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::link;
+use crate::group::address;
+use crate::node::local::local_node;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::utility::as_extension_owner;
 use crate::pg::{encoding, latch, server};
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, Request};
 
@@ -28,13 +33,29 @@ pub(crate) fn rows(question: &ToRouter) -> SqlResult<Value> {
 
 /// The topology, for the router of a member whose own server is down.
 pub(crate) fn topology() -> SqlResult<Value> {
-    Ok(poll(&Request::GroupStatus)?["topology"].clone())
+    with_own_address(poll(&Request::GroupStatus)?["topology"].clone())
 }
 
 /// The topology, for the router of a group that has moved its clients to this one.
 pub(crate) fn guest(report: Value) -> SqlResult<Value> {
     let guest = serde_json::from_value(report).map_err(|_| invalid("report"))?;
-    poll(&Request::Guest(guest))
+    with_own_address(poll(&Request::Guest(guest))?)
+}
+
+/// A group of one has no DSN in its state, and a router on another host would take a member without a host for its own.
+fn with_own_address(answer: Value) -> SqlResult<Value> {
+    let Ok(mut topology) = Topology::deserialize(&answer) else {
+        return Ok(answer);
+    };
+    let local = topology.local;
+    let mut members = topology.members.iter_mut();
+    let Some(member) = members.find(|member| member.id == local && member.host.is_empty()) else {
+        return Ok(answer);
+    };
+    if let Some(node) = as_extension_owner(local_node)? {
+        address::set(member, &Conninfo::parse(&node.dsn).unwrap_or_default());
+    }
+    Ok(json!(topology))
 }
 
 fn poll(request: &Request) -> SqlResult<Value> {

@@ -27,7 +27,7 @@ use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
 use super::{Controller, View, observe, standalone_routers};
 use crate::group::clients::{self, Clients};
-use crate::group::sharded;
+use crate::group::{address, sharded};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
@@ -460,26 +460,11 @@ fn describe(
     dsn: &Conninfo,
     report: Option<&RouterReport>,
 ) -> topology::Member {
-    // A DSN may list several addresses of one server.
-    let first = |keyword: &str| dsn.get(keyword).and_then(|list| list.split(',').next());
-    // Routers of other hosts get these options too, so they must not have the path of our root certificate.
-    let sslmode = pg::root_certificate::sslmode(dsn);
-    let options = ["sslrootcert", "sslcrl"]
-        .into_iter()
-        .map(|keyword| (keyword, dsn.get(keyword)))
-        .chain([("sslmode", sslmode.as_deref()), ("hostaddr", first("hostaddr"))]);
-    let default_port = if view.is_local { server::port() } else { 5432 };
-    topology::Member {
+    let mut described = topology::Member {
         id: view.node_id,
         name: member.name.clone(),
         region: member.region.clone(),
-        host: first("host").or(first("hostaddr")).unwrap_or_default().to_owned(),
-        port: first("port")
-            .and_then(|port| port.parse().ok())
-            .unwrap_or(default_port),
-        options: options
-            .filter_map(|(keyword, value)| Some((keyword.to_owned(), value?.to_owned())))
-            .collect(),
+        port: if view.is_local { server::port() } else { 5432 },
         role: match (member.kind, view.role.as_str()) {
             (MemberKind::Witness, _) => Role::Witness,
             (MemberKind::Data, "primary") => Role::Primary,
@@ -503,7 +488,9 @@ fn describe(
             .map(|report| report.drain_ignores.clone())
             .unwrap_or_default(),
         ..topology::Member::default()
-    }
+    };
+    address::set(&mut described, dsn);
+    described
 }
 
 /// The topology of a server that is in no group.

@@ -1,0 +1,25 @@
+//! The address at which routers reach a member.
+
+use pg_ha_model::Conninfo;
+use pg_ha_router_api::topology::Member;
+
+use crate::pg::root_certificate;
+
+/// Gives a member the host, port and options of its DSN. It keeps its port if that names none.
+pub(crate) fn set(member: &mut Member, dsn: &Conninfo) {
+    // A DSN may list several addresses of one server.
+    let first = |keyword: &str| dsn.get(keyword).and_then(|list| list.split(',').next());
+    // Routers of other hosts get these options too, so they must not have the path of our root certificate.
+    let sslmode = root_certificate::sslmode(dsn);
+    let options = ["sslrootcert", "sslcrl"]
+        .into_iter()
+        .map(|keyword| (keyword, dsn.get(keyword)))
+        .chain([("sslmode", sslmode.as_deref()), ("hostaddr", first("hostaddr"))]);
+    member.host = first("host").or(first("hostaddr")).unwrap_or_default().to_owned();
+    member.port = first("port")
+        .and_then(|port| port.parse().ok())
+        .unwrap_or(member.port);
+    member.options = options
+        .filter_map(|(keyword, value)| Some((keyword.to_owned(), value?.to_owned())))
+        .collect();
+}
