@@ -105,6 +105,12 @@ impl Programs {
         Some(Path::new(&share).join(format!("extension/{extension}.control")))
     }
 
+    /// Whether the server knows this setting. If it cannot be asked, its start has the last word.
+    pub(crate) fn has_setting(&self, name: &str) -> bool {
+        let is_named = |line: &str| line.split('\t').next() == Some(name);
+        run(self.command("postgres").arg("--describe-config")).map_or(true, |all| all.lines().any(is_named))
+    }
+
     pub(crate) fn command(&self, name: &str) -> Command {
         command(&self.bindir.join(name))
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::directory;
+use super::programs::Programs;
 use crate::terminal::error::Result;
 
 pub(crate) const FILE: &str = "pg_ha.conf";
@@ -55,6 +56,13 @@ pub(crate) const NOT_INHERITED: [&str; 18] = [
     "synchronous_standby_names",
     "recovery_min_apply_delay",
 ];
+
+/// The settings that pg_ha writes where a minor release has them, and that these programs lack. They would not start
+/// with such a line, and need none.
+pub(crate) fn unknown_to(programs: &Programs) -> Vec<&'static str> {
+    let recent = ["output_plugin_libraries"].into_iter();
+    recent.filter(|name| !programs.has_setting(name)).collect()
+}
 
 /// Whether a setting is about a group's WAL archive, which no other group may share.
 pub(crate) fn is_of_archive(name: &str) -> bool {

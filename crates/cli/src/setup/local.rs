@@ -446,8 +446,11 @@ impl<'a> Local<'a> {
             };
             self.with_authority(|| {
                 fill(&mut directory)?;
+                let (mut inherited, unknown) = (self.inherited.clone(), settings::unknown_to(&self.programs));
+                inherited.retain(|name| !unknown.contains(&name));
+                settings::remove_from_auto_conf(&staged.data_directory, unknown.into_iter())?;
                 directory::edit_file(&staged.configuration_file(), |text| {
-                    format!("{text}{}", self.inherited.text())
+                    format!("{text}{}", inherited.text())
                 })?;
                 self.configure(&staged, edit_hba)
             })?;

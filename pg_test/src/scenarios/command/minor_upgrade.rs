@@ -1,6 +1,7 @@
 //! Failure story: a minor release of PostgreSQL brings `output_plugin_libraries`, and replication stops at the restart.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
@@ -9,13 +10,22 @@ use super::operator::Operator;
 use super::setup::{application, init};
 use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "routine_minor_upgrade",
-    "groups that were set up before PostgreSQL had a list of output plugins stop replicating, without a warning",
-    minor_upgrade,
-)
-.weight(2)
-.full_only()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "routine_minor_upgrade",
+        "groups that were set up before PostgreSQL had a list of output plugins stop replicating, without a warning",
+        minor_upgrade,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_earlier_minor",
+        "a server whose minor release has no list of output plugins cannot be added, because of pg_ha's own line",
+        earlier_minor,
+    )
+    .weight(2)
+    .full_only(),
+];
 
 const NAME: &str = "output_plugin_libraries";
 
@@ -79,4 +89,55 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
         user.wait_for_value(dsn, "SELECT sum(id) FROM orders", "3")?;
     }
     user.wait_for_value(&admin, &findings, if has_setting { "" } else { &warning })
+}
+
+/// Makes a server like an earlier minor release: the setting gets another name, and its default admits pg_ha.
+fn remove_setting(postgres: &Path) -> Result<()> {
+    let (mut bytes, permissions) = (fs::read(postgres)?, fs::metadata(postgres)?.permissions());
+    for (old, new) in [
+        (NAME, "output_plugin_librariez"),
+        ("pgoutput, test_decoding", "pgoutput,         pg_ha"),
+    ] {
+        let mut start = 0;
+        while let Some(offset) = bytes[start..]
+            .windows(old.len())
+            .position(|it| it == old.as_bytes())
+        {
+            start += offset;
+            bytes[start..start + old.len()].copy_from_slice(new.as_bytes());
+        }
+    }
+    // It may be a hard link to the shared file.
+    fs::remove_file(postgres)?;
+    fs::write(postgres, bytes)?;
+    Ok(fs::set_permissions(postgres, permissions)?)
+}
+
+fn earlier_minor(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let earlier = stage
+        .install
+        .private_copy(&user.home.join("earlier"))?
+        .bin
+        .clone();
+    remove_setting(&earlier.join("postgres"))?;
+    init(&user, &[])?;
+    let first = application(&user, "n1")?;
+    user.sql(&first, "CREATE TABLE orders (id int PRIMARY KEY)")?;
+    // A base backup brings this line along.
+    if stage.install.has_setting(NAME) {
+        user.sql(
+            &user.superuser("n1", "shop")?,
+            &format!("ALTER SYSTEM SET {NAME} = pgoutput, pg_ha"),
+        )?;
+    }
+    let report = user.run("n1", &["upgrade", "--bindir", &earlier.to_string_lossy()])?;
+    ensure!(report.contains("has passed"), "{report}");
+    for (verb, name) in [("standby", "n2"), ("witness", "w"), ("join", "m1")] {
+        trimmed_output(user.setup(verb, name, Some("n1"))?.arg("--bindir").arg(&earlier))?;
+    }
+    let has_setting = format!("SELECT count(*) FROM pg_settings WHERE name = '{NAME}'");
+    ensure!(user.sql(&user.superuser("m1", "shop")?, &has_setting)? == "0");
+    user.sql(&application(&user, "m1")?, "INSERT INTO orders VALUES (1)")?;
+    user.wait_for_value(&user.superuser("n2", "shop")?, "TABLE orders", "1")
 }

@@ -55,7 +55,9 @@ impl Rehearsal {
     /// Tries each setting that a join would copy. Returns those that the scratch server needs, and that reach nothing
     /// outside it.
     fn try_settings(&self, old: &Group, problems: &mut Vec<Problem>) -> Result<Settings> {
-        let all = source::settings_of_new_group(&old.primary)?;
+        let mut all = source::settings_of_new_group(&old.primary)?;
+        let unknown = settings::unknown_to(&self.scratch.server.programs);
+        all.retain(|name| !unknown.contains(&name));
         let of_sessions = old.list("SELECT lower(name) FROM pg_settings WHERE context = 'user'", &[])?;
         let (mut kept, mut libraries) = (Settings::default(), String::new());
         for name in all.names() {
