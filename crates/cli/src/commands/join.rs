@@ -1,5 +1,7 @@
 //! `pg_ha join`: a new writable group, with a copy of the replicated databases.
 
+use pg_ha_model::text::shell_word;
+
 use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{dormancy, roles, shard, superuser};
@@ -148,14 +150,22 @@ fn join_further_databases(
     source: &Source,
     connect: impl Fn() -> Result<Connection>,
 ) -> Result<()> {
-    for name in source.session.databases().iter().skip(1) {
+    let databases = source.session.databases();
+    for (index, name) in databases.iter().enumerate().skip(1) {
         let join = || {
             let first = connect()?;
             superuser::require(&first)?;
             join::join_database(&first, &source.connection().in_database(name)?)
         };
         let step = options.server.step(&format!("copy database \"{name}\""), join);
-        step.map_err(|error| error.within(&format!("database \"{name}\"")))?;
+        if let Err(error) = step {
+            output::warn(&output::printable(&format!(
+                "this server has joined only in these databases: {}; to give up altogether, also run \"pg_ha part --group {}\"",
+                databases[..index].join(", "),
+                shell_word(&options.server.name)
+            )));
+            return Err(error.within(&format!("database \"{name}\"")));
+        }
     }
     Ok(())
 }

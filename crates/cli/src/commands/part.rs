@@ -104,11 +104,19 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
     // The first database goes last, so that the command can be repeated.
     let mut further = session.in_further_databases()?;
     further.retain(|database| database.groups().len() > 1 && database.groups().contains(&group));
+    let mut left = Vec::new();
     for database in further.iter().chain([&session]) {
         let (sql, force) = ("SELECT ha.node_part($1, $2)", options.force.to_string());
         let parted = database
             .connection
             .cancelable(|connection| connection.execute(sql, &[&group, &force]));
+        if parted.is_err() && !left.is_empty() {
+            output::warn(&output::printable(&format!(
+                "group \"{group}\" has left only these databases: {}; run the command again for the others",
+                left.join(", ")
+            )));
+        }
+        left.push(database.connection.database());
         parted.map_err(|error| match further.is_empty() {
             true => error,
             false => error.within(&format!("database \"{}\"", database.connection.database())),
@@ -117,7 +125,7 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
     say!("Group \"{group}\" has left the cluster. Its files are still there.");
     if session.groups().len() == 2 && dormancy::is_supported(&session.connection)? {
         say!(
-            "One group is left. To make its tables and sequences plain again, run there: SELECT ha.cluster_dissolve()"
+            "One group is left. To make its tables and sequences plain again, run there in each database: SELECT ha.cluster_dissolve()"
         );
     }
     Ok(())

@@ -100,7 +100,7 @@ pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
 pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
     // A group joins under the name of the node that created it.
     let sql = "SELECT n.node_name FROM ha.nodes n JOIN ha.node_info() USING (group_name) WHERE kind IN ('data', 'former')";
-    let name = connection.value(sql, &[])?;
+    let (name, database) = (connection.value(sql, &[])?, connection.database());
     let (mut progress, mut stall) = (Progress::new("joining"), Stall::default());
     let (started, mut reported) = (Instant::now(), String::new());
     loop {
@@ -118,7 +118,9 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
         if error.contains("has ended the join") {
             return Err(Error::new("the cluster has ended the join")
                 .detail(error)
-                .hint("Run SELECT ha.node_join_cancel() on this server, and then this command again."));
+                .hint(format!(
+                    "Run SELECT ha.node_join_cancel() in database \"{database}\" on this server, and then this command again."
+                )));
         }
         let retrying = row.text("state") == "failed" && started.elapsed() < RETRY_TIME;
         if !retrying && !["waiting", "joining"].contains(&row.text("state")) {
@@ -127,11 +129,11 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
                 row.text("state")
             ))
             .detail(error)
-            .hint(
+            .hint(format!(
                 "The server keeps trying. Fix the cause and run this command again, or give up with SELECT ha.node_join_cancel() \
-                 on this server. Once rows are being copied, DDL in the cluster waits for the join, so cancel first if the fix \
-                 needs DDL. The cluster ends a failed join after ha.join_timeout.",
-            ));
+                 in database \"{database}\" on this server. Once rows are being copied, DDL in the cluster waits for the join, \
+                 so cancel first if the fix needs DDL. The cluster ends a failed join after ha.join_timeout."
+            )));
         }
         if !error.is_empty() && error != reported {
             output::warn(&format!("retrying after: {error}"));
@@ -167,11 +169,22 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
     }
 }
 
+/// The events of the connected database since its last join began. Those of the first database do not name it.
+pub(crate) const EVENTS: &str = "SELECT * FROM ha.events \
+     WHERE coalesce(details ->> 'database', $1) = current_database() \
+       AND at >= coalesce((SELECT started_at FROM ha.join_state), '-infinity')";
+
+/// The parameter of [`EVENTS`].
+pub(crate) fn first_database(connection: &Connection) -> String {
+    let first = connection.replicated_databases().into_iter().next();
+    first.unwrap_or_else(|| connection.database())
+}
+
 /// Says which relations the join could not refresh or analyze.
 fn show_omissions(connection: &Connection) -> Result<()> {
-    let sql = "SELECT DISTINCT message FROM ha.events WHERE kind = 'join' AND details ? 'relation' \
-                  AND coalesce(details ->> 'database' = current_database(), true)";
-    for row in connection.query(sql, &[])?.iter() {
+    let sql =
+        format!("SELECT DISTINCT message FROM ({EVENTS}) e WHERE kind = 'join' AND details ? 'relation'");
+    for row in connection.query(&sql, &[&first_database(connection)])?.iter() {
         output::warn(&output::printable(row.text("message")));
     }
     Ok(())
@@ -179,10 +192,9 @@ fn show_omissions(connection: &Connection) -> Result<()> {
 
 /// Says what the join's comparison has found.
 fn show_comparison(connection: &Connection) -> Result<()> {
-    let sql = "SELECT severity, message FROM ha.events \
-                WHERE kind = 'compare' AND coalesce(details ->> 'database' = current_database(), true) \
-                ORDER BY at DESC LIMIT 1";
-    for row in connection.query(sql, &[])?.iter() {
+    let sql =
+        format!("SELECT severity, message FROM ({EVENTS}) e WHERE kind = 'compare' ORDER BY at DESC LIMIT 1");
+    for row in connection.query(&sql, &[&first_database(connection)])?.iter() {
         let message = output::printable(row.text("message"));
         match row.text("severity") {
             "info" => output::step(&format!("  {message}")),

@@ -10,6 +10,7 @@ use super::problem::{Check, Problem};
 use crate::cluster::roles::has_database;
 use crate::cluster::session::Session;
 use crate::cluster::sites::SiteMode;
+use crate::setup::join;
 use crate::terminal::error::{Context, Result};
 use crate::terminal::output::{self, printable, text};
 
@@ -180,18 +181,19 @@ pub(super) fn unfinished(from: &Group, to: &Group) -> Result<Option<Problem>> {
         "SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relispopulated",
         &[],
     )?;
-    let sql = "WITH warnings AS (SELECT to_regclass(details ->> 'relation') AS oid, max(message) AS message FROM ha.events \
-                                  WHERE kind = 'join' AND details ? 'relation' \
-                                    AND coalesce(details ->> 'database' = current_database(), true) GROUP BY 1) \
+    let sql = "warnings AS (SELECT to_regclass(details ->> 'relation') AS oid, max(message) AS message FROM events \
+                                  WHERE kind = 'join' AND details ? 'relation' GROUP BY 1) \
                SELECT coalesce(message, 'materialized view ' || c.oid::regclass || ' is not populated') \
                  FROM pg_class c LEFT JOIN warnings w ON w.oid = c.oid \
                 WHERE CASE WHEN relispopulated THEN message IS NOT NULL AND relkind <> 'm' \
                                 AND NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid) \
                                 AND pg_stat_get_last_analyze_time(c.oid) IS NULL \
-                           ELSE c.oid IN (SELECT to_regclass(jsonb_array_elements_text($1::jsonb))) END";
+                           ELSE c.oid IN (SELECT to_regclass(jsonb_array_elements_text($2::jsonb))) END";
+    let sql = format!("WITH events AS ({}), {sql}", join::EVENTS);
+    let (first, filled) = (join::first_database(&to.primary), Value::from(filled).to_string());
     Ok(Check::Join.problem_with(
         &format!("Group \"{}\" is incomplete", to.name),
-        &to.list(sql, &[&Value::from(filled).to_string()])?,
+        &to.list(&sql, &[&first, &filled])?,
         "Remove the cause, and run REFRESH MATERIALIZED VIEW or ANALYZE there. From PostgreSQL 17 on, their functions \
          need qualified names, or ALTER FUNCTION ... SET search_path.",
     ))
