@@ -147,6 +147,15 @@ UPDATE ha.subscription_tables
    SET last_error = concat_ws(' ', '(text withheld)', substring(last_error FROM '\[SQLSTATE [0-9A-Z]{5}\]'))
  WHERE table_id IN (SELECT table_id FROM ha.copy_errors WHERE error = last_error);
 
+-- Moving several databases -------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.move_databases(node_name name, further_dsns text[], timeout interval DEFAULT '10 s') RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'move_databases_wrapper';
+COMMENT ON FUNCTION ha.move_databases(name, text[], interval) IS
+    'internal: ha.move_clients() for this database and further ones of the server, in one step';
+REVOKE ALL ON FUNCTION ha.move_databases(name, text[], interval) FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

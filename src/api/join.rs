@@ -11,7 +11,7 @@ use crate::logical::join::start::{self, NewJoin};
 use crate::logical::join::{move_clients, part, serve, wait};
 use crate::logical::tablesync::schema_restore;
 use crate::pg::error::or_raise;
-use crate::pg::text::{Json, Name, Text};
+use crate::pg::text::{Json, Name, Text, TextArray};
 
 #[pg_extern(sql = false)]
 fn node_join(
@@ -61,6 +61,20 @@ fn move_clients(node_name: Option<Name>, timeout: Option<Interval>) -> bool {
     or_raise(move_clients::move_clients(
         nonempty("node_name", node_name),
         duration(required("timeout", timeout)),
+        &[],
+    ))
+}
+
+#[pg_extern(sql = false)]
+fn move_databases(
+    node_name: Option<Name>,
+    further_dsns: Option<TextArray>,
+    timeout: Option<Interval>,
+) -> bool {
+    or_raise(move_clients::move_clients(
+        nonempty("node_name", node_name),
+        duration(required("timeout", timeout)),
+        &Vec::from_iter(required("further_dsns", further_dsns).0.into_iter().flatten()),
     ))
 }
 

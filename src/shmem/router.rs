@@ -43,9 +43,9 @@ pub(crate) struct RouterState {
     ports: [AtomicU32; 2],
     /// The numbers of the fulfilled requests, newest first; 0: none.
     drained: [AtomicU64; RECENT_DRAINS],
-    /// A [`Handover`], and its database.
+    /// A [`Handover`], and its databases followed by zeros.
     handover: AtomicU32,
-    handover_database: AtomicU32,
+    handover_databases: [AtomicU32; MAX_FURTHER + 1],
     /// The databases whose clients were moved to another group, and then zeros. The controller writes them.
     moved_databases: [AtomicU32; MAX_FURTHER + 1],
     pub(crate) listeners: SharedListeners,
@@ -137,10 +137,12 @@ impl RouterState {
     }
 
     /// False if another session has begun one.
-    pub(crate) fn begin_handover(&self, database: u32) -> bool {
+    pub(crate) fn begin_handover(&self, databases: &[u32]) -> bool {
         let has_begun = self.advance(Handover::None, Handover::Draining);
         if has_begun {
-            self.handover_database.store(database, Release);
+            for (index, entry) in self.handover_databases.iter().enumerate() {
+                entry.store(databases.get(index).copied().unwrap_or(0), Release);
+            }
         }
         has_begun
     }
@@ -166,8 +168,9 @@ impl RouterState {
 
     /// Whether a database refuses writes because of a move.
     pub(crate) fn has_closed(&self, database: u32) -> bool {
+        let is_named = |entry: &AtomicU32| entry.load(Acquire) == database;
         // In this order, because a handover ends after the move is published.
-        self.is_at(Handover::Closed) && self.handover_database.load(Acquire) == database
+        self.is_at(Handover::Closed) && self.handover_databases.iter().any(is_named)
             || self.moved_databases().any(|moved| moved == database)
     }
 

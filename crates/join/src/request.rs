@@ -102,6 +102,8 @@ pub enum Request {
     },
     /// Accepts writes and serves its own routers' clients again, as the group `from` moves its clients here.
     AcceptClients { from: String },
+    /// Returns the positions of the cycling sequences, or none if this group has joined that one. A server asks only itself.
+    CyclingSequences { unless_joined: Option<String> },
     /// Returns the residency rules. Only for a group with [`Inventory::has_residency_rules`].
     ResidencyRules,
     /// A step towards sharing private rows with the group of this id. Returns whether they are sent to it.

@@ -1,5 +1,7 @@
 //! `ha.move_clients`: hands the writes and the routers' clients of this group over to another group.
 //!
+//! Several databases move in one step. The call works in each through two connections, one to each group.
+//!
 //! Until it records the move, the call only holds clients and closes the write gate in shared memory, and both end with
 //! it. A group that was closed opens after that record, so the two never take writes together.
 
@@ -25,11 +27,12 @@ use crate::group::clients::{self, Destination};
 use crate::group::fence;
 use crate::logical::sequence;
 use crate::logical::wait::sync_event::sync_event;
+use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::local::require_origin;
-use crate::node::{catalog, peer};
+use crate::node::peer;
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::FirstValue;
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{self, encoding, latch, server, spi, xact};
 use crate::router::{reports, session};
 use crate::shmem::layout::Area;
@@ -41,8 +44,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SHORT_LAG: Duration = Duration::from_millis(200);
 const CATCH_UP_ROUNDS: usize = 5;
 
-/// Returns false if the clients are there already.
-pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
+/// One database of a move.
+struct Database {
+    oid: u32,
+    name: String,
+    /// It is one of several, so errors name it.
+    is_named: bool,
+    here: GroupConnection,
+    there: GroupConnection,
+    /// The values of sequences that the other group has got.
+    sent: HashSet<SequenceValue>,
+}
+
+/// Moves the clients of this database, and of those on this server that `further_dsns` lead to. Returns false if all are
+/// there already.
+pub(crate) fn move_clients(name: String, timeout: Duration, further_dsns: &[String]) -> SqlResult<bool> {
     require_own_transaction("ha.move_clients()")?;
     if session::is_active() {
         return Err(Report::new(
@@ -72,67 +88,144 @@ pub(crate) fn move_clients(name: String, timeout: Duration) -> SqlResult<bool> {
         .detail(format!("Node \"{name}\" is in the local group."))
         .hint("Call the function on the primary of the group that serves the clients now."));
     }
-    let mut here = GroupConnection::connect(&nodes, &local.group_name)?;
-    let mut there = GroupConnection::connect(&nodes, &node.group_name)?;
-    let destination = destination(&mut there)?;
-    if moved_to().as_deref() == Some(there.name()) && !has_moved_here(&there, &here) {
+    let (to, is_named) = (&node.group_name, !further_dsns.is_empty());
+    let here = GroupConnection::connect(&nodes, &local.group_name)?;
+    let mut databases = vec![Database::open(here, &nodes, to, is_named)?];
+    for dsn in further_dsns {
+        let here = GroupConnection::find(dsn, &[], InterruptMode::Interruptible)?;
+        if here.name() != local.group_name {
+            let message = format!("cannot move the clients of group \"{}\" from here", here.name());
+            return Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message));
+        }
+        let nodes = here.response.nodes.clone();
+        databases.push(Database::open(here, &nodes, to, is_named)?);
+    }
+    let destination = destination(to, &databases);
+    let clients = clients::stored();
+    databases
+        .retain(|database| clients.moved_to(database.oid) != Some(to.as_str()) || database.is_closed_there());
+    if databases.is_empty() {
         // The other group's members or passwords may have changed.
         clients::change(|clients| clients.add(destination))?;
         return Ok(false);
     }
-    require_fit(&here, &there)?;
+    let held = move_all(&mut databases, destination, timeout)?.as_millis();
+    let message = format!("clients were moved to group \"{to}\" after a pause of {held} ms");
+    let names = Vec::from_iter(databases.iter().map(|database| &database.name));
+    let details = json!({"group_name": to, "pause_ms": held as u64, "databases": names});
+    events::record("clients_moved", Severity::Info, &message, details);
+    Ok(true)
+}
+
+/// Returns for how long the clients were held.
+fn move_all(databases: &mut [Database], destination: Destination, timeout: Duration) -> SqlResult<Duration> {
+    in_each(databases, |database| require_fit(&database.here, &database.there))?;
     for _ in 0..CATCH_UP_ROUNDS {
-        let began = Instant::now();
-        there.catch_up_with(&mut here, || Ok(()))?;
-        if began.elapsed() < SHORT_LAG {
+        let mut longest = Duration::ZERO;
+        in_each(databases, |Database { here, there, .. }| {
+            let began = Instant::now();
+            there.catch_up_with(here, || Ok(()))?;
+            longest = longest.max(began.elapsed());
+            Ok(())
+        })?;
+        if longest < SHORT_LAG {
             break;
         }
     }
-    let mut sent = HashSet::new();
-    send_sequences(&mut here, &mut there, &mut sent, Vec::new())?;
+    in_each(databases, |database| database.send_sequences(Vec::new()))?;
 
     let began = Instant::now();
-    let hold = Hold::begin()?;
+    let hold = Hold::begin(&Vec::from_iter(databases.iter().map(|database| database.oid)))?;
     hold.close_gate()?;
     let closed_at = Instant::now();
-    let in_time = |waiting_for: &str| {
-        match closed_at.elapsed() < timeout {
-        true => Ok(()),
-        false => Err(Report::new(
-            Code::ERRCODE_LOCK_NOT_AVAILABLE,
-            "could not move the clients in time",
-        )
+    in_each(databases, |database| {
+        database.send_last_changes(|| closed_at.elapsed() >= timeout)
+    })?;
+    hand_over(databases, destination)?;
+    drop(hold);
+    Ok(began.elapsed())
+}
+
+fn in_each(
+    databases: &mut [Database],
+    mut work: impl FnMut(&mut Database) -> SqlResult<()>,
+) -> SqlResult<()> {
+    databases.iter_mut().try_for_each(|database| {
+        work(database).map_err(|error| match database.is_named {
+            true => error.prefixed(&format!("database \"{}\"", database.name)),
+            false => error,
+        })
+    })
+}
+
+impl Database {
+    fn open(mut here: GroupConnection, nodes: &[Node], to: &str, is_named: bool) -> SqlResult<Database> {
+        let mut there = GroupConnection::connect(nodes, to)?;
+        let sql = "SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()";
+        let oid = here.value(sql, &[])?.parse().unwrap_or_default();
+        let sql = "SELECT pg_catalog.current_database()";
+        let (name, theirs) = (here.value(sql, &[])?, there.value(sql, &[])?);
+        if theirs != name {
+            let message = format!("cannot move clients to a database of another name, \"{theirs}\"");
+            return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+                .detail(format!("The routers' clients ask for \"{name}\"."))
+                .hint("Join the new group from a database of that name."));
+        }
+        Ok(Database {
+            oid,
+            name,
+            is_named,
+            here,
+            there,
+            sent: HashSet::new(),
+        })
+    }
+
+    /// Whether the other group has moved its clients to this one.
+    fn is_closed_there(&self) -> bool {
+        self.there.about.moved_to.as_deref() == Some(self.here.name())
+    }
+
+    /// With the gate closed, waits for the open transactions, and until the other group has all that they have written.
+    fn send_last_changes(&mut self, is_late: impl Fn() -> bool) -> SqlResult<()> {
+        let Database { here, there, .. } = self;
+        let mut open: Vec<String> = here.ask(&Request::Writers { among: None })?;
+        while !open.is_empty() {
+            if is_late() {
+                return Err(timed_out(&describe_writers(&open)?));
+            }
+            latch::pause(POLL_INTERVAL);
+            open = here.ask(&Request::Writers { among: Some(open) })?;
+        }
+        let lag = format!("group \"{}\" to apply the last changes", there.name());
+        there.catch_up_with(here, || if is_late() { Err(timed_out(&lag)) } else { Ok(()) })?;
+        there.refresh()?;
+        require_ready(&here.about, &there.about)?;
+        // While both groups take writes, the older one's cycling sequences are the current ones.
+        let unless_joined = (!self.is_closed_there()).then(|| self.there.name().to_owned());
+        let cycling = self.here.ask(&Request::CyclingSequences { unless_joined })?;
+        self.send_sequences(cycling)
+    }
+
+    /// Has the other group's sequences pass the local ones, except for the values that were sent before.
+    fn send_sequences(&mut self, cycling: Vec<SequencePosition>) -> SqlResult<()> {
+        let mut values: Vec<SequenceValue> = self.here.ask(&Request::Sequences)?;
+        values.retain(|used| self.sent.insert(used.clone()));
+        self.there.send(&Request::AdvanceSequences { values, cycling })
+    }
+
+    fn open_there(&mut self) -> SqlResult<()> {
+        let from = self.here.name().to_owned();
+        self.there.send(&Request::AcceptClients { from })
+    }
+}
+
+fn timed_out(waiting_for: &str) -> Report {
+    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, "could not move the clients in time")
         .detail(format!(
             "The call was waiting for {waiting_for}. The clients stay on this group."
         ))
-        .hint("Try again when there is less load and no long transaction. In SQL, ha.move_clients() takes a timeout.")),
-    }
-    };
-    let mut open: Vec<String> = here.ask(&Request::Writers { among: None })?;
-    while !open.is_empty() {
-        if closed_at.elapsed() >= timeout {
-            in_time(&describe_writers(&open)?)?;
-        }
-        latch::pause(POLL_INTERVAL);
-        open = here.ask(&Request::Writers { among: Some(open) })?;
-    }
-    let lag = format!("group \"{}\" to apply the last changes", there.name());
-    there.catch_up_with(&mut here, || in_time(&lag))?;
-    there.refresh()?;
-    require_ready(&here.about, &there.about)?;
-    let cycling = match has_served_clients(&here, &there)? {
-        true => sequence::cycling::positions()?,
-        false => Vec::new(),
-    };
-    send_sequences(&mut here, &mut there, &mut sent, cycling)?;
-    hand_over(&here, &mut there, destination)?;
-    drop(hold);
-
-    let (to, held) = (there.name(), began.elapsed().as_millis());
-    let message = format!("clients were moved to group \"{to}\" after a pause of {held} ms");
-    let details = json!({"group_name": to, "pause_ms": held as u64});
-    events::record("clients_moved", Severity::Info, &message, details);
-    Ok(true)
+        .hint("Try again when there is less load and no long transaction. In SQL, ha.move_clients() takes a timeout.")
 }
 
 /// Says where to find the transactions with these virtual ids.
@@ -151,40 +244,35 @@ fn describe_writers(open: &[String]) -> SqlResult<String> {
     })
 }
 
-fn has_moved_here(there: &GroupConnection, here: &GroupConnection) -> bool {
-    there.about.moved_to.as_deref() == Some(here.name())
-}
-
-/// Whether this group's cycling sequences are the current ones. While both groups take writes, the older one's are.
-fn has_served_clients(here: &GroupConnection, there: &GroupConnection) -> SqlResult<bool> {
+/// See [`Request::CyclingSequences`].
+pub(super) fn cycling_sequences(unless_joined: Option<String>) -> SqlResult<Vec<SequencePosition>> {
     let joined_it = "SELECT FROM ha.join_state WHERE $1 = ANY (groups)";
-    Ok(
-        has_moved_here(there, here)
-            || spi::read_one(joined_it, &[there.name().into()], |_| Ok(()))?.is_none(),
-    )
+    if let Some(group) = unless_joined
+        && spi::read_one(joined_it, &[group.as_str().into()], |_| Ok(()))?.is_some()
+    {
+        return Ok(Vec::new());
+    }
+    sequence::cycling::positions()
 }
 
 /// Closes this group for good, and opens the other. After a failure between the two, another call completes the move.
-fn hand_over(here: &GroupConnection, there: &mut GroupConnection, destination: Destination) -> SqlResult<()> {
-    let accept = Request::AcceptClients {
-        from: here.name().to_owned(),
-    };
-    let is_closed = has_moved_here(there, here);
+fn hand_over(databases: &mut [Database], destination: Destination) -> SqlResult<()> {
+    databases.sort_by_key(Database::is_closed_there);
+    let count = databases.partition_point(|database| !database.is_closed_there());
+    let (open, closed) = databases.split_at_mut(count);
     pg::injection::point!("move_caught_up");
     // A deposed primary does not know of its successor's commits.
     fence::require_open();
-    if !is_closed {
-        // The routers go there at once, and need the position of the move.
-        there.send(&accept)?;
-    }
+    // The routers go there at once, and need the position of the move.
+    in_each(open, Database::open_there)?;
     // If the hold ended first, writes would resume and the entry could still commit, without their sequence values.
     latch::uninterrupted(|| {
         clients::change(|clients| clients.add(destination))?;
-        if !is_closed {
+        if closed.is_empty() {
             return Ok(());
         }
         pg::injection::point!("move_recorded");
-        there.send(&accept).map_err(|error| {
+        in_each(closed, Database::open_there).map_err(|error| {
             error.hint("Both groups may refuse writes now. Repeat the move, in either direction.")
         })
     })
@@ -195,21 +283,15 @@ pub(super) fn moved_to() -> Option<String> {
     Some(clients::stored().moved_to(server::database_oid())?.to_owned())
 }
 
-/// The entry that leads this group's routers to the other group.
-fn destination(there: &mut GroupConnection) -> SqlResult<Destination> {
-    let database_oid = server::database_oid();
-    let database = server::database_name(database_oid).unwrap_or_default();
-    let theirs = there.peer.query("SELECT pg_catalog.current_database()", &[])?;
-    let theirs = theirs.value().unwrap_or_default();
-    if theirs != database {
-        let message = format!("cannot move clients to a database of another name, \"{theirs}\"");
-        return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
-            .detail(format!("The routers' clients ask for \"{database}\"."))
-            .hint("Join the new group from a database of that name."));
-    }
+/// The entry that leads this group's routers to the other group. They poll that in the first of the databases.
+fn destination(group: &str, databases: &[Database]) -> Destination {
     let mut dsns = BTreeMap::new();
-    for node in &there.response.nodes {
-        if node.group_name == there.name()
+    for node in databases
+        .iter()
+        .take(1)
+        .flat_map(|first| &first.there.response.nodes)
+    {
+        if node.group_name == group
             && node.has_data()
             && let Ok(mut conninfo) = Conninfo::parse(&node.dsn)
             && peer::set_keepalives(&mut conninfo).is_ok()
@@ -217,11 +299,15 @@ fn destination(there: &mut GroupConnection) -> SqlResult<Destination> {
             dsns.insert(node.node_id.cast_unsigned(), conninfo.to_conninfo());
         }
     }
-    Ok(Destination {
-        group: there.name().to_owned(),
-        databases: vec![(encoding::encode(&database).into_owned(), database_oid)],
+    let entry = |database: &Database| {
+        let name = server::database_name(database.oid).unwrap_or_default();
+        (encoding::encode(&name).into_owned(), database.oid)
+    };
+    Destination {
+        group: group.to_owned(),
+        databases: databases.iter().map(entry).collect(),
         dsns,
-    })
+    }
 }
 
 fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()> {
@@ -253,18 +339,6 @@ fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()>
         .detail("A router follows only one move.")
         .hint("Point that group's clients at this group's routers, and stop its servers or turn \"ha.router\" off there.")),
     }
-}
-
-/// Has the other group's sequences pass the local ones, except for the values that were `sent` before.
-fn send_sequences(
-    here: &mut GroupConnection,
-    there: &mut GroupConnection,
-    sent: &mut HashSet<SequenceValue>,
-    cycling: Vec<SequencePosition>,
-) -> SqlResult<()> {
-    let mut values: Vec<SequenceValue> = here.ask(&Request::Sequences)?;
-    values.retain(|used| sent.insert(used.clone()));
-    there.send(&Request::AdvanceSequences { values, cycling })
 }
 
 /// A sequence that is not interleaved would repeat the other group's ids. One that is would return lower ones.
@@ -347,8 +421,8 @@ fn concurrent_move() -> Report {
 struct Hold(Rc<Cell<Option<&'static Area>>>);
 
 impl Hold {
-    fn begin() -> SqlResult<Hold> {
-        let area = shmem::area().filter(|area| area.router.begin_handover(server::database_oid()));
+    fn begin(databases: &[u32]) -> SqlResult<Hold> {
+        let area = shmem::area().filter(|area| area.router.begin_handover(databases));
         let area = area.ok_or_else(concurrent_move)?;
         let hold = Hold(Rc::new(Some(area).into()));
         // A FATAL error runs no destructor.
@@ -372,6 +446,7 @@ impl Hold {
             }
             latch::pause(POLL_INTERVAL);
         }
+        shmem::databases::all().for_each(|database| database.note_catalog_change());
         shmem::catalog_changed();
         Ok(())
     }

@@ -87,6 +87,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
             json(move_clients::advance_sequences(values, cycling))
         }
         Request::AcceptClients { from } => json(move_clients::accept(from)),
+        Request::CyclingSequences { unless_joined } => json(move_clients::cycling_sequences(unless_joined)),
         Request::ResidencyRules => json(Ok(residency::rules())),
         Request::Partner { group, step } => json(private_rows::serve(group, step)),
         Request::HasJoinedThrough { group } => json(Ok(

@@ -123,6 +123,10 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
         })?;
     }
     say!("Group \"{group}\" has left the cluster. Its files are still there.");
+    let has_clients = "SELECT FROM ha.status_move WHERE moved_to = $1";
+    if session.connection.exists(has_clients, &[&group])? {
+        output::warn("it had this group's clients; to take them back, run \"pg_ha upgrade --abandon\"");
+    }
     if session.groups().len() == 2 && dormancy::is_supported(&session.connection)? {
         say!(
             "One group is left. To make its tables and sequences plain again, run there in each database: SELECT ha.cluster_dissolve()"

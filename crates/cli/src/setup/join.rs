@@ -207,7 +207,7 @@ fn show_comparison(connection: &Connection) -> Result<()> {
 }
 
 /// The name and the DSN of the connected node.
-fn own_node(connection: &Connection) -> Result<[String; 2]> {
+pub(crate) fn own_node(connection: &Connection) -> Result<[String; 2]> {
     let sql = "SELECT node_name, dsn FROM ha.node_catalog JOIN ha.node_info() USING (node_name)";
     let rows = connection.query(sql, &[])?;
     Ok(["node_name", "dsn"].map(|column| rows.iter().map(|row| row.text(column)).collect()))

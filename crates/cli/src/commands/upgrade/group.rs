@@ -8,10 +8,11 @@ use pg_ha_model::text::shell_word;
 use crate::cluster::connection::{Connection, Parameter};
 use crate::cluster::session::{POLL_INTERVAL, Session};
 use crate::terminal::error::{Cause, Error, Result};
-use crate::terminal::output::Progress;
+use crate::terminal::output::{self, Progress};
 
 /// How long a group may be without a primary, as during a failover.
-pub(super) const FAILOVER_TIME: Duration = Duration::from_secs(60);
+const FAILOVER_TIME: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Group {
     pub(super) name: String,
@@ -59,6 +60,12 @@ impl Group {
         self.moved_to.as_ref() == Some(&other.name)
     }
 
+    /// Whether a group that has joined is leaving the cluster, or has left it.
+    pub(super) fn is_parting(&self) -> Result<bool> {
+        self.primary
+            .exists("SELECT FROM ha.join_state WHERE state <> 'ready'", &[])
+    }
+
     /// The first column of each row.
     pub(super) fn list(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<String>> {
         let sql = format!("SELECT item::text FROM ({sql}) q (item)");
@@ -69,35 +76,69 @@ impl Group {
     }
 }
 
-fn wait_for_primary(session: &Session, group: &str) -> Result<Connection> {
+/// Asks each member once.
+pub(super) fn find_primary(session: &Session, group: &str) -> Result<Connection> {
     let sql = "SELECT FROM ha.status WHERE is_local AND role = 'primary' AND state = 'running'";
+    let mut failure = String::new();
+    for node in session
+        .nodes
+        .iter()
+        .filter(|node| node.group == group && !node.is_witness)
+    {
+        let connection = session.login.connect(node);
+        match connection.and_then(|connection| Ok((connection.exists(sql, &[])?, connection))) {
+            Ok((true, connection)) => return Ok(connection),
+            Ok(_) => {}
+            Err(error) if error.cause == Cause::PasswordNeeded => return Err(error),
+            Err(error) => failure = error.message,
+        }
+    }
+    Err(Error::new(format!("could not reach the primary of group \"{group}\""))
+        .detail(failure)
+        .hint(
+            "\"pg_ha status\" shows why. If the clients were moved there and it is gone for good, run \
+             \"pg_ha upgrade --abandon\". If they have left it, remove it with \"pg_ha part --group --force\", and run \
+             \"pg_ha upgrade --finish\".",
+        ))
+}
+
+fn wait_for_primary(session: &Session, group: &str) -> Result<Connection> {
     let (began, mut progress) = (Instant::now(), Progress::new("waiting for"));
     loop {
-        let mut failure = None;
-        for node in session
-            .nodes
-            .iter()
-            .filter(|node| node.group == group && !node.is_witness)
-        {
-            let connection = session.login.connect(node);
-            match connection.and_then(|connection| Ok((connection.exists(sql, &[])?, connection))) {
-                Ok((true, connection)) => return Ok(connection),
-                Ok(_) => {}
-                Err(error) if error.cause == Cause::PasswordNeeded => return Err(error),
-                Err(error) => failure = Some(error.message),
-            }
-        }
-        if began.elapsed() > FAILOVER_TIME {
-            return Err(Error::new(format!("could not reach the primary of group \"{group}\""))
-                .detail(failure.unwrap_or_default())
-                .hint(
-                    "\"pg_ha status\" shows why. If the clients were moved there and it is gone for good, run \
-                     SELECT ha.node_accept_writes() on the other group's primary. If they have left it, remove it with \
-                     \"pg_ha part --group --force\", and run \"pg_ha upgrade --finish\".",
-                ));
+        match find_primary(session, group) {
+            Err(error) if error.cause != Cause::PasswordNeeded && began.elapsed() <= FAILOVER_TIME => {}
+            result => return result,
         }
         progress.update(None, &format!("the primary of group \"{group}\""));
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Calls a function that can be repeated on a group's primary.
+pub(super) fn call(session: &Session, group: &Group, sql: &str, argument: &str) -> Result<()> {
+    retry(|| {
+        let primary = Group::open(session, &group.name)?.primary;
+        primary.cancelable(|primary| primary.execute(sql, &[&argument]))
+    })
+}
+
+/// Repeats `work` through a failover of either group.
+pub(super) fn retry(work: impl Fn() -> Result<()>) -> Result<()> {
+    let (mut failing_since, mut reported) = (None, String::new());
+    loop {
+        match work() {
+            Err(error)
+                if matches!(error.cause, Cause::ConnectionLost | Cause::Unavailable)
+                    && failing_since.get_or_insert_with(Instant::now).elapsed() < FAILOVER_TIME =>
+            {
+                if error.message != reported {
+                    output::warn(&format!("retrying after: {}", error.message));
+                    reported = error.message;
+                }
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            result => return result,
+        }
     }
 }
 

@@ -3,7 +3,9 @@
 //! The command keeps no journal. Each run finds the stage from the two groups, does what can be done from this host, and
 //! prints the next step.
 
+mod abandon;
 mod checks;
+mod databases;
 mod first_step;
 mod functions;
 mod group;
@@ -15,16 +17,13 @@ mod settings;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
 
-use self::group::{FAILOVER_TIME, Group};
+use self::group::{Group, call};
 use self::problem::{Check, Problem};
 use crate::cluster::dormancy;
 use crate::cluster::session::Session;
-use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
-
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct UpgradeOptions {
@@ -40,6 +39,9 @@ pub(crate) struct UpgradeOptions {
     /// Remove the old group from the cluster; there is no way back afterwards
     #[arg(long)]
     finish: bool,
+    /// Take the clients back from a new group that is gone for good, and remove it; this can lose its last changes
+    #[arg(long, conflicts_with_all = ["back", "finish", "to"])]
+    abandon: bool,
     /// Do not compare the rows and large objects before the move
     #[arg(long)]
     no_compare: bool,
@@ -100,8 +102,17 @@ pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     let named = options.to.as_deref().map(|name| session.node(name)).transpose()?;
     let named = named.map(|node| node.group.as_str());
     let here = Group::open(session, &session.group)?;
+    if options.abandon {
+        return abandon::run(session, &here, options);
+    }
     let has_parted = |group: &&String| !group::is_known(session, group);
     if let Some(new) = here.moved_to.as_ref().filter(has_parted) {
+        if !here.is_parting()? {
+            return Err(Error::new(format!(
+                "the clients were moved to group \"{new}\", which has left the cluster"
+            ))
+            .hint("To take them back, run \"pg_ha upgrade --abandon\"."));
+        }
         return report_finished(&here.name, new, options);
     }
     let Some(other) = group::find_other(session, &here, named)? else {
@@ -144,13 +155,20 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
             .iter()
             .all(|group| group::is_known(database, &group.name))
     };
-    let (further, unshared): (Vec<_>, Vec<_>) =
-        further_databases(session, from)?.into_iter().partition(is_shared);
-    if options.dry_run && from.has_moved_to(to) && to.has_moved_to(from) {
+    let (further, unshared): (Vec<_>, Vec<_>) = databases::further(session, from)?
+        .into_iter()
+        .partition(is_shared);
+    let all = databases::all(session, &further);
+    let unmoved = databases::unmoved(&all, from, to)?;
+    if options.dry_run && unmoved.is_empty() && databases::unmoved(&all, to, from)?.len() < all.len() {
         say!("A move was interrupted, and both groups refuse writes. Run the command without --dry-run.");
         return Ok(false);
     }
-    if !from.has_moved_to(to) {
+    match options.back {
+        true => databases::require_unparted(&databases::all(session, &databases::further(session, to)?), to)?,
+        false => databases::report_others(from, to)?,
+    }
+    if !unmoved.is_empty() {
         let mut problems = privileges::compare(from, to)?;
         problems.extend(options.unless_back(settings::compare(from, to)?));
         if !options.back {
@@ -175,21 +193,14 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
             to.label()
         );
         output::confirm(&consequence, options.yes)?;
-        take_private_rows(session, &further, [from, to], options)?;
+        take_private_rows(&unmoved, [from, to], options)?;
         output::step("- move the clients");
         if !options.back && problems.iter().all(|problem| problem.check != Check::Replication) {
-            further
-                .iter()
-                .chain([session])
-                .try_for_each(|database| close_new_group(database, from, to))?;
+            close_new_group(&unmoved, from, to)?;
         }
     }
     if !options.dry_run {
-        // If they are there already, this tells the routers of that group's present members.
-        // The first database goes last, so that its state tells how far the upgrade is.
-        for database in further.iter().chain([session]) {
-            call(database, from, "SELECT ha.move_clients($1)", &to.name)?;
-        }
+        databases::move_clients(&all, from, to)?;
     }
     report_moved(from, to, options);
     Ok(true)
@@ -197,12 +208,11 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
 
 /// Gives the new group what residency rules keep in the old one. From then on it flows both ways.
 fn take_private_rows(
-    first: &Session,
-    further: &[Session],
+    databases: &[&Session],
     [from, to]: [&Group; 2],
     options: &UpgradeOptions,
 ) -> Result<()> {
-    for database in further.iter().chain([first]).filter(|_| !options.back) {
+    for database in databases.iter().filter(|_| !options.back) {
         if dormancy::is_supported(&Group::open(database, &from.name)?.primary)? {
             call(database, from, "SELECT ha.share_private_rows($1)", &to.name)?;
         }
@@ -211,22 +221,20 @@ fn take_private_rows(
 }
 
 /// Both groups take writes after the join. This leaves only the old one, so that an interrupted move does too.
-fn close_new_group(session: &Session, old: &Group, new: &Group) -> Result<()> {
-    let is_open = |group: &Group| Group::open(session, &group.name).map(|group| group.moved_to.is_none());
+fn close_new_group(on_old: &[&Session], old: &Group, new: &Group) -> Result<()> {
     // Routers of a third group that lead there could not follow.
-    let is_host = new.moved_from.as_ref().is_some_and(|group| *group != old.name);
-    if !is_host && is_open(old)? && is_open(new)? {
-        call(session, new, "SELECT ha.move_clients($1)", &old.name)?;
+    if new.moved_from.as_ref().is_some_and(|group| *group != old.name) {
+        return Ok(());
     }
-    Ok(())
-}
-
-/// Sessions in the further databases of a group.
-fn further_databases(session: &Session, group: &Group) -> Result<Vec<Session>> {
-    match session.group == group.name {
-        true => session.in_further_databases(),
-        false => session.move_to_group(&group.name)?.in_further_databases(),
+    let mut open = Vec::new();
+    for database in on_old {
+        let is_open =
+            |group: &Group| Group::open(database, &group.name).map(|group| group.moved_to.is_none());
+        if is_open(old)? && is_open(new)? {
+            open.push(*database);
+        }
     }
+    databases::move_clients(&open, new, old)
 }
 
 /// Adds the problems of all databases.
@@ -307,14 +315,19 @@ fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) 
 }
 
 fn finish(session: &Session, old: &Group, new: &Group, options: &UpgradeOptions) -> Result<bool> {
-    if !old.has_moved_to(new) {
-        return Err(
-            Error::new(format!("group {} still serves its clients", old.label())).hint(format!(
+    let mut further = databases::further(session, new)?;
+    further.retain(|database| group::is_known(database, &old.name));
+    let all = databases::all(session, &further);
+    let unmoved = databases::unmoved(&all, old, new)?;
+    if !unmoved.is_empty() {
+        return Err(Error::new(format!("group {} still serves its clients", old.label()))
+            .detail(format!("This concerns these databases: {}.", databases::names(&unmoved)))
+            .hint(format!(
                 "Move them with \"pg_ha upgrade\" first. To give the upgrade up, run \"pg_ha part --group {}\".",
                 new.name
-            )),
-        );
+            )));
     }
+    databases::report_others(old, new)?;
     if options.dry_run {
         say!("would remove group {} from the cluster", old.label());
         return Ok(true);
@@ -324,18 +337,17 @@ fn finish(session: &Session, old: &Group, new: &Group, options: &UpgradeOptions)
         old.label()
     );
     output::confirm(&consequence, options.yes)?;
-    let mut further = further_databases(session, new)?;
-    further.retain(|database| group::is_known(database, &old.name));
     output::step(&format!("- part group \"{}\"", old.name));
-    for database in further.iter().chain([session]) {
-        // The last chance to tell its routers of members that were added since the move, unless an earlier run has begun.
-        let is_parting = "SELECT FROM ha.join_state WHERE state <> 'ready'";
-        if !Group::open(database, &old.name)?
-            .primary
-            .exists(is_parting, &[])?
-        {
-            call(database, old, "SELECT ha.move_clients($1)", &new.name)?;
+    // The last chance to tell its routers of members that were added since the move, unless an earlier run has begun.
+    let mut whole = Vec::new();
+    for database in &all {
+        if !Group::open(database, &old.name)?.is_parting()? {
+            whole.push(*database);
         }
+    }
+    databases::move_clients(&whole, old, new)?;
+    // The first database goes last, so that the command can be repeated.
+    for database in all.iter().rev() {
         call(database, new, "SELECT ha.node_part($1)", &old.name)?;
     }
     restore_dormancy(session, new)?;
@@ -364,27 +376,6 @@ fn restore_dormancy(session: &Session, new: &Group) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Calls a function that can be repeated on a group's primary, and repeats it through a failover of either group.
-fn call(session: &Session, group: &Group, sql: &str, argument: &str) -> Result<()> {
-    let (mut failing_since, mut reported) = (None, String::new());
-    loop {
-        let primary = Group::open(session, &group.name).map(|group| group.primary);
-        match primary.and_then(|primary| primary.cancelable(|primary| primary.execute(sql, &[&argument]))) {
-            Err(error)
-                if matches!(error.cause, Cause::ConnectionLost | Cause::Unavailable)
-                    && failing_since.get_or_insert_with(Instant::now).elapsed() < FAILOVER_TIME =>
-            {
-                if error.message != reported {
-                    output::warn(&format!("retrying after: {}", error.message));
-                    reported = error.message;
-                }
-                std::thread::sleep(RETRY_INTERVAL);
-            }
-            result => return result,
-        }
-    }
 }
 
 fn report_moved(from: &Group, to: &Group, options: &UpgradeOptions) {
