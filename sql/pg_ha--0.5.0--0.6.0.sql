@@ -156,6 +156,22 @@ COMMENT ON FUNCTION ha.move_databases(name, text[], interval) IS
     'internal: ha.move_clients() for this database and further ones of the server, in one step';
 REVOKE ALL ON FUNCTION ha.move_databases(name, text[], interval) FROM PUBLIC;
 
+-- Rehearsal of a join ------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.rehearse_copy(relation text, lines text, is_automatic boolean) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'rehearse_copy_wrapper';
+COMMENT ON FUNCTION ha.rehearse_copy(text, text, boolean) IS
+    'internal: copies rows into a table as a join does, and rolls that back';
+REVOKE ALL ON FUNCTION ha.rehearse_copy(text, text, boolean) FROM PUBLIC;
+
+CREATE FUNCTION ha.rehearse_analyze(relation text) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'rehearse_analyze_wrapper';
+COMMENT ON FUNCTION ha.rehearse_analyze(text) IS
+    'internal: refreshes and analyzes a relation as a join does, and rolls that back';
+REVOKE ALL ON FUNCTION ha.rehearse_analyze(text) FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -8,7 +8,7 @@ use pgrx::pg_extern;
 use super::arguments::{duration, new_node_name, nonempty, optional, region_name, required, text};
 use crate::group::sharded;
 use crate::logical::join::start::{self, NewJoin};
-use crate::logical::join::{move_clients, part, serve, wait};
+use crate::logical::join::{move_clients, part, rehearsal, serve, wait};
 use crate::logical::tablesync::schema_restore;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
@@ -54,6 +54,20 @@ fn restore_statement(statement: Option<Text>, owner: Option<Text>) {
         text: text("statement", statement),
         ..Part::default()
     }]));
+}
+
+#[pg_extern(sql = false)]
+fn rehearse_copy(relation: Option<Text>, lines: Option<Text>, is_automatic: Option<bool>) {
+    or_raise(rehearsal::copy(
+        &text("relation", relation),
+        &text("lines", lines),
+        required("is_automatic", is_automatic),
+    ));
+}
+
+#[pg_extern(sql = false)]
+fn rehearse_analyze(relation: Option<Text>) {
+    or_raise(rehearsal::analyze(&text("relation", relation)));
 }
 
 #[pg_extern(sql = false)]

@@ -366,11 +366,15 @@ fn caught(error: pg_sys::panic::CaughtError) -> Caught {
     {
         message.insert_str(0, pg_ha_model::redaction::RAISED);
     }
+    let [detail, hint] = match super::scope::user_path::omission::take_advice(report.sql_error_code()) {
+        Some(advice) => advice.map(Some),
+        None => [report.detail(), report.hint()].map(|text| text.map(super::message_encoding::original)),
+    };
     Caught {
         sqlstate: report.sql_error_code(),
         message,
-        detail: report.detail().map(super::message_encoding::original),
-        hint: report.hint().map(super::message_encoding::original),
+        detail,
+        hint,
     }
 }
 

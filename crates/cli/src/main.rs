@@ -55,7 +55,7 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Init(options) => init::run(options)?,
         Command::Standby(options) => standby::run(options)?,
         Command::Witness(options) => witness::run(options)?,
-        Command::Join(options) => join::run(options)?,
+        Command::Join(options) => join::run(options, upgrade::rehearse_join)?,
         Command::Restore(options) => restore::run(options)?,
         Command::Run(options) => return run::run(options),
         Command::Router(options) => router::run(options)?,

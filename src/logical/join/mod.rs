@@ -12,6 +12,7 @@ pub(crate) mod member;
 pub(crate) mod move_clients;
 pub(crate) mod part;
 pub(crate) mod private_rows;
+pub(crate) mod rehearsal;
 mod retire;
 pub(crate) mod serve;
 pub(crate) mod start;

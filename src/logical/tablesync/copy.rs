@@ -32,13 +32,23 @@ impl Format {
     }
 }
 
+/// Bytes that are valid until the next chunk is requested.
+type Chunk = (*const u8, usize);
+
 /// The data source of this process's COPY. Only one runs at a time.
 struct Source<'a> {
-    connection: &'a mut Connection,
+    next: &'a mut dyn FnMut() -> Option<Chunk>,
     /// The unread part of the last chunk.
-    rest: (*const u8, usize),
-    /// Called with the size of each chunk: a row, or the trailer of a binary copy.
-    on_chunk: &'a mut dyn FnMut(usize),
+    rest: Chunk,
+}
+
+/// The next chunk of the connection's started COPY: a row, or the trailer of a binary copy. `on_chunk` gets its size.
+fn receive(connection: &mut Connection, on_chunk: &mut dyn FnMut(usize)) -> Option<Chunk> {
+    let chunk = connection
+        .next_copy_chunk()
+        .unwrap_or_else(|error| raise(&error))?;
+    on_chunk(chunk.1);
+    Some(chunk)
 }
 
 thread_local! {
@@ -135,9 +145,24 @@ pub(crate) fn into_columns(
     connection: &mut Connection,
     on_chunk: &mut dyn FnMut(usize),
 ) -> u64 {
+    load(table, columns, format, &mut || receive(connection, on_chunk))
+}
+
+/// Like [`into_columns`], for rows in the text format and the database's encoding.
+pub(super) fn text_into_columns(table: pg_sys::Oid, columns: &[usize], rows: &[u8]) -> u64 {
+    let mut chunk = Some((rows.as_ptr(), rows.len()));
+    load(table, columns, Format::Text, &mut || chunk.take())
+}
+
+fn load(
+    table: pg_sys::Oid,
+    columns: &[usize],
+    format: Format,
+    next: &mut dyn FnMut() -> Option<Chunk>,
+) -> u64 {
     // SAFETY: in a transaction; the lists and nodes live in its memory. The relation is closed with its lock kept until
     // the end of the transaction, after the copy that uses it.
-    with_source(connection, on_chunk, || unsafe {
+    with_source(next, || unsafe {
         let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         // The server refuses to defer a trigger in a restricted operation, and must not fire one outside the scope.
@@ -175,9 +200,10 @@ pub(super) fn into_batches(
     /// As much as COPY FROM buffers for one multi-insert.
     const BATCH_BYTES: usize = 64 * 1024;
     let mut batch = TupleBatch::default();
+    let mut next = || receive(connection, on_chunk);
     // SAFETY: in a transaction. Everything is allocated in the executor state's memory, and each row in its per-tuple
     // memory, from which the batch copies it. Input functions return no external values.
-    with_source(connection, on_chunk, || unsafe {
+    with_source(&mut next, || unsafe {
         let relation = pg_sys::table_open(table, pg_sys::RowExclusiveLock as i32);
         let descriptor = (*relation).rd_att;
         let estate = compat::executor_state(relation);
@@ -218,16 +244,11 @@ pub(super) fn into_batches(
     }
 }
 
-/// Runs `work` with the connection as the source that [`read`] uses.
-fn with_source<R>(
-    connection: &mut Connection,
-    on_chunk: &mut dyn FnMut(usize),
-    work: impl FnOnce() -> R,
-) -> R {
+/// Runs `work` with the source that [`read`] uses.
+fn with_source<R>(next: &mut dyn FnMut() -> Option<Chunk>, work: impl FnOnce() -> R) -> R {
     let mut source = Source {
-        connection,
+        next,
         rest: (core::ptr::null(), 0),
-        on_chunk,
     };
     // On an error the pointer stays behind, but the callback that would use it runs within this function only.
     SOURCE.set((&raw mut source).cast());
@@ -308,14 +329,8 @@ unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, min_bytes: i32,
     let mut filled = 0;
     while filled < min_bytes {
         if source.rest.1 == 0 {
-            match source.connection.next_copy_chunk() {
-                Ok(Some(piece)) => {
-                    (source.on_chunk)(piece.1);
-                    source.rest = piece;
-                }
-                Ok(None) => break,
-                Err(error) => raise(&error),
-            }
+            let Some(chunk) = (source.next)() else { break };
+            source.rest = chunk;
         }
         let take = source.rest.1.min(max_bytes - filled);
         // SAFETY: the buffer holds `max_bytes` bytes; the chunk is valid until the next one is requested.

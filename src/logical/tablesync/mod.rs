@@ -8,6 +8,7 @@ mod deferred_indexes;
 mod describe;
 mod provider;
 pub(crate) mod ranges;
+pub(crate) mod sample;
 pub(crate) mod schema_dump;
 pub(crate) mod schema_restore;
 mod shared_part;

@@ -184,7 +184,7 @@ impl Call {
             _ => {}
         }
         // The path is that of the user, so it comes second.
-        user_path::begin_call();
+        user_path::begin_call(function);
         let inner = State::current();
         let is_outermost = inner.mode == Mode::User && inner.is_in_call && !state.is_in_call;
         call.is_limited = is_outermost && inner.limits_calls;

@@ -11,6 +11,8 @@
 //! The function manager's hook marks these calls. Tables without such functions pay nothing, and pg_ha's own statements
 //! never see the path. A function with its own `SET search_path` keeps that.
 
+pub(crate) mod omission;
+
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -21,6 +23,7 @@ use std::time::{Duration, Instant};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
+use self::omission::Omission;
 use crate::pg::error::Report;
 use crate::pg::function::Function;
 use crate::pg::search_path::{self, Path};
@@ -42,6 +45,9 @@ struct UserPath {
     open: Rc<[Oid]>,
     /// The schemas that were left out, for the log.
     unsafe_schemas: Rc<str>,
+    omission: Option<Rc<Omission>>,
+    /// For a call in progress: its function.
+    function: Oid,
     generation: u64,
     looked_up: Instant,
 }
@@ -99,9 +105,12 @@ pub(super) fn forget_opaque_calls() {
 }
 
 /// A function is about to run.
-pub(super) fn begin_call() {
+pub(super) fn begin_call(function: Oid) {
     let path = (ENABLED.get() && search_path::is_pinned()).then(current_users_path);
-    let call = path.map(|path| (path.value.open(), path));
+    if let Some(omission) = path.as_ref().and_then(|path| path.omission.as_ref()) {
+        omission.note_call(function);
+    }
+    let call = path.map(|path| (path.value.open(), UserPath { function, ..path }));
     CALLS.with_borrow_mut(|calls| calls.push(call));
     note_open_schemas();
 }
@@ -110,8 +119,11 @@ pub(super) fn begin_call() {
 pub(super) fn end_call(has_failed: bool) {
     let call = CALLS.with_borrow_mut(Vec::pop).flatten();
     note_open_schemas();
-    if let Some((level, _)) = call.filter(|_| !has_failed) {
+    let Some((level, path)) = call else { return };
+    if !has_failed {
         level.close_if_open(true);
+    } else if let Some(omission) = path.omission {
+        omission.note_failure(path.function);
     }
 }
 
@@ -173,11 +185,11 @@ fn current_users_path() -> UserPath {
         return known.clone();
     }
     let generation = inval::generation();
-    let (safe, left_out): (Vec<_>, Vec<_>) = bgworker::with_latest_snapshot(|| schemas_of(user))
-        .into_iter()
-        .partition(|schema| schema.is_safe);
+    let schemas = bgworker::with_latest_snapshot(|| schemas_of(user));
     let list =
         |schemas: &[Schema]| Vec::from_iter(schemas.iter().map(|schema| schema.quoted.as_str())).join(", ");
+    let whole = list(&schemas);
+    let (safe, left_out): (Vec<_>, Vec<_>) = schemas.into_iter().partition(|schema| schema.is_safe);
     let unsafe_schemas = list(&left_out);
     if !unsafe_schemas.is_empty() && known.is_none_or(|known| *known.unsafe_schemas != unsafe_schemas) {
         pgrx::log!(
@@ -194,6 +206,9 @@ fn current_users_path() -> UserPath {
     let path = UserPath {
         user,
         value: Path::of(&list(&safe)).into(),
+        omission: (!left_out.is_empty())
+            .then(|| Omission::new(session::role_name(user), unsafe_schemas.clone(), whole)),
+        function: pg_sys::InvalidOid,
         unsafe_schemas: unsafe_schemas.into(),
         generation,
         open,

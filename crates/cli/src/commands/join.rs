@@ -4,16 +4,22 @@ use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
+use crate::cluster::session::Session;
 use crate::cluster::{dormancy, roles, shard, superuser};
+use crate::host::programs::Programs;
 use crate::setup::destination::Destination;
 use crate::setup::local::Local;
-use crate::setup::options::MemberOptions;
+use crate::setup::options::{MemberOptions, ServerOptions};
 use crate::setup::source::{self, Source};
 use crate::setup::{failover_only, join, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
-pub(crate) fn run(options: &MemberOptions) -> Result<()> {
+/// `rehearse` tries the join on a scratch server, for a dry run.
+pub(crate) fn run(
+    options: &MemberOptions,
+    rehearse: fn(&Session, &Programs, &ServerOptions) -> Result<()>,
+) -> Result<()> {
     let common = &options.server;
     let destination = Destination::inspect(common)?;
     if destination.is_member {
@@ -52,6 +58,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     let (local, _) = join::create_server(options, destination, &source, inherited)?;
     if common.dry_run {
         foresee_refusals(&source, &local)?;
+        rehearse(&source.session, &local.programs, common)?;
     }
     let source = failover_only::end(options, source)?;
     common.step(

@@ -31,6 +31,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("src/pg/scope/user_path.rs", "'search_path"),
     ("src/pg/scope/user_path.rs", "from the search_path of"),
     ("src/pg/scope/user_path.rs", "could not determine"),
+    ("src/pg/scope/user_path/omission.rs", "in its search_path"),
+    ("src/pg/scope/user_path/omission.rs", "ALTER FUNCTION"),
     ("src/logical/catalog/ddl_log.rs", "const SCHEMAS"),
     ("crates/failover/src/profile.rs", ""),
     ("crates/join/src/roles.rs", ""),

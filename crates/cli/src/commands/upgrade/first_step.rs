@@ -36,10 +36,13 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
         );
     }
     let (mut problems, mut extensions) = (Vec::new(), BTreeSet::new());
-    let rehearsal = programs
+    let mut rehearsal = programs
         .as_ref()
         .map(|programs| Rehearsal::begin(old, programs, &mut problems))
         .transpose()?;
+    if let Some(rehearsal) = &mut rehearsal {
+        rehearsal.trials.of_join = true;
+    }
     let mut examine = |session: &Session, old: &Group| -> Result<Vec<Problem>> {
         extensions.extend(old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[])?);
         let mut found = checks::report_left_behind(old)?;
@@ -129,19 +132,23 @@ fn lost_column_orders(old: &Group) -> Result<Option<Problem>> {
     ))
 }
 
-/// A table is compared as its owner, and so is it searched for a sequence's highest value.
-fn locked_out_owners(old: &Group) -> Result<Option<Problem>> {
+/// A table is filled and compared as its owner, and so is it searched for a sequence's highest value.
+pub(super) fn locked_out_owners(old: &Group) -> Result<Option<Problem>> {
     let sql = "WITH tables AS (SELECT * FROM pg_class WHERE oid IN (SELECT relation FROM ha.tables WHERE replicated)) \
                SELECT format('GRANT USAGE ON SCHEMA %s TO %s', relnamespace::regnamespace, relowner::regrole) \
                  FROM tables WHERE NOT has_schema_privilege(relowner, relnamespace, 'USAGE') \
+               UNION SELECT format('GRANT EXECUTE ON FUNCTION %s TO %s', refobjid::regprocedure, relowner::regrole) \
+                 FROM tables JOIN pg_index ON indrelid = oid \
+                 JOIN pg_depend ON (classid, objid, refclassid) = ('pg_class'::regclass, indexrelid, 'pg_proc'::regclass) \
+                WHERE NOT has_function_privilege(relowner, refobjid, 'EXECUTE') \
                UNION SELECT format('GRANT SELECT ON %s TO %s', oid::regclass, relowner::regrole) \
                  FROM tables JOIN pg_depend ON (refclassid, refobjid) = ('pg_class'::regclass, oid) AND classid = refclassid \
                  JOIN pg_sequence ON seqrelid = objid \
                 WHERE NOT has_column_privilege(relowner, oid, refobjsubid::smallint, 'SELECT') ORDER BY 1";
     Ok(Check::Join.problem_with(
-        "Tables are read as their owners, who lack these privileges",
+        "Tables are copied and read as their owners, who lack these privileges",
         &old.list(sql, &[])?,
-        "Run these statements. You can revoke the privileges when the upgrade is finished.",
+        "Run these statements. You can revoke the privileges when only one group is left.",
     ))
 }
 

@@ -9,6 +9,7 @@ mod databases;
 mod first_step;
 mod functions;
 mod group;
+mod join_trial;
 mod privileges;
 mod problem;
 mod rehearsal;
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
 
 use self::group::{Group, call};
+pub(crate) use self::join_trial::rehearse_join;
 use self::problem::{Check, Problem};
 use crate::cluster::dormancy;
 use crate::cluster::session::Session;

@@ -22,7 +22,17 @@ use crate::terminal::output;
 
 const LIBRARIES: &str = "shared_preload_libraries";
 
+/// What the rehearsal tries beside the settings, the roles and the schema.
+#[derive(Clone, Copy)]
+pub(super) struct Trials {
+    /// What sessions will do on the new version.
+    pub(super) of_sessions: bool,
+    /// The join's own work with a few rows, under its rights and its `search_path`.
+    pub(super) of_join: bool,
+}
+
 pub(super) struct Rehearsal {
+    pub(super) trials: Trials,
     scratch: Scratch,
     pub(super) major: u32,
 }
@@ -30,6 +40,16 @@ pub(super) struct Rehearsal {
 impl Rehearsal {
     /// Starts the scratch server, and adds the problems of the settings.
     pub(super) fn begin(old: &Group, programs: &Programs, problems: &mut Vec<Problem>) -> Result<Rehearsal> {
+        Rehearsal::begin_with(old, programs, &[], problems)
+    }
+
+    /// Like [`Rehearsal::begin`], for a server that has these settings of its own.
+    pub(super) fn begin_with(
+        old: &Group,
+        programs: &Programs,
+        chosen: &[(String, String)],
+        problems: &mut Vec<Problem>,
+    ) -> Result<Rehearsal> {
         machine::refuse_root()?;
         if programs.major < old.major {
             return Err(Error::new(format!(
@@ -47,17 +67,31 @@ impl Rehearsal {
         let rehearsal = Rehearsal {
             scratch: Scratch::create(programs, superuser.unwrap_or_default())?,
             major: programs.major,
+            trials: Trials {
+                of_sessions: true,
+                of_join: false,
+            },
         };
-        rehearsal.scratch.start(rehearsal.try_settings(old, problems)?)?;
+        rehearsal
+            .scratch
+            .start(rehearsal.try_settings(old, chosen, problems)?)?;
         Ok(rehearsal)
     }
 
     /// Tries each setting that a join would copy. Returns those that the scratch server needs, and that reach nothing
     /// outside it.
-    fn try_settings(&self, old: &Group, problems: &mut Vec<Problem>) -> Result<Settings> {
+    fn try_settings(
+        &self,
+        old: &Group,
+        chosen: &[(String, String)],
+        problems: &mut Vec<Problem>,
+    ) -> Result<Settings> {
         let mut all = source::settings_of_new_group(&old.primary)?;
         let unknown = settings::unknown_to(&self.scratch.server.programs);
         all.retain(|name| !unknown.contains(&name));
+        for (name, value) in chosen {
+            all.set(name, value);
+        }
         let of_sessions = old.list("SELECT lower(name) FROM pg_settings WHERE context = 'user'", &[])?;
         let (mut kept, mut libraries) = (Settings::default(), String::new());
         for name in all.names() {
@@ -79,7 +113,11 @@ impl Rehearsal {
                     }
                 }
             } else if let Some(reason) = self.scratch.objection(name, value) {
-                problems.push(self.problem(&format!("Setting {name}"), &reason, &removal(old, name)?));
+                let advice = match chosen.iter().any(|(given, _)| given == name) {
+                    true => "Check the value of --set.".to_owned(),
+                    false => removal(old, name)?,
+                };
+                problems.push(self.problem(&format!("Setting {name}"), &reason, &advice));
             } else if of_sessions.iter().any(|known| known == name) && !name.ends_with("_timeout")
                 || name.contains('.')
                 || name == settings::LOCKS
@@ -111,15 +149,24 @@ impl Rehearsal {
             .context(|| "could not read the server's answer".to_owned())?;
         let new = scratch.connect(&name, &scratch.superuser)?;
         new.execute("CREATE EXTENSION pg_ha", &[])?;
-        let mut problems = functions::compare(old, &new, self.major)?;
+        let mut problems = Vec::new();
+        if self.trials.of_sessions {
+            problems.extend(functions::compare(old, &new, self.major)?);
+        }
         problems.extend(self.load_roles(&new, inventory.access.clone())?);
         problems.extend(self.load_schema(old, &new)?);
-        problems.extend(nullable_children(old)?);
+        match nullable_children(old)? {
+            // The join itself fails only if there is a NULL.
+            Some(problem) if !self.trials.of_sessions => problem.print("--"),
+            found => problems.extend(found),
+        }
         new.execute(
             &format!("GRANT CONNECT ON DATABASE {} TO PUBLIC", quote_identifier(&name)),
             &[],
         )?;
-        problems.extend(self.evaluate(old, &new, &inventory)?);
+        if self.trials.of_sessions || self.trials.of_join {
+            problems.extend(self.evaluate(old, &new, &inventory)?);
+        }
         Ok(problems)
     }
 

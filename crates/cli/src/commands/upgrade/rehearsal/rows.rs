@@ -2,6 +2,8 @@
 //!
 //! This runs users' functions. Each statement therefore has a session of its object's owner. A superuser's statement goes
 //! through the extension, which runs other roles' expressions as those roles.
+//!
+//! A join runs the same functions with fewer rights and a shorter `search_path`. So the extension also tries its own steps.
 
 use pg_ha_join::request::Inventory;
 use pg_ha_model::sql::quote_identifier;
@@ -12,6 +14,7 @@ use super::super::problem::Problem;
 use super::{Rehearsal, failure, search_path_advice};
 use crate::cluster::connection::{Connection, Row};
 use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 
 const SAMPLE_ROWS: usize = 10;
 /// A larger row is left out.
@@ -50,42 +53,128 @@ impl Rehearsal {
             include_str!("trials.sql"),
             &[&copied.to_string(), &filtered.to_string()],
         )?;
-        let (mut problems, mut reader, mut session) = (Vec::new(), None, None::<Connection>);
+        let is_automatic = old
+            .primary
+            .exists("SELECT WHERE ha.schema_mode() <> 'manual'", &[])?;
+        let joiner = self.open_joiner(new)?;
+        let (mut problems, mut reader, mut session) = (Vec::new(), None, None);
         for trial in trials.iter() {
-            let is_insert = trial.get("statement").is_none();
-            let statement = match trial.get("statement") {
-                Some(statement) => Some(statement.to_owned()),
-                None => insert(&old.primary, &mut reader, trial)?,
+            let lines = match trial.get("statement") {
+                Some(_) => Vec::new(),
+                None => sample(&old.primary, &mut reader, trial)?,
             };
-            let Some(statement) = statement else { continue };
-            let name = trial.text("owner");
-            let owner = match session.take().filter(|session| session.user() == name) {
-                Some(session) => session,
-                None => self.log_in(new, name)?,
-            };
-            let outcome = match trial.text("is_superuser") {
-                // A deferred trigger would fire outside the extension's function.
-                "t" => owner.execute(
-                    "SELECT ha.restore_statement('SET CONSTRAINTS ALL IMMEDIATE; ' || $1 || ';', NULL)",
-                    &[&statement],
-                ),
-                _ => owner.execute(&statement, &[]),
-            };
-            if let Some(error) = failure(outcome)?.filter(|error| counts(error, is_insert)) {
-                let advice =
-                    search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
-                let advice = advice
-                    .as_deref()
-                    .unwrap_or("Change it so that it works on both versions, or drop it.");
-                problems.push(self.problem(
-                    &format!("{} {}", trial.text("kind"), trial.text("name")),
-                    &error.message,
-                    advice,
-                ));
+            if trial.get("statement").is_none() && lines.is_empty() {
+                continue;
             }
-            session = Some(owner);
+            let of_join = match &joiner {
+                Some(joiner) => self.try_as_join(joiner, trial, &lines, is_automatic)?,
+                None => None,
+            };
+            let of_session = match self.trials.of_sessions {
+                true => self.try_as_owner(new, &mut session, trial, &lines)?,
+                false => None,
+            };
+            problems.extend(of_session.or(of_join));
         }
         Ok(problems)
+    }
+
+    /// A session for nothing but the join's steps. Another would have cached expressions with their functions inlined.
+    fn open_joiner(&self, new: &Connection) -> Result<Option<Connection>> {
+        if !self.trials.of_join {
+            return Ok(None);
+        }
+        if !new.exists("SELECT WHERE to_regproc('ha.rehearse_copy') IS NOT NULL", &[])? {
+            output::warn(
+                "the copy of rows was not tried as a join makes it: the new server's pg_ha is older than 0.6.0",
+            );
+            return Ok(None);
+        }
+        let session = self.scratch.connect(&new.database(), &self.scratch.superuser)?;
+        session.execute("SET statement_timeout = '2s'", &[])?;
+        Ok(Some(session))
+    }
+
+    fn try_as_join(
+        &self,
+        joiner: &Connection,
+        trial: Row<'_>,
+        lines: &[String],
+        is_automatic: bool,
+    ) -> Result<Option<Problem>> {
+        let name = trial.text("name");
+        let (step, outcome) = match trial.text("kind") {
+            _ if !lines.is_empty() => {
+                let (lines, is_automatic) = (lines.concat(), is_automatic.to_string());
+                let sql = "SELECT ha.rehearse_copy($1, $2, $3)";
+                (
+                    "copy of table",
+                    joiner.execute(sql, &[&name, &lines, &is_automatic]),
+                )
+            }
+            // A join goes on after these, but the clients cannot move. They need the rows that the sessions have inserted.
+            "Materialized view" | "ANALYZE" if self.trials.of_sessions => (
+                "refresh or analysis of",
+                joiner.execute("SELECT ha.rehearse_analyze($1)", &[&name]),
+            ),
+            _ => return Ok(None),
+        };
+        // Other errors may come from the rows that are missing here.
+        let is_certain = |error: &Error| {
+            counts(error, !lines.is_empty())
+                || error.sqlstate().starts_with("42") && !error.message.contains("user mapping")
+        };
+        let Some(error) = failure(outcome)?.filter(is_certain) else {
+            return Ok(None);
+        };
+        let advice = match (error.hint.as_deref(), error.sqlstate()) {
+            (Some(hint), _) => format!("{} {hint}", error.detail.as_deref().unwrap_or_default()),
+            (None, "42501") => format!(
+                "A join runs a table's code as its owner, {}, or as the ordinary role that the code belongs to. Grant that \
+                 role the privilege, or make the function SECURITY DEFINER.",
+                trial.text("owner")
+            ),
+            (None, _) => "Change it so that it works in a new session of its owner, or drop it.".to_owned(),
+        };
+        let what = format!("The join's {step} {name}");
+        Ok(Some(self.problem(&what, &error.message, advice.trim_start())))
+    }
+
+    /// `kept` is the session of the last trial.
+    fn try_as_owner(
+        &self,
+        new: &Connection,
+        kept: &mut Option<Connection>,
+        trial: Row<'_>,
+        lines: &[String],
+    ) -> Result<Option<Problem>> {
+        let statement = trial
+            .get("statement")
+            .map_or_else(|| insert(trial, lines), str::to_owned);
+        let name = trial.text("owner");
+        let owner = match kept.take().filter(|session| session.user() == name) {
+            Some(session) => session,
+            None => self.log_in(new, name)?,
+        };
+        let outcome = match trial.text("is_superuser") {
+            // A deferred trigger would fire outside the extension's function.
+            "t" => owner.execute(
+                "SELECT ha.restore_statement('SET CONSTRAINTS ALL IMMEDIATE; ' || $1 || ';', NULL)",
+                &[&statement],
+            ),
+            _ => owner.execute(&statement, &[]),
+        };
+        *kept = Some(owner);
+        let error = failure(outcome)?.filter(|error| counts(error, !lines.is_empty()));
+        Ok(error.map(|error| {
+            let advice =
+                search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
+            let advice = advice
+                .as_deref()
+                .unwrap_or("Change it so that it works on both versions, or drop it.");
+            let what = format!("{} {}", trial.text("kind"), trial.text("name"));
+            self.problem(&what, &error.message, advice)
+        }))
     }
 
     fn log_in(&self, new: &Connection, role: &str) -> Result<Connection> {
@@ -116,14 +205,21 @@ fn counts(error: &Error, is_insert: bool) -> bool {
     }
 }
 
-/// The statement that inserts a table's first rows, if it has any. `reader` keeps a further connection to `old`.
-fn insert(old: &Connection, reader: &mut Option<Connection>, table: Row<'_>) -> Result<Option<String>> {
+/// A table's first rows, as COPY writes them. `reader` keeps a further connection to `old`.
+fn sample(old: &Connection, reader: &mut Option<Connection>, table: Row<'_>) -> Result<Vec<String>> {
     let (name, columns) = (table.text("name"), table.text("columns"));
     let connection = reader.take().map_or_else(|| old.again_with(&[]), Ok)?;
     // Not a query, whose planning could run functions of the table's owner as the superuser.
-    let (lines, connection) =
+    let (mut lines, connection) =
         connection.copy_head(&format!("COPY {name} ({columns}) TO STDOUT"), SAMPLE_ROWS)?;
     *reader = connection;
+    lines.retain(|line| line.len() <= MAX_ROW_BYTES);
+    Ok(lines)
+}
+
+/// The statement that inserts these rows.
+fn insert(table: Row<'_>, lines: &[String]) -> String {
+    let (name, columns) = (table.text("name"), table.text("columns"));
     // COPY has escaped each backslash.
     let literal = |field: &str| match field {
         "\\N" => "NULL".to_owned(),
@@ -133,12 +229,6 @@ fn insert(old: &Connection, reader: &mut Option<Connection>, table: Row<'_>) -> 
         let values: Vec<String> = line.trim_end_matches('\n').split('\t').map(literal).collect();
         format!("({})", values.join(", "))
     };
-    let lists = lines
-        .iter()
-        .filter(|line| line.len() <= MAX_ROW_BYTES)
-        .map(list)
-        .collect::<Vec<_>>()
-        .join(", ");
-    Ok((!lists.is_empty())
-        .then(|| format!("INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE VALUES {lists}")))
+    let lists = Vec::from_iter(lines.iter().map(list)).join(", ");
+    format!("INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE VALUES {lists}")
 }

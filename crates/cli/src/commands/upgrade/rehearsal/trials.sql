@@ -13,7 +13,7 @@ WITH relations AS (
       FROM (SELECT to_regclass(jsonb_array_elements_text($2::jsonb))) q (root) LEFT JOIN pg_partition_tree(root) ON true
      WHERE root IS NOT NULL)
 SELECT 1 AS phase, r.oid, name, owner, is_superuser, 'A row of table' AS kind, NULL AS statement, false AS is_maintenance,
-       string_agg(quote_ident(attname), ', ') AS columns
+       string_agg(quote_ident(attname), ', ' ORDER BY attnum) AS columns
   FROM relations r JOIN pg_attribute ON attrelid = r.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
  WHERE relkind = 'r' AND is_copied AND r.oid NOT IN (TABLE filtered) GROUP BY r.oid, name, owner, is_superuser
 UNION ALL
