@@ -1,5 +1,8 @@
 //! Failure story: a guide works where all servers share a host and have one database, and fails anywhere else.
 
+mod restore;
+mod upgrade;
+
 use anyhow::Result;
 use testkit::account::POSTGRES;
 
@@ -8,14 +11,43 @@ use super::hosts::Hosts;
 use super::machines::{DATA, Machines};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "hosts_install",
-    "the installation page gives a group that loses a database's clients or rows with its primary",
-    install,
-)
-.needs(&[Need::Hosts])
-.weight(2)
-.full_only()];
+const fn guide(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
+    Scenario::new(name, story, run)
+        .needs(&[Need::Hosts])
+        .weight(2)
+        .full_only()
+}
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    guide(
+        "hosts_upgrade",
+        "a move to one server on another host stops all writes, takes only some databases, or fails after its rehearsal",
+        upgrade::to_one_server,
+    ),
+    guide(
+        "hosts_lost_group",
+        "after the loss of the new group a database stays closed; a failed join names no cure, or the wrong database",
+        upgrade::lost_group,
+    ),
+    guide(
+        "hosts_install",
+        "the installation page gives a group that loses a database's clients or rows with its primary",
+        install,
+    ),
+    guide(
+        "hosts_restore",
+        "a group that is restored on other hosts lacks a database's rows, or does not admit its clients",
+        restore::whole_group,
+    ),
+];
+
+/// A group of one on db1, with both databases.
+fn init(hosts: &Hosts, options: &str) -> Result<()> {
+    let script = format!(
+        "pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop {options}; pg_ha database add wiki"
+    );
+    hosts.run(1, POSTGRES, &script).map(drop)
+}
 
 fn install(stage: &Stage) -> Result<()> {
     let hosts = Hosts::start(stage, 4)?;

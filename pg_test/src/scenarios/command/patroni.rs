@@ -34,7 +34,7 @@ const STOP_UNIT: &str = "read -r agent </var/lib/postgresql/patroni.pid; kill $a
     while grep -qs '^State:.[^Z]' /proc/$agent/status; do sleep 0.1; done";
 
 /// No rule admits a client from another host: only pg_ha's lines will.
-fn configuration(number: usize) -> String {
+fn configuration(number: usize, major: u32) -> String {
     let address = Switch::address(number);
     format!(
         "scope: shop
@@ -42,12 +42,13 @@ name: db{number}
 restapi: {{listen: '{address}:8008', connect_address: '{address}:8008'}}
 etcd3: {{host: 'db1:2379'}}
 bootstrap:
-  dcs: {{loop_wait: 1, synchronous_mode: true}}
+  dcs: {{loop_wait: 1, synchronous_mode: true, slots: {{archive: {{type: physical}}}}}}
   initdb: [no-sync, {{encoding: UTF8}}, {{auth: md5}}]
 postgresql:
   listen: '0.0.0.0:5432'
   connect_address: '{address}:5432'
-  data_dir: '{HOME}/data'
+  data_dir: '/var/lib/postgresql/{major}/main'
+  config_dir: '/etc/postgresql/{major}/main'
   pgpass: '{HOME}/patroni.pgpass'
   basebackup: [no-sync, {{checkpoint: fast}}]
   pg_hba: ['local all all peer', 'host all all 127.0.0.1/32 md5', 'host replication copier samenet md5']
@@ -61,12 +62,21 @@ postgresql:
 }
 
 /// Starts etcd and three members, and waits until the standbys stream and have their slots.
-fn start_patroni(hosts: &Hosts) -> Result<Vec<Background>> {
+fn start_patroni(hosts: &Hosts, major: u32) -> Result<Vec<Background>> {
     let etcd = "exec etcd --data-dir etcd --listen-client-urls http://0.0.0.0:2379 \
                 --advertise-client-urls http://db1.example.com:2379";
     let mut programs = vec![Background(hosts.spawn(1, etcd, "etcd.log")?)];
     for number in 1..=3 {
-        fs::write(hosts.home(number).join("config.yml"), configuration(number))?;
+        // Patroni renames Debian's postgresql.conf, which names the data directory, and includes it.
+        // Without Debian's certificate the members get pg_ha's, for which the superuser needs SCRAM.
+        let cluster = format!(
+            "pg_createcluster 15 main -- --no-sync; rm -r {DATA}; sed -i /^ssl/d /etc/postgresql/15/main/postgresql.conf"
+        );
+        hosts.run(number, "root", &cluster)?;
+        fs::write(
+            hosts.home(number).join("config.yml"),
+            configuration(number, major),
+        )?;
         let agent = hosts.spawn(
             number,
             "echo $$ >patroni.pid; exec patroni config.yml",
@@ -82,6 +92,7 @@ fn start_patroni(hosts: &Hosts) -> Result<Vec<Background>> {
     }
     for number in 1..=3 {
         hosts.until(number, &format!("test $({OLD_SLOTS}) = 2"))?;
+        hosts.until(number, "psql -XAtc 'TABLE pg_replication_slots' | grep ^archive")?;
     }
     hosts.until(
         1,
@@ -92,6 +103,10 @@ fn start_patroni(hosts: &Hosts) -> Result<Vec<Background>> {
 
 fn adoption(stage: &Stage) -> Result<()> {
     let hosts = Hosts::start(stage, 3)?;
+    hosts.with_logs(steps(stage, &hosts))
+}
+
+fn steps(stage: &Stage, hosts: &Hosts) -> Result<()> {
     let programs = testkit::application::patroni()?;
     for number in 1..=3 {
         for name in ["patroni", "patronictl"] {
@@ -101,7 +116,7 @@ fn adoption(stage: &Stage) -> Result<()> {
             )?;
         }
     }
-    let _programs = start_patroni(&hosts)?;
+    let _programs = start_patroni(hosts, stage.install.major)?;
     let fill = format!(
         "psql -c \"CREATE ROLE shop LOGIN PASSWORD 'tea'\" -c 'CREATE DATABASE shop OWNER shop'
          psql shop -c 'SET ROLE shop' -c 'CREATE TABLE orders AS SELECT 1 AS id'
@@ -111,21 +126,23 @@ fn adoption(stage: &Stage) -> Result<()> {
     let on_all = |script: &str| {
         Result::<Vec<_>>::from_iter((1..=3).map(|number| hosts.run(number, "postgres", script)))
     };
-    let postmasters = "touch data/base/kept; head -1 data/postmaster.pid";
+    let postmasters = &format!("touch {DATA}/base/kept; head -1 {DATA}/postmaster.pid");
+    on_all(
+        "cd /etc/postgresql/15/main; grep ^data_directory postgresql.base.conf; ! grep ^data_directory postgresql.conf",
+    )?;
     let before = on_all(postmasters)?;
 
     let text = include_str!("../../../../docs/guides/adoption.md")
         .replace("/etc/patroni", HOME)
-        .replace(DATA, "data")
         .replace(
             r"'\password'",
             &format!("\"ALTER ROLE postgres PASSWORD '{SECRET}'\""),
         )
         .replace("systemctl disable --now patroni", STOP_UNIT);
     let mut page = Page::parse(&text)?;
-    page.section(&hosts, "Stop Patroni")?;
+    page.section(hosts, "Stop Patroni")?;
     ensure!(on_all(postmasters)? == before, "a server has ended with Patroni");
-    let init = "pg_ha init -D data --name n1 --dbname shop";
+    let init = &format!("pg_ha init -D {DATA} --name n1 --dbname shop");
     refused(&mut hosts.shell(1, "postgres", init)?, 1, "has an MD5 password")?;
     ensure!(
         on_all(postmasters)? == before,
@@ -136,10 +153,14 @@ fn adoption(stage: &Stage) -> Result<()> {
         "Look at the plan",
         "Adopt the primary",
         "Adopt the standbys",
-        "Clean up",
     ] {
-        page.section(&hosts, heading)?;
+        page.section(hosts, heading)?;
     }
+    // The permanent slot has stayed on each member.
+    on_all(
+        "psql -X -c \"SELECT pg_drop_replication_slot('archive')\"; pg_lsclusters | grep 'main *5432 online'",
+    )?;
+    page.section(hosts, "Clean up")?;
     page.finish()?;
 
     // Through the router of a standby, which logs in to the primary with the client's MD5 hash.
@@ -160,7 +181,7 @@ fn adoption(stage: &Stage) -> Result<()> {
     hosts.until(3, "pg_ha doctor >&2")?;
     let kinds = "SELECT DISTINCT type FROM pg_hba_file_rules WHERE 'ha_link' = ANY (user_name)";
     let left = on_all(&format!(
-        "test -e data/base/kept; {OLD_SLOTS}; psql -XAtc \"{kinds}\""
+        "test -e {DATA}/base/kept; {OLD_SLOTS}; psql -XAtc \"{kinds}\""
     ))?;
     ensure!(
         left == ["0\nhostssl"; 3],

@@ -1,4 +1,4 @@
-//! The rehearsal for `pg_ha join --dry-run`. It leaves out what would not fail the join itself.
+//! The rehearsal for `pg_ha join --dry-run`. It leaves out what concerns only a move of clients.
 
 use super::group::Group;
 use super::rehearsal::{Rehearsal, Trials};
@@ -39,7 +39,7 @@ pub(crate) fn rehearse_join(source: &Session, programs: &Programs, options: &Ser
     }
     match problems.is_empty() {
         true => Ok(()),
-        false => Err(Error::new("the join would fail")
+        false => Err(Error::new("the rehearsal of the join has failed")
             .hint("Put right what is marked with !!, and run this command again.")),
     }
 }
