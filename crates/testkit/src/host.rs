@@ -6,7 +6,6 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -133,12 +132,13 @@ impl Host {
     /// A program of root or postgres, in that user's home. The child's process id is the program's.
     pub fn command(&self, user: &str, program: impl AsRef<OsStr>) -> Command {
         let home = if user == POSTGRES { HOME } else { "/root" };
-        let mut command = Command::new("nsenter");
-        command.args(["--net", "--mount", "--uts", "--target"]);
+        // Linux shares the CPU evenly among sessions. On a busy machine, all hosts would otherwise have one share.
+        let mut command = Command::new("setsid");
+        command.args(["nsenter", "--net", "--mount", "--uts", "--target"]);
         command.arg(self.keeper.id().to_string());
         command.args(["setpriv", "--reuid", user, "--regid", user, "--init-groups"]);
         command.args(["env", "--chdir", home]).arg(program);
-        command.env_clear().stdin(Stdio::null()).process_group(0);
+        command.env_clear().stdin(Stdio::null());
         command.envs([("HOME", home), ("LANG", "C.UTF-8"), ("PATH", &self.search_path)]);
         command
     }
