@@ -999,6 +999,13 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.move_databases(node_name name, further_dsns text[], timeout interval DEFAULT '00:00:10'::interval)
+ RETURNS boolean
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$move_databases_wrapper$function$;
+
 CREATE OR REPLACE FUNCTION ha.move_state()
  RETURNS jsonb
  LANGUAGE c
@@ -1167,6 +1174,20 @@ CREATE OR REPLACE FUNCTION ha.region_states(OUT region text, OUT votes boolean, 
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$region_states_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.region_states() TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.rehearse_analyze(relation text)
+ RETURNS void
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$rehearse_analyze_wrapper$function$;
+
+CREATE OR REPLACE FUNCTION ha.rehearse_copy(relation text, lines text, is_automatic boolean)
+ RETURNS void
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$rehearse_copy_wrapper$function$;
 
 CREATE OR REPLACE FUNCTION ha.remember_delete()
  RETURNS trigger
