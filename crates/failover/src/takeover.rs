@@ -25,7 +25,7 @@ use crate::view::MemberView;
 use message::{Answer, Objection, TakeoverMessage};
 
 /// How long a claimant waits for a member to answer or to detach, and for a fetch that stands still.
-const PATIENCE: Millis = Millis(10_000);
+const STEP_TIMEOUT: Millis = Millis(10_000);
 
 /// This member's part in a takeover.
 #[derive(Debug, Default)]
@@ -190,7 +190,7 @@ impl Takeover {
         {
             return Err(Refusal::Objects(view.me, objection));
         }
-        let is_late = view.now.since(claim.since) > PATIENCE;
+        let is_late = view.now.since(claim.since) > STEP_TIMEOUT;
         let mut is_complete = true;
         // An objection stays when its member falls silent: that may have joined a rival's generation.
         for (node, (_, answer)) in &claim.answers {
@@ -220,7 +220,7 @@ impl Takeover {
             };
         }
         let is_still = view.server.role == ServerRole::Primary || view.is_detached();
-        if !is_still && view.now.since(claim.progress.2) > PATIENCE {
+        if !is_still && view.now.since(claim.progress.2) > STEP_TIMEOUT {
             return Err(Refusal::ServerNotReady);
         }
         Ok(is_complete && is_still)
@@ -336,7 +336,7 @@ impl Takeover {
         let (end, replayed, at) = claim.progress;
         if (end, replayed) != (view.server.end, view.server.replayed) {
             claim.progress = (view.server.end, view.server.replayed, now);
-        } else if let Some(source) = source.filter(|_| now.since(at) > PATIENCE) {
+        } else if let Some(source) = source.filter(|_| now.since(at) > STEP_TIMEOUT) {
             claim.given_up.insert(source);
             claim.progress.2 = now;
             let name = member_names(state, &[source]);

@@ -92,7 +92,7 @@ impl DiskGuard {
 
     /// How much more WAL can be written before a slot that retains `held` bytes is given up. None: the disk is full first.
     pub fn bytes_left(&self, held: u64, advances: bool) -> Option<u64> {
-        let (divisor, least) = self.patience(advances);
+        let (divisor, least) = self.threshold(advances);
         let below_reserve = self.free.saturating_sub(self.reserve / divisor);
         let below_held = self.free.saturating_mul(divisor).saturating_sub(held) / (divisor + 1);
         let left = below_reserve.max(below_held).max(least.saturating_sub(held));
@@ -100,12 +100,12 @@ impl DiskGuard {
     }
 
     fn threatens(&self, free: u64, held: u64, advances: bool) -> bool {
-        let (divisor, least) = self.patience(advances);
+        let (divisor, least) = self.threshold(advances);
         held >= least && free < self.reserve.min(held) / divisor
     }
 
     /// By how much the threshold is divided, and the least WAL for which a slot is given up.
-    fn patience(&self, advances: bool) -> (u64, u64) {
+    fn threshold(&self, advances: bool) -> (u64, u64) {
         let least = 2 * self.segment;
         match advances {
             true => (2, least.max(self.reserve / 4)),

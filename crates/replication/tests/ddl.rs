@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot, Vote, VoteRequest};
 use pg_ha_replication::ddl::deadline::{Budget, Verdict, Wait};
-use pg_ha_replication::ddl::give_way::{DeadlockWatch, Patience, Turns};
+use pg_ha_replication::ddl::give_way::{DeadlockWatch, TurnTimeout, Turns};
 use pg_ha_replication::ddl::protocol::{self, Request};
 use pg_ha_replication::ddl::tags::{self, Class};
 
@@ -153,8 +153,8 @@ fn a_statement_gives_way_to_a_report_and_outlasts_a_lag() {
         let [report, lag] = [20_000, 9_000].map(|most| Duration::from_millis(random(most) as u64));
         let (mut turns, mut now, mut lagged_turns) = (Turns::default(), Duration::ZERO, 0);
         loop {
-            let limit = turns.patience(Duration::MAX).limit();
-            let mut budget = Budget::by_kind(Duration::from_secs(30), Duration::MAX).with_patience(limit);
+            let limit = turns.timeout(Duration::MAX).limit();
+            let mut budget = Budget::by_kind(Duration::from_secs(30), Duration::MAX).with_turn_timeout(limit);
             let (began, drained_at) = (now, now.max(report) + lag);
             let mut verdict = Verdict::Continue;
             while verdict != Verdict::Stop && now < drained_at {
@@ -166,7 +166,7 @@ fn a_statement_gives_way_to_a_report_and_outlasts_a_lag() {
                 assert!(!has_held_others_up, "seed {seed}");
             }
             turns_taken += 1;
-            let Patience::Exhausted(wait) = Patience::after(budget.gave_way()) else {
+            let TurnTimeout::Exhausted(wait) = TurnTimeout::after(budget.gave_way()) else {
                 assert!(now >= drained_at, "seed {seed}: the statement has timed out");
                 break;
             };

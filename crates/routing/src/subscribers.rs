@@ -17,10 +17,10 @@ pub const MAX_BACKLOG: usize = 32 << 20;
 const MAX_TOTAL: usize = 128 << 20;
 /// The memory of a place in a queue.
 const ENTRY: usize = size_of::<Notification>();
-/// Beyond this backlog the listener waits for a client that has read within `READS_WITHIN`, for at most `PATIENCE`.
+/// Beyond this backlog the listener waits for a client that has read within `READS_WITHIN`, for at most `READER_TIMEOUT`.
 const CROWDED: usize = 4 << 20;
 const READS_WITHIN: Duration = Duration::from_millis(250);
-const PATIENCE: Duration = Duration::from_secs(5);
+const READER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of a NotificationResponse.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -360,7 +360,7 @@ impl<W: Copy> Subscribers<W> {
                 && now < subscriber.read_at + micros(READS_WITHIN)
                 && subscriber
                     .crowded_at
-                    .is_some_and(|since| now < since + micros(PATIENCE))
+                    .is_some_and(|since| now < since + micros(READER_TIMEOUT))
         })
     }
 

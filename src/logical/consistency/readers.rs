@@ -37,8 +37,8 @@ impl Readers {
         let keeps_up = |stream: &&Subscription| is_ddl && stream.peer.keeps_up_until.load(Acquire) > now;
         let delayed = |stream: &'static Subscription| {
             let work = work.filter(|work| stream.peer.keeps_up_until.load(Acquire) > work.since)?;
-            let patience = work.wal_bytes / SLOWEST_APPLY;
-            (patience > HONOURED_FOR.0).then_some((stream, now + patience))
+            let apply_time = work.wal_bytes / SLOWEST_APPLY;
+            (apply_time > HONOURED_FOR.0).then_some((stream, now + apply_time))
         };
         Readers {
             leased: leased.collect(),

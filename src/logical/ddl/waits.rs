@@ -59,8 +59,8 @@ impl Deadline {
         Deadline::start(Budget::fixed(limit))
     }
 
-    pub(super) fn with_patience(self, patience: Option<Duration>) -> Deadline {
-        let budget = self.budget.with_patience(patience);
+    pub(super) fn with_turn_timeout(self, turn_timeout: Option<Duration>) -> Deadline {
+        let budget = self.budget.with_turn_timeout(turn_timeout);
         Deadline { budget, ..self }
     }
 

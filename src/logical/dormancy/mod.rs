@@ -33,9 +33,9 @@ use crate::pg::{held_locks, latch, permissions, session, spi, xact};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// One step may have to convert a table with thousands of partitions.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The patience of callers that try again by themselves, and show the reason meanwhile. It suffices to see short
+/// The timeout of callers that try again by themselves, and show the reason meanwhile. It suffices to see short
 /// transactions end.
-const WORKER_PATIENCE: Duration = SHORT_TRANSACTION.saturating_add(Duration::from_secs(2));
+const WORKER_TIMEOUT: Duration = SHORT_TRANSACTION.saturating_add(Duration::from_secs(2));
 
 /// Wakes multi-master for good, unless it is awake.
 pub(crate) fn wake() -> SqlResult<()> {
@@ -55,13 +55,13 @@ pub(crate) fn wake_for_group() -> SqlResult<()> {
 
 /// Wakes multi-master on behalf of a joining node. `go_on` is asked before each step.
 pub(crate) fn wake_for_join(go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
-    wake_as(Goal::Join, WORKER_PATIENCE, go_on)
+    wake_as(Goal::Join, WORKER_TIMEOUT, go_on)
 }
 
-fn wake_as(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
+fn wake_as(goal: Goal, timeout: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
     match dormancy::state() {
         State::Awake => Ok(()),
-        _ => prerequisites::require_multi_master().and_then(|()| reach(goal, patience, go_on)),
+        _ => prerequisites::require_multi_master().and_then(|()| reach(goal, timeout, go_on)),
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn keep_if_shared() -> SqlResult<()> {
 
 /// Makes multi-master dormant again, for as long as it [`is_reverting`].
 pub(crate) fn revert() -> SqlResult<()> {
-    reach(Goal::Revert, WORKER_PATIENCE, &|| Ok(()))
+    reach(Goal::Revert, WORKER_TIMEOUT, &|| Ok(()))
 }
 
 /// `ha.cluster_dissolve`.
@@ -111,8 +111,8 @@ pub(crate) fn dissolve() -> SqlResult<()> {
     Ok(())
 }
 
-/// Repeats steps until the goal is reached. Fails if none makes progress within `patience`.
-fn reach(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
+/// Repeats steps until the goal is reached. Fails if none makes progress within `timeout`.
+fn reach(goal: Goal, timeout: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
     reject_in_recovery(goal.action())?;
     if session::is_read_only() {
         let message = format!("cannot {} in a read-only transaction", goal.action());
@@ -157,7 +157,7 @@ fn reach(goal: Goal, patience: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> S
                 if own_server.is_some() && wait.get() > request.wait.max(lock_wait::FIRST) {
                     (request.wait, progressed) = (wait.get(), Instant::now());
                 }
-                if progressed.elapsed() >= patience {
+                if progressed.elapsed() >= timeout {
                     return Err(Report::new(
                         Code::ERRCODE_LOCK_NOT_AVAILABLE,
                         format!("could not {}", goal.action()),

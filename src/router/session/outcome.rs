@@ -25,7 +25,7 @@ use crate::shmem::{self, streams};
 /// The most WAL that one question reads.
 const MAX_DISTANCE: u64 = 1 << 30;
 /// The wait for the fence, and for the standbys. The router then asks again, perhaps another server.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_TIME: Duration = Duration::from_secs(1);
 /// The wait for a standby that is there, and not yet in the sync set. A new primary may begin without it.
 const STANDBY_TIME: Duration = Duration::from_secs(10);
 /// The wait for the exit of a backend on this server.
@@ -75,7 +75,7 @@ fn unknown(reason: &str) -> Answer {
 fn find(area: &Area, question: &Question) -> Answer {
     let trail = &question.trail;
     let is_open = || !server::in_recovery() && shmem::fence::closed(&area.fence).is_none();
-    if !latch::poll(PATIENCE, || is_open() && lineage(area).is_some()) {
+    if !latch::poll(WAIT_TIME, || is_open() && lineage(area).is_some()) {
         return Answer::Later;
     }
     let history = wal::history();
@@ -97,7 +97,7 @@ fn find(area: &Area, question: &Question) -> Answer {
     // Only what the standbys have stays true. That holds for the end of the old timeline too.
     let end = wal::end_of_records();
     server::flush_wal(end);
-    let is_confirmed = latch::poll(PATIENCE, || streams::is_confirmed(area, Lsn(end)));
+    let is_confirmed = latch::poll(WAIT_TIME, || streams::is_confirmed(area, Lsn(end)));
     if shmem::fence::is_open(&area.fence) || !streams::requires_standby(area) {
         return unknown(
             "The primary has no synchronous standby, so another failover could change the outcome.",

@@ -46,7 +46,7 @@ const DISCOVERY: Millis = Millis(1000);
 /// For how long after a change of primary the worker looks for the sessions of the former one.
 const ABANDONED_PERIOD: Millis = Millis(300_000);
 /// When locks have kept the worker from storing an address for this long, it ends the sessions that hold them.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the worker of a primary has in addition.
 #[derive(Default)]
@@ -344,7 +344,7 @@ impl Worker {
         }
         let is_misplaced = |(uid, location): &(String, Location)| survey.is_misplaced(uid, location);
         let moves_nodes = locations.iter().any(is_misplaced);
-        if moves_nodes && since.elapsed() >= LOCK_PATIENCE {
+        if moves_nodes && since.elapsed() >= LOCK_TIMEOUT {
             in_transaction(citus::terminate_node_lockers)?;
             since = Instant::now();
         }

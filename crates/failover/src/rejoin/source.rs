@@ -9,9 +9,9 @@ use crate::view::MemberView;
 
 /// How long a rejoin waits for a primary: if a failover may need this member's WAL, if a member is about to be ready as
 /// the source, and otherwise.
-const PATIENCE_IF_NEEDED: Millis = Millis(3_000);
-const PATIENCE_IF_CHOSEN: Millis = Millis(60_000);
-const PATIENCE: Millis = Millis(10_000);
+const TIMEOUT_IF_NEEDED: Millis = Millis(3_000);
+const TIMEOUT_IF_CHOSEN: Millis = Millis(60_000);
+const TIMEOUT: Millis = Millis(10_000);
 
 /// Where a rejoin should copy from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,14 +52,14 @@ impl SourceWatch {
         let needs_wal =
             is_intact && working.is_none() && state.is_some_and(|state| may_need_wal(state, view.me));
         let is_chosen = state.is_some_and(|state| state.primary() != state.confirmed());
-        let patience = if needs_wal {
-            PATIENCE_IF_NEEDED
+        let timeout = if needs_wal {
+            TIMEOUT_IF_NEEDED
         } else if is_chosen || working.is_some() {
-            PATIENCE_IF_CHOSEN
+            TIMEOUT_IF_CHOSEN
         } else {
-            PATIENCE
+            TIMEOUT
         };
-        if view.now.since(*self.missing_since.get_or_insert(view.now)) < patience {
+        if view.now.since(*self.missing_since.get_or_insert(view.now)) < timeout {
             SourceAdvice::Wait
         } else {
             SourceAdvice::NoPrimary { needs_wal }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     /// The second in which a rejoin stops waiting after the primary has fallen silent at second 5, and the advice.
-    fn end_of_patience(mut view: MemberView, is_intact: bool) -> Option<(u64, SourceAdvice)> {
+    fn end_of_wait(mut view: MemberView, is_intact: bool) -> Option<(u64, SourceAdvice)> {
         let mut watch = SourceWatch::default();
         (5..100).find_map(|second| {
             view.now = Millis(second * 1000);
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_member_whose_wal_may_be_needed_waits_only_briefly() {
         let no_primary = |second, needs_wal| Some((second, SourceAdvice::NoPrimary { needs_wal }));
-        let outcome = |in_sync_set, is_intact| end_of_patience(view_of(confirmed(), in_sync_set), is_intact);
+        let outcome = |in_sync_set, is_intact| end_of_wait(view_of(confirmed(), in_sync_set), is_intact);
         assert_eq!(outcome(&[1, 3], true), no_primary(10, true));
         assert_eq!(outcome(&[1], true), no_primary(17, false));
         assert_eq!(outcome(&[1, 3], false), no_primary(17, false));

@@ -16,7 +16,7 @@ pub(super) const NEAR: Millis = Millis(25);
 const SLOW_ANSWERS: u32 = 3;
 
 /// A group that has left a probe unanswered for this long is late, until it answers one in time.
-const PATIENCE: Millis = Millis(1000);
+const PROBE_TIMEOUT: Millis = Millis(1000);
 
 /// A group advances if it has reported a new position within this time. Each request for a lease reports one.
 const ADVANCES_WITHIN: Millis = Millis(2 * RENEWAL_INTERVAL.0 + 200);
@@ -53,7 +53,7 @@ impl Follower {
         let Some((position, sent_at)) = self.pending else {
             return;
         };
-        let is_overdue = now >= sent_at + PATIENCE.0;
+        let is_overdue = now >= sent_at + PROBE_TIMEOUT.0;
         if applied < position {
             self.is_late |= is_overdue;
             return;
@@ -110,7 +110,7 @@ impl Followers {
     /// Whether a group has left a probe unanswered for so long that nothing should wait for it.
     pub fn is_overdue(&self, group: GroupId, now: u64) -> bool {
         let pending = self.groups.get(&group).and_then(|follower| follower.pending);
-        pending.is_some_and(|(_, sent_at)| now >= sent_at + PATIENCE.0)
+        pending.is_some_and(|(_, sent_at)| now >= sent_at + PROBE_TIMEOUT.0)
     }
 
     /// Whether a group has reported no progress for long enough to say so.

@@ -4,7 +4,7 @@
 use pg_ha_model::Millis;
 
 /// How long a move waits for a group.
-const PATIENCE: Millis = Millis(1000);
+const GROUP_TIMEOUT: Millis = Millis(1000);
 
 /// How long a third group waits for the recipient to announce a move. A relayed move has no leases, so it is the worse copy.
 const RELAY_AFTER: Millis = Millis(500);
@@ -36,7 +36,7 @@ impl Handover {
             return Next::Move;
         }
         match self.asked.filter(|(write, _)| *write == last_write) {
-            Some((_, at)) if awaits_recipient || now < at + PATIENCE.0 => Next::Wait,
+            Some((_, at)) if awaits_recipient || now < at + GROUP_TIMEOUT.0 => Next::Wait,
             Some(_) => {
                 self.given_up = last_write;
                 Next::Move

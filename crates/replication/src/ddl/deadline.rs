@@ -44,7 +44,7 @@ pub struct Budget {
     previous: Wait,
     has_notified: bool,
     /// The time after which a wait is given up, to be repeated without the DDL lock meanwhile.
-    patience: Option<Duration>,
+    turn_timeout: Option<Duration>,
     gave_way: Option<Wait>,
 }
 
@@ -59,7 +59,7 @@ impl Budget {
             checked_at: Duration::ZERO,
             previous: Wait::Stall,
             has_notified: false,
-            patience: None,
+            turn_timeout: None,
             gave_way: None,
         }
     }
@@ -91,11 +91,11 @@ impl Budget {
     }
 
     /// Makes the statement give way after this time.
-    pub fn with_patience(self, patience: Option<Duration>) -> Budget {
-        Budget { patience, ..self }
+    pub fn with_turn_timeout(self, turn_timeout: Option<Duration>) -> Budget {
+        Budget { turn_timeout, ..self }
     }
 
-    /// The wait that has exhausted the patience.
+    /// The wait during which the statement has given way.
     pub fn gave_way(&self) -> Option<Wait> {
         self.gave_way
     }
@@ -112,7 +112,7 @@ impl Budget {
 
     /// The longest time for the next wait for a lock.
     pub fn left_for_lock(&self) -> Duration {
-        self.lock_time.min(self.patience.unwrap_or(Duration::MAX))
+        self.lock_time.min(self.turn_timeout.unwrap_or(Duration::MAX))
     }
 
     /// Counts the time since the last call as this kind of wait.
@@ -129,7 +129,7 @@ impl Budget {
         }
         let is_over = self.has_no_lock_time() || !is_tolerated && self.left(now).is_zero();
         let may_give_way = is_tolerated || self.tolerated.contains(&Wait::Progress);
-        if !is_over && may_give_way && self.patience.is_some_and(|patience| now >= patience) {
+        if !is_over && may_give_way && self.turn_timeout.is_some_and(|turn_timeout| now >= turn_timeout) {
             self.gave_way = Some(wait);
         }
         if is_over || self.gave_way.is_some() {
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn statement_gives_way_only_while_it_has_time() {
-        for (patience, second, wait) in [(4, 4, Some(Wait::Lock)), (10, 10, None)] {
-            let mut budget = budget().with_patience(Some(Duration::from_secs(patience)));
+        for (turn_timeout, second, wait) in [(4, 4, Some(Wait::Lock)), (10, 10, None)] {
+            let mut budget = budget().with_turn_timeout(Some(Duration::from_secs(turn_timeout)));
             assert_eq!(stopped_at(&mut budget, &[Wait::Lock]), Some(second));
             assert_eq!(budget.gave_way(), wait);
         }

@@ -1,16 +1,16 @@
 //! Giving way: when the holder of the DDL lock releases it to try again, and when a session that waits for it fails.
 //!
-//! The [`Budget`](super::deadline::Budget) of a freeze measures the patience that is chosen here.
+//! The [`Budget`](super::deadline::Budget) of a freeze measures the timeout that is chosen here.
 
 use std::time::Duration;
 
 use super::deadline::Wait;
 
 /// How long a statement's first freeze waits before it gives way.
-const FIRST_PATIENCE: Duration = Duration::from_secs(1);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a later one waits for a table. A longer wait in its lock queue would hold up the stream.
-const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a session may keep an applier waiting while it waits for another group's attempt. That attempt needs the
 /// applier to finish, or this one needs it afterwards.
@@ -18,7 +18,7 @@ const DEADLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether a statement gives way while its freeze waits. It changes only from `Limited` to one of the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum TurnTimeout {
     /// It does not: the transaction has done something under the DDL lock that is not to be repeated.
     Unlimited,
     /// Its next freeze gives way after this time.
@@ -27,20 +27,20 @@ pub enum Patience {
     Exhausted(Wait),
 }
 
-impl Patience {
+impl TurnTimeout {
     /// The time after which the next freeze gives way.
     #[must_use]
     pub fn limit(self) -> Option<Duration> {
         match self {
-            Patience::Limited(limit) => Some(limit),
-            Patience::Unlimited | Patience::Exhausted(_) => None,
+            TurnTimeout::Limited(limit) => Some(limit),
+            TurnTimeout::Unlimited | TurnTimeout::Exhausted(_) => None,
         }
     }
 
     /// What is left after a freeze. One that has not given way is kept, so no later one may give way.
     #[must_use]
-    pub fn after(gave_way: Option<Wait>) -> Patience {
-        gave_way.map_or(Patience::Unlimited, Patience::Exhausted)
+    pub fn after(gave_way: Option<Wait>) -> TurnTimeout {
+        gave_way.map_or(TurnTimeout::Unlimited, TurnTimeout::Exhausted)
     }
 }
 
@@ -48,29 +48,29 @@ impl Patience {
 #[derive(Debug, Clone, Copy)]
 pub struct Turns {
     /// That of the next turn. It never shrinks.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Default for Turns {
     fn default() -> Turns {
         Turns {
-            patience: FIRST_PATIENCE,
+            timeout: FIRST_TIMEOUT,
         }
     }
 }
 
 impl Turns {
-    /// The patience of the next turn. `lock_time`: how long the statement may still wait for locks.
+    /// The timeout of the next turn. `lock_time`: how long the statement may still wait for locks.
     #[must_use]
-    pub fn patience(self, lock_time: Duration) -> Patience {
-        Patience::Limited(self.patience.min(lock_time))
+    pub fn timeout(self, lock_time: Duration) -> TurnTimeout {
+        TurnTimeout::Limited(self.timeout.min(lock_time))
     }
 
     /// Counts a turn that has given way. A steady lag may need a longer freeze.
     pub fn gave_way(&mut self, wait: Wait) {
-        self.patience = match wait {
-            Wait::Lock => self.patience.max(LOCK_PATIENCE),
-            Wait::Progress | Wait::Stall => self.patience.saturating_mul(2),
+        self.timeout = match wait {
+            Wait::Lock => self.timeout.max(LOCK_TIMEOUT),
+            Wait::Progress | Wait::Stall => self.timeout.saturating_mul(2),
         };
     }
 }

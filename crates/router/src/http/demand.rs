@@ -9,7 +9,7 @@ use pg_ha_router_api::status::Monitor;
 use crate::host::{Host, lock};
 
 /// How long after a question requests wait for its report. The status page gives up after 3 s.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The doctor can take longer than a scrape may wait, so it goes on running for this long after one.
 const DOCTOR_RUNS_FOR: Duration = Duration::from_secs(600);
 
@@ -63,7 +63,7 @@ impl Demand {
     fn wait(&self, monitor: Monitor) {
         let since = |state: &State| state.monitors[monitor as usize].unanswered_since;
         let state = lock(&self.state);
-        let left = since(&state).map_or(Duration::ZERO, |at| PATIENCE.saturating_sub(at.elapsed()));
+        let left = since(&state).map_or(Duration::ZERO, |at| REPORT_TIMEOUT.saturating_sub(at.elapsed()));
         drop(
             self.answers
                 .wait_timeout_while(state, left, |state| since(state).is_some()),

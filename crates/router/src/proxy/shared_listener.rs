@@ -219,12 +219,12 @@ impl Stay {
             self.served_at = now;
         }
         // On the wrong side of a cut, no news of another primary arrives.
-        let patience = if self.is_confirmed {
+        let timeout = if self.is_confirmed {
             FENCED_TIMEOUT
         } else {
             ANSWER_TIMEOUT
         };
-        if group.is_cut_off || now >= self.served_at + micros(patience) {
+        if group.is_cut_off || now >= self.served_at + micros(timeout) {
             return Err(missed(
                 "Its server is fenced or out of reach, and another may have become the primary.",
             ));

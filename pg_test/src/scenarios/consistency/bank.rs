@@ -47,7 +47,7 @@ const SCHEMA: &str = "
     END $$";
 
 /// Longer than a damped failover and a rejoin.
-const PATIENCE: Duration = Duration::from_secs(150);
+const LONG_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// What was acknowledged to the clients.
 #[derive(Default)]
@@ -91,7 +91,7 @@ impl Acknowledged {
     fn wait_for_all_regions(&self) -> Result<()> {
         let counts = || self.by_region.each_ref().map(|count| count.load(Relaxed));
         let before = counts();
-        wait::until("every region writes", PATIENCE, || {
+        wait::until("every region writes", LONG_TIMEOUT, || {
             let now = counts();
             Ok(Probe::when(
                 now.iter().zip(before).all(|(now, before)| *now >= before + 10),

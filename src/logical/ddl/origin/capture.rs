@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::give_way::TurnTimeout;
 use pg_ha_replication::ddl::tags::{self, Class};
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
@@ -83,19 +83,27 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let commits = statement.may_commit();
     let parsed_at = ddl_log::position();
     let needs_lock = automatic && !(prepare::query_kind(statement).is_some() && lock::is_with_neighbour());
-    let mut prepare = |patience: &mut Patience| {
-        prepare::prepare(statement, tag, &mut command, &sets, automatic, commits, patience)
+    let mut prepare = |turn_timeout: &mut TurnTimeout| {
+        prepare::prepare(
+            statement,
+            tag,
+            &mut command,
+            &sets,
+            automatic,
+            commits,
+            turn_timeout,
+        )
     };
     let prepared = match needs_lock {
-        true => lock::with_lock(|patience| {
-            prepare(patience).map(|prepared| {
+        true => lock::with_lock(|turn_timeout| {
+            prepare(turn_timeout).map(|prepared| {
                 match prepared.as_ref().is_some_and(|it| it.deferred.is_some()) {
                     true => Turn::Release(prepared),
                     false => Turn::Keep(prepared),
                 }
             })
         })?,
-        false => prepare(&mut Patience::Unlimited)?,
+        false => prepare(&mut TurnTimeout::Unlimited)?,
     };
     let Some(mut prepared) = prepared else {
         return Ok(None);

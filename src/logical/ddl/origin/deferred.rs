@@ -6,7 +6,7 @@
 //!
 //! A concurrent drop is logged in its first transaction, which makes the index invalid. So no group keeps it if the drop fails.
 
-use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::give_way::TurnTimeout;
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -328,8 +328,8 @@ impl Deferred {
         }
         let mut failure = await_jobs(id, unique.is_some())?;
         if let Some(index) = unique.filter(|_| failure.is_none()) {
-            failure = lock::with_lock(|patience| {
-                privileged(|| validate(index, id, entry, patience)).map(Turn::Keep)
+            failure = lock::with_lock(|turn_timeout| {
+                privileged(|| validate(index, id, entry, turn_timeout)).map(Turn::Keep)
             })?;
         }
         let Some(failure) = failure else { return Ok(()) };
@@ -478,7 +478,7 @@ fn context_of(first: &Entry) -> Run {
 
 /// Makes a unique index valid in all groups, or returns the error of one where a duplicate has arrived. Each has checked
 /// its own rows and those that it has received, and after the freeze none is on its way.
-fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlResult<Option<Report>> {
+fn validate(index: Oid, id: i64, first: &Entry, turn_timeout: &mut TurnTimeout) -> SqlResult<Option<Report>> {
     let tables = index_build::table_of(index).map(|table| TableLock {
         table,
         exclusive: false,
@@ -487,7 +487,7 @@ fn validate(index: Oid, id: i64, first: &Entry, patience: &mut Patience) -> SqlR
         tables: tables.into_iter().collect(),
         ..Scope::default()
     };
-    freeze::freeze(&scope.targets(statement::is_new)?, true, patience)?;
+    freeze::freeze(&scope.targets(statement::is_new)?, true, turn_timeout)?;
     let Some(found) = still_there(index)? else {
         return Err(Report::new(
             Code::ERRCODE_UNDEFINED_OBJECT,

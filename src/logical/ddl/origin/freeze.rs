@@ -15,7 +15,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::give_way::TurnTimeout;
 use pgrx::pg_sys::Oid;
 
 use crate::guc;
@@ -47,7 +47,7 @@ thread_local! {
 ///
 /// A statement that is not `required` to do so tries as well. It is about to lock the tables here, and a later
 /// statement of the transaction could then not drain them.
-pub(super) fn freeze(targets: &[Target], required: bool, patience: &mut Patience) -> SqlResult<bool> {
+pub(super) fn freeze(targets: &[Target], required: bool, turn_timeout: &mut TurnTimeout) -> SqlResult<bool> {
     let Some(held) = transaction::held() else {
         return Ok(true);
     };
@@ -68,7 +68,7 @@ pub(super) fn freeze(targets: &[Target], required: bool, patience: &mut Patience
             } else {
                 Deadline::for_locks()
             };
-            let (outcome, deadline) = giving_way(patience, deadline, |deadline| {
+            let (outcome, deadline) = giving_way(turn_timeout, deadline, |deadline| {
                 freeze_all(&held, &new, links, deadline)
             });
             let is_final = required || deadline.gave_way().is_some() || deadline.has_no_lock_time();
@@ -97,15 +97,15 @@ pub(super) fn freeze(targets: &[Target], required: bool, patience: &mut Patience
 
 /// Runs a freeze. While it may give way, it does not hold [`FIRM`], so that nobody takes its wait for a deadlock.
 fn giving_way<R>(
-    patience: &mut Patience,
+    turn_timeout: &mut TurnTimeout,
     deadline: Deadline,
     freeze: impl FnOnce(&mut Deadline) -> R,
 ) -> (R, Deadline) {
-    let limit = patience.limit();
-    let mut deadline = deadline.with_patience(limit);
+    let limit = turn_timeout.limit();
+    let mut deadline = deadline.with_turn_timeout(limit);
     limit.inspect(|_| FIRM.unlock(false));
     let outcome = freeze(&mut deadline);
-    *patience = Patience::after(deadline.gave_way());
+    *turn_timeout = TurnTimeout::after(deadline.gave_way());
     if limit.is_some() && deadline.gave_way().is_none() {
         FIRM.lock(false);
     }
@@ -127,7 +127,7 @@ pub(crate) fn freeze_writers(tables: &[Oid]) -> SqlResult<bool> {
         ..Default::default()
     }
     .targets(statement::is_new)?;
-    freeze(&targets, true, &mut Patience::Unlimited)?;
+    freeze(&targets, true, &mut TurnTimeout::Unlimited)?;
     // Without another group the freeze locks nothing.
     targets
         .iter()

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot};
-use pg_ha_replication::ddl::give_way::{DeadlockWatch, Patience, Turns};
+use pg_ha_replication::ddl::give_way::{DeadlockWatch, TurnTimeout, Turns};
 use pgrx::PgSqlErrorCode as Code;
 
 use super::freeze;
@@ -101,9 +101,10 @@ pub(super) fn is_with_neighbour() -> bool {
 
 /// Runs `prepare` under the lock. If the transaction did not hold it and a freeze gives way, all that is rolled back, and
 /// repeated once the groups have caught up.
-pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<Turn<R>>) -> SqlResult<R> {
+pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut TurnTimeout) -> SqlResult<Turn<R>>) -> SqlResult<R> {
     if is_held() {
-        return prepare(&mut Patience::Unlimited).map(|(Turn::Keep(result) | Turn::Release(result))| result);
+        return prepare(&mut TurnTimeout::Unlimited)
+            .map(|(Turn::Keep(result) | Turn::Release(result))| result);
     }
     let (mut deadline, mut turns) = (None, Turns::default());
     loop {
@@ -124,18 +125,18 @@ pub(super) fn with_lock<R>(mut prepare: impl FnMut(&mut Patience) -> SqlResult<T
 /// Takes the lock and runs `prepare`, in a subtransaction whose rollback releases the lock. The deadline starts with the
 /// first lock.
 fn prepare_once<R>(
-    prepare: impl FnOnce(&mut Patience) -> SqlResult<Turn<R>>,
+    prepare: impl FnOnce(&mut TurnTimeout) -> SqlResult<Turn<R>>,
     deadline: &mut Option<Deadline>,
     turns: Turns,
 ) -> Outcome<R> {
     let ended = subxact::run(|| {
         acquire(None).map_err(Outcome::Failed)?;
         let left = deadline.get_or_insert_with(Deadline::configured).left_for_lock();
-        let mut patience = turns.patience(left);
-        match (prepare(&mut patience), patience) {
+        let mut turn_timeout = turns.timeout(left);
+        match (prepare(&mut turn_timeout), turn_timeout) {
             (Ok(Turn::Keep(result)), _) => Ok(Outcome::Kept(result)),
             (Ok(Turn::Release(result)), _) => Err(Outcome::Released(result)),
-            (Err(error), Patience::Exhausted(wait)) => Err(Outcome::GaveWay(wait, error)),
+            (Err(error), TurnTimeout::Exhausted(wait)) => Err(Outcome::GaveWay(wait, error)),
             (Err(error), _) => Err(Outcome::Failed(error)),
         }
     });

@@ -2,7 +2,7 @@
 //!
 //! These relations are locked here already. If a change of one is on its way, the statement fails with a deadlock.
 
-use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::give_way::TurnTimeout;
 use pgrx::pg_sys::{self, Oid};
 
 use super::freeze;
@@ -103,12 +103,12 @@ impl Before {
 
     /// Freezes these views before the statement runs, while it can still give way. Their reader may be a deferred statement,
     /// which will need the DDL lock. Needs a superuser.
-    pub(super) fn freeze_views(&mut self, views: &[Oid], patience: &mut Patience) -> SqlResult<()> {
+    pub(super) fn freeze_views(&mut self, views: &[Oid], turn_timeout: &mut TurnTimeout) -> SqlResult<()> {
         let is_wanted = |target: &mut Target| views.contains(&target.lock.table);
         let targets: Vec<Target> = self.unreplicated.extract_if(.., is_wanted).collect();
         self.used.retain(|relation| !views.contains(relation));
         if !targets.is_empty() {
-            freeze::freeze(&targets, false, patience)?;
+            freeze::freeze(&targets, false, turn_timeout)?;
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Before {
             }
             .targets(statement::is_new)?;
             if !targets.is_empty() {
-                freeze::freeze(&targets, true, &mut Patience::Unlimited)?;
+                freeze::freeze(&targets, true, &mut TurnTimeout::Unlimited)?;
             }
         }
         // Otherwise each other group's applier would wait for their readers.
@@ -145,7 +145,7 @@ impl Before {
             self.unreplicated.extend(views);
         }
         if !self.unreplicated.is_empty() {
-            freeze::freeze(&self.unreplicated, false, &mut Patience::Unlimited)?;
+            freeze::freeze(&self.unreplicated, false, &mut TurnTimeout::Unlimited)?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! All of it may be rolled back and repeated.
 #![allow(unsafe_code)]
 
-use pg_ha_replication::ddl::give_way::Patience;
+use pg_ha_replication::ddl::give_way::TurnTimeout;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys;
 
@@ -62,7 +62,7 @@ pub(super) fn prepare(
     sets: &[String],
     automatic: bool,
     commits: bool,
-    patience: &mut Patience,
+    turn_timeout: &mut TurnTimeout,
 ) -> SqlResult<Option<Prepared>> {
     // The lock may have waited for DDL of other nodes.
     let facts = examine(statement)?;
@@ -101,7 +101,7 @@ pub(super) fn prepare(
         privileged(|| match kind {
             Some(kind) => prepared.defer(kind),
             None if prepared.facts.concurrently && !commits => Ok(()),
-            None => prepared.freeze(patience),
+            None => prepared.freeze(turn_timeout),
         })?;
     }
     Ok(Some(prepared))
@@ -128,7 +128,7 @@ impl Prepared {
         Ok(())
     }
 
-    fn freeze(&mut self, patience: &mut Patience) -> SqlResult<()> {
+    fn freeze(&mut self, turn_timeout: &mut TurnTimeout) -> SqlResult<()> {
         self.facts.scope.complete()?;
         let unsent = match self.has_jobs {
             true => private::plan_checks(&self.entry.tag, &mut self.facts, &mut self.run),
@@ -143,10 +143,10 @@ impl Prepared {
         self.is_late = self.facts.only_adds_columns && freeze::misses_a_group(&targets);
         self.facts.scope.needs_freeze &= !self.is_late;
         self.run.meets_private_rows &= !self.is_late;
-        freeze::freeze(&targets, self.facts.scope.needs_freeze, patience)?;
+        freeze::freeze(&targets, self.facts.scope.needs_freeze, turn_timeout)?;
         self.run.needs_freeze = self.facts.scope.needs_freeze && !targets.is_empty();
         self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
-        self.locked.freeze_views(&self.facts.views, patience)?;
+        self.locked.freeze_views(&self.facts.views, turn_timeout)?;
         jobs::complete_for(&self.entry.tag, &self.entry.command, &self.facts)
     }
 }

@@ -103,11 +103,11 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
     };
     for place in [Place::OwnGroup, Place::Subscriptions, Place::OtherGroups] {
         // Setting another group's row by hand makes the subscription to that group reconnect once more.
-        let patience = match place {
+        let timeout = match place {
             Place::OtherGroups => NEWS_TIMEOUT,
             _ => Duration::ZERO,
         };
-        for (primary, mut stored) in remaining_after(patience, || outdated(place))? {
+        for (primary, mut stored) in remaining_after(timeout, || outdated(place))? {
             for (keyword, value) in options {
                 stored.dsn.remove(keyword);
                 stored.dsn = connection::with(&stored.dsn, value.map(|value| (*keyword, value)).as_slice())?;

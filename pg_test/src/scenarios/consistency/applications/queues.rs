@@ -17,7 +17,7 @@ use crate::scenarios::replication::web_applications::Site;
 
 const JOBS: usize = 1000;
 /// For all of them, on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const LONG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A script of `crates/testkit/applications/`, which says what its actions are.
 struct Queue<'a> {
@@ -61,7 +61,7 @@ impl<'a> Queue<'a> {
         on_both(|group| self.enqueue(group, (group - 1) * JOBS / 2..group * JOBS / 2))?;
         self.site.cluster.sync_all()?;
         let finished = on_both(|group| {
-            wait::until("all jobs are done", PATIENCE, || {
+            wait::until("all jobs are done", LONG_TIMEOUT, || {
                 let left = self.site.cluster.node(group)?.number(unfinished)?;
                 Ok(Probe::when(left == 0, format!("{left} are left")))
             })

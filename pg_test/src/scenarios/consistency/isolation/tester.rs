@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// No view shows every wait for another group, so a slower step counts as waiting if that group has locks. A wrong guess only
 /// makes more steps overlap.
-const PATIENCE: Duration = Duration::from_millis(200);
+const QUIET_TIME: Duration = Duration::from_millis(200);
 
 const TABLES: &str = "SELECT c.oid::regclass::text, xpath('//s/text()', query_to_xml(format(
         'SELECT count(*) || '' '' || sum(hashtext(ROW(t.*)::text)) AS s FROM ONLY %s t', c.oid::regclass), false, false, ''))
@@ -185,7 +185,7 @@ impl<'a> Tester<'a> {
                 |other: &Seat| other.server != seat.server && (other.holds || other.client.is_none());
             // A session of the same group can be in the way too, by delaying an applier.
             let is_overdue = self.observers.len() > 1
-                && quiet > 10 * PATIENCE
+                && quiet > 10 * QUIET_TIME
                 && self
                     .seats
                     .iter()
@@ -195,7 +195,7 @@ impl<'a> Tester<'a> {
                 seat.pid
             );
             let waits = is_overdue
-                || quiet > PATIENCE && self.seats.iter().any(is_remote_rival)
+                || quiet > QUIET_TIME && self.seats.iter().any(is_remote_rival)
                 || self.observers[seat.server].text(&is_blocked)? == "t";
             if !waits {
                 return Ok(false);

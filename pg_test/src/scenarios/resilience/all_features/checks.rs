@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use testkit::command::run;
 
-use super::{DATABASE, GUEST, PATIENCE, Run};
+use super::{DATABASE, GUEST, LONG_TIMEOUT, Run};
 use crate::harness::cleanup::{self, Resource};
 use crate::harness::node::{Node, free_port};
 use crate::harness::region::Region;
@@ -68,7 +68,7 @@ fn require_equal(name: &str, found: &str, wanted: &str) -> Result<()> {
 }
 
 fn wait_for_none(node: &Node, query: &str) -> Result<()> {
-    wait::until(&format!("{} is clean", node.name), PATIENCE, || {
+    wait::until(&format!("{} is clean", node.name), LONG_TIMEOUT, || {
         let rows = node.rows(query)?;
         Ok(Probe::when(rows.is_empty(), sql::show(&rows)))
     })

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
-use super::PATIENCE;
+use super::LONG_TIMEOUT;
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe};
@@ -132,7 +132,7 @@ impl Clients {
             .iter()
             .map(|number| (*number, count(*number) + 5))
             .collect();
-        wait::until("every client writes", PATIENCE, || {
+        wait::until("every client writes", LONG_TIMEOUT, || {
             let stuck = wanted.iter().find(|(number, wanted)| count(*number) < *wanted);
             Ok(stuck.map_or(Probe::Ready(()), |(number, _)| {
                 let error = &self.shared.log().last_errors[number - 1];

@@ -50,7 +50,7 @@ const MEMBERS: [[usize; 3]; 2] = [[1, 2, 3], [4, 5, 6]];
 const GUEST: usize = 7;
 const ROUNDS: usize = 12;
 /// Longer than a damped failover and a rejoin.
-const PATIENCE: Duration = Duration::from_secs(150);
+const LONG_TIMEOUT: Duration = Duration::from_secs(150);
 
 fn parameter<T: std::str::FromStr>(name: &str) -> Result<Option<T>> {
     let parse = |text: String| {
@@ -119,7 +119,7 @@ fn migration(number: usize, choice: usize) -> String {
 fn repeat(call: impl Fn() -> Result<()>) -> Result<()> {
     // A duplicate key, column, constraint or table; an unknown node.
     const DONE: [&str; 5] = ["23505", "42701", "42710", "42P07", "42704"];
-    wait::until("the operation succeeds", PATIENCE, || match call() {
+    wait::until("the operation succeeds", LONG_TIMEOUT, || match call() {
         Err(error) if sql::server_error(&error).is_none_or(|error| !DONE.contains(&&*error.sqlstate)) => {
             Err(error)
         }
@@ -288,7 +288,7 @@ impl<'a> Run<'a> {
 
     /// Waits until a query is true, through restarts and changes of primary.
     fn wait_for<'n>(&self, node: &dyn Fn() -> Result<&'n Node>, query: &str) -> Result<()> {
-        wait::until(query, PATIENCE, || {
+        wait::until(query, LONG_TIMEOUT, || {
             let answer = node()?.text(query)?;
             Ok(Probe::when(answer == "t", answer))
         })
