@@ -217,6 +217,6 @@ unsafe extern "C-unwind" fn renew_snapshot(query: *mut pg_sys::QueryDesc) {
 /// The executor has just started this query.
 #[pg_guard]
 unsafe extern "C-unwind" fn filter_listing(query: *mut pg_sys::QueryDesc) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the executor has started the query, and nothing else refers to it during the hook.
     unsafe { rewind_source::filter(&*query) };
 }

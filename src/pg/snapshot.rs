@@ -45,7 +45,7 @@ pub(crate) fn horizon_of(query: &pg_sys::QueryDesc) -> Option<u32> {
 /// The executor is about to start this query, which writes rows, locks them or fills a table. Its caller has then pushed
 /// the query's snapshot for it alone.
 pub(crate) unsafe fn renew(query: &mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the query has not started, and its snapshot was pushed for it alone.
     !is_per_transaction() && unsafe { replace(query, || pg_sys::GetTransactionSnapshot()) }
 }
 

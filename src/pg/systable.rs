@@ -98,7 +98,7 @@ pub(crate) unsafe fn scan(
     key: Option<pg_sys::Oid>,
     mut each: impl FnMut(CatalogRow),
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: in a transaction; the relations exist, and a key is for the first column of both.
     unsafe { scan_dyn(table, index, key.map(|key| (1, key)).as_slice(), &mut each) }
 }
 

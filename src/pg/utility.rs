@@ -469,7 +469,7 @@ pub(crate) unsafe fn tag_of(node: *mut c_void) -> pg_sys::NodeTag {
 /// # Safety
 /// `options` is a list of DefElem.
 pub(crate) unsafe fn is_on(options: *mut pg_sys::List, name: &CStr) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the list holds DefElem, and so does what is found in it.
     unsafe { option(options, name).is_some_and(|option| pg_sys::defGetBoolean(option)) }
 }
 

@@ -41,7 +41,7 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
         return HAS_TRIED.store(true, Relaxed);
     }
     // pg_ha's functions must work on a fenced server.
-    // SAFETY: the caller's promise.
+    // SAFETY: the executor is about to start the plan, so it is complete.
     if unsafe { PlanTables::of(plan) }
         .targets
         .into_iter()

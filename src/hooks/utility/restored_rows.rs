@@ -56,7 +56,7 @@ unsafe fn restored_table(name: *const pg_sys::RangeVar) -> Option<Oid> {
     if !restore::is_running() || !session::current_user().1 || session::is_read_only() {
         return None;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the name is null or from a parse tree.
     let table = unsafe { find_table(name) }?;
     let (schema, name) = server::relation_name(table)?;
     (schema == "ha" && TABLES.contains(&name.as_str()) && residency_labels::are_supported()).then_some(table)

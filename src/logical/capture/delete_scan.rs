@@ -59,7 +59,7 @@ pub(super) unsafe fn find(
 /// # Safety
 /// The scan is from [`find`], and [`trigger_filter::scan_of`] will return the result.
 pub(super) unsafe fn wrap(scan: *mut pg_sys::PlanState, table: pg_sys::Oid) -> Option<DeleteScan> {
-    // SAFETY: the caller's promise.
+    // SAFETY: `find` returns only initialized nodes, which live as long as their query.
     unsafe {
         let wrapped = DeleteScan {
             next: (*scan).ExecProcNodeReal?,

@@ -56,7 +56,7 @@ impl TableFacts {
     /// # Safety
     /// The relation is open and locked.
     unsafe fn of(relation: pg_sys::Relation) -> TableFacts {
-        // SAFETY: the caller's promise.
+        // SAFETY: the relation is open, and its lock keeps the entry valid.
         unsafe {
             let sets = membership::of((*relation).rd_id);
             TableFacts {

@@ -71,7 +71,7 @@ impl RowFilter {
         };
         let wanted = texts.map(|texts| texts.map(|texts| texts.into_iter().map(&mut position_of).collect()));
         Some(RowFilter {
-            // SAFETY: the caller's promise.
+            // SAFETY: the relation is open, in a transaction.
             evaluator: unsafe { compile(relation, &known) },
             texts: known,
             wanted,
@@ -85,7 +85,7 @@ impl RowFilter {
     /// `relation` is the filter's table, and open, in a transaction.
     pub(crate) unsafe fn revalidate(&mut self, relation: pg_sys::Relation) {
         if !self.evaluator.is_complete() {
-            // SAFETY: the caller's promise.
+            // SAFETY: the relation is open, in a transaction.
             self.evaluator = unsafe { compile(relation, &self.texts) };
         }
     }

@@ -52,7 +52,7 @@ pub(crate) unsafe fn plan(
     text: *const c_char,
     next: impl Fn(*mut pg_sys::Query) -> *mut pg_sys::PlannedStmt,
 ) -> *mut pg_sys::PlannedStmt {
-    // SAFETY: the caller's promise.
+    // SAFETY: the query is analyzed, and its text is null or nul-terminated.
     let (tables, calls_functions) = unsafe {
         let text = if text.is_null() { c"" } else { CStr::from_ptr(text) };
         if text.to_bytes().starts_with(b"WITH wanted ") {

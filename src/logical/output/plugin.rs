@@ -458,7 +458,7 @@ unsafe extern "C-unwind" fn filter_by_origin(ctx: *mut pg_sys::LogicalDecodingCo
 /// # Safety
 /// In the callback that filters the record.
 unsafe fn is_skipped(ctx: *mut pg_sys::LogicalDecodingContext) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: in that callback the context is valid, and its reader is on the record.
     unsafe {
         if (*ctx).output_plugin_private.is_null() || plugin(ctx).skipped_transactions.is_empty() {
             return false;

@@ -99,7 +99,7 @@ unsafe fn is_subtransaction(buffer: *mut pg_sys::ReorderBuffer, top: u32, xid: u
 /// # Safety
 /// `list` is a circular list of transactions, linked by their field `node`.
 unsafe fn find(list: *mut pg_sys::dlist_head, xid: u32) -> Option<*mut ReorderBufferTXN> {
-    // SAFETY: the caller's promise.
+    // SAFETY: each node but the head lies within a transaction, and the list is circular.
     unsafe {
         let head = &raw mut (*list).head;
         std::iter::successors(Some((*head).prev), |node| Some((**node).prev))
@@ -117,7 +117,7 @@ unsafe fn find(list: *mut pg_sys::dlist_head, xid: u32) -> Option<*mut ReorderBu
 /// # Safety
 /// In a callback of `ctx` for `txn`.
 pub(super) unsafe fn begin_replay(ctx: *mut pg_sys::LogicalDecodingContext, txn: *mut ReorderBufferTXN) {
-    // SAFETY: the caller's promise.
+    // SAFETY: in the callback, the transaction and the context's reader are valid.
     REPLAYED.set(Some(unsafe { ((*txn).xid.into(), (*(*ctx).reader).EndRecPtr) }));
 }
 

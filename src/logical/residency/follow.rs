@@ -265,7 +265,7 @@ unsafe fn create_from_query(node: *mut pg_sys::Node) -> Option<Step> {
 }
 
 unsafe fn refresh(node: *mut pg_sys::Node) -> Option<Step> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the node's tag is that of this statement.
     let view = unsafe { find_table((*node.cast::<pg_sys::RefreshMatViewStmt>()).relation) }?;
     let end = reads::begin();
     Some(Box::new(move || derive(view, end().sources)))
@@ -333,7 +333,7 @@ unsafe fn check_conversion(table: Oid, command: &pg_sys::AlterTableCmd) -> SqlRe
     if partial.is_empty() || !permissions::is_owner(table) {
         return Ok(());
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the command is from a parse tree, and changes a column's type.
     let (column, used) = unsafe {
         (
             datum::identifier(command.name),
@@ -407,7 +407,7 @@ unsafe fn rename(node: *mut pg_sys::Node) -> Option<Step> {
 }
 
 unsafe fn create_index(node: *mut pg_sys::Node) -> Option<Step> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the node's tag is that of this statement.
     let table = unsafe {
         let index = &*node.cast::<pg_sys::IndexStmt>();
         // After a concurrent build it is too late to refuse.

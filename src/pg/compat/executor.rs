@@ -90,7 +90,7 @@ pub(crate) unsafe fn expand_virtual_columns(
         expression
     }
     #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
-    // SAFETY: the caller's promise.
+    // SAFETY: the relation is open, and is entry 1 of the expression's range table.
     unsafe {
         pg_sys::expand_generated_columns_in_expr(expression, relation, 1)
     }

@@ -75,7 +75,7 @@ pub(super) fn is_inquiry() -> bool {
 /// In a transaction.
 pub(super) unsafe fn read_login() {
     if is_inquiry() {
-        // SAFETY: the caller's promise.
+        // SAFETY: in a transaction, as its catalog lookups need.
         LOGIN.set(Some(unsafe { login::facts() }));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) fn set_failed(has_failed: bool) {
 /// # Safety
 /// The index is open.
 pub(super) unsafe fn is_left_out(index: pg_sys::Relation) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: an open index has its row of pg_index.
     let invalid = || unsafe { (!(*(*index).rd_index).indisvalid).then_some((*index).rd_id) };
     let Some(index) = HAS_FAILED.load(Relaxed).then(invalid).flatten() else {
         return false;

@@ -206,7 +206,7 @@ unsafe fn after(
         facts: &facts,
         observed: &frame.observed,
         converted,
-        // SAFETY: the caller's promise.
+        // SAFETY: it is the statement's parse tree.
         unreported: &unsafe { address::unreported(tree) },
         nested_columns: &frame
             .nested
