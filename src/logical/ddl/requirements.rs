@@ -2,6 +2,7 @@
 //! from another database, tablespaces, and installed files. The origin asks the other groups, and refuses the statement
 //! if one lacks something.
 
+use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_identifier;
@@ -286,16 +287,15 @@ pub(super) fn of_extensions(extensions: Vec<Oid>) -> SqlResult<Vec<Requirement>>
 
 /// The subscriptions to groups that run release 0.2.0. Those can neither answer a check nor take results from an entry.
 pub(super) fn outdated_providers() -> SqlResult<Vec<i32>> {
-    providers_running(&["0.2."])
+    providers_before(Release::V0_3)
 }
 
-/// The subscriptions to groups whose version is known to begin with one of these.
-pub(super) fn providers_running(releases: &[&str]) -> SqlResult<Vec<i32>> {
+/// The subscriptions to groups that are known to run an earlier release. Those of 0.1.0 take no part in replicated DDL.
+pub(super) fn providers_before(release: Release) -> SqlResult<Vec<i32>> {
     let mut outdated = shmem::nodes();
     outdated.retain(|node| {
-        releases
-            .iter()
-            .any(|release| node.extension_version.as_str().starts_with(release))
+        Release::of(node.extension_version.as_str())
+            .is_some_and(|theirs| (Release::V0_2..release).contains(&theirs))
     });
     if outdated.is_empty() {
         return Ok(Vec::new());

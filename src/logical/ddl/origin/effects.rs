@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
@@ -97,7 +98,7 @@ pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentI
 /// Whether a group may run a release that takes names only from a statement's text, and would choose others. The release of
 /// a group that is down may be unknown.
 fn may_ignore_names() -> SqlResult<bool> {
-    let earlier = requirements::providers_running(&["0.2.", "0.3.", "0.4.", "0.5."])?;
+    let earlier = requirements::providers_before(Release::V0_6)?;
     Ok(!earlier.is_empty() || !leftovers::all()?.is_empty())
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -33,7 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether this catalog has jobs, and no group is known to run a release without them. Needs a superuser.
 pub(crate) fn are_everywhere() -> SqlResult<bool> {
-    Ok(ddl_jobs::are_supported() && requirements::providers_running(&["0.2.", "0.3."])?.is_empty())
+    Ok(ddl_jobs::are_supported() && requirements::providers_before(Release::V0_4)?.is_empty())
 }
 
 pub(crate) fn find(index: &ConcurrentIndex) -> Option<Oid> {
