@@ -32,7 +32,7 @@ use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64};
 
-use pg_ha_model::{Lsn, Millis};
+use pg_ha_model::{Backoff, Lsn, Millis};
 use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
@@ -246,7 +246,6 @@ enum Outcome {
 /// The wait for the members is never given up: the process keeps its locks, and [`later_callbacks`] would take the commit
 /// for certain. The wait for the fence ends unless that is a short one.
 fn wait_to_acknowledge(outcome: Outcome) -> bool {
-    const LONGEST_PAUSE: Millis = Millis(16);
     let Some(area) = shmem::area().filter(|_| !REPORTS.load(Relaxed)) else {
         return why_closed().is_none();
     };
@@ -256,7 +255,7 @@ fn wait_to_acknowledge(outcome: Outcome) -> bool {
         Outcome::TwoPhase if !crate::pg::server::in_recovery() => Some(Lsn(crate::pg::flushed_wal())),
         _ => None,
     };
-    let mut pause = 1;
+    let mut pauses = Backoff::new(Millis(1), Millis(16));
     loop {
         unconfirmed.take_if(|end| fence::is_open(&area.fence) || streams::is_confirmed(area, *end));
         if unconfirmed.is_none() && why_closed().is_none() {
@@ -273,9 +272,9 @@ fn wait_to_acknowledge(outcome: Outcome) -> bool {
         commit_wait::begin();
         let events = pg_sys::WL_TIMEOUT | pg_sys::WL_POSTMASTER_DEATH;
         let wait_event = pg_sys::WaitEventIPC::WAIT_EVENT_SYNC_REP;
+        let pause = pauses.next().0.cast_signed();
         // SAFETY: sleeps without touching the latch or handling interrupts.
         unsafe { pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, pause, wait_event) };
-        pause = (pause * 2).min(LONGEST_PAUSE.0.cast_signed());
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::{Backoff, Millis};
 pub(super) use pg_ha_replication::ddl::deadline::Wait;
 use pg_ha_replication::ddl::deadline::{Budget, Verdict};
 use pgrx::PgSqlErrorCode as Code;
@@ -190,8 +191,9 @@ pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResul
         return Ok(Some(busy));
     }
     let deadline = Deadline::after(limit);
-    let mut timeout = Duration::from_millis(20);
+    let mut timeouts = Backoff::new(Millis(20), Millis(500));
     loop {
+        let timeout = Duration::from_millis(timeouts.next().0);
         let mut at = 0;
         let outcome = subxact::run(|| {
             for (position, table) in tables.iter().enumerate() {
@@ -209,6 +211,5 @@ pub(super) fn lock_tables(tables: &mut [TableLock], limit: Duration) -> SqlResul
         if deadline.left().is_zero() {
             return Ok(tables.first().copied());
         }
-        timeout = (timeout * 2).min(Duration::from_millis(500));
     }
 }

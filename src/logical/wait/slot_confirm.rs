@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::{Backoff, Millis};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::position;
@@ -11,7 +12,7 @@ use crate::pg::slot::view;
 use crate::pg::{self, latch, server};
 
 /// The longest interval between two polls of the slots.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Millis = Millis(50);
 
 /// Waits until the consumers of the slot, or of all slots of pg_ha, have confirmed `target` (by default the end of the
 /// durable WAL as of now). Returns false on timeout.
@@ -24,7 +25,7 @@ pub(crate) fn wait_slot_confirm_lsn(
     require(slot_name.as_deref())?;
     let target = target.unwrap_or_else(end_of_wal);
     let mut asked = false;
-    let mut pause = Duration::from_millis(1);
+    let mut pauses = Backoff::new(Millis(1), MAX_POLL_INTERVAL);
     loop {
         let slots = view::confirmed(slot_name.as_deref())?;
         if slot_name.is_some() && slots.is_empty() {
@@ -44,8 +45,8 @@ pub(crate) fn wait_slot_confirm_lsn(
         if left.is_some_and(|left| left.is_zero()) {
             return Ok(false);
         }
+        let pause = Duration::from_millis(pauses.next().0);
         latch::pause(left.map_or(pause, |left| pause.min(left)));
-        pause = (pause * 2).min(MAX_POLL_INTERVAL);
     }
 }
 
