@@ -17,6 +17,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::membership;
+use crate::node::durable;
 use crate::node::state_dir::{self, Error};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
@@ -142,7 +143,7 @@ pub(super) fn lister(
     past.pop();
     let timeline = wal.end.timeline.0;
     let history = History { timeline, past };
-    move || {
+    let fill = move |file: &mut File| -> io::Result<Summary> {
         let (start, end) = (wal.fork.lsn.0, wal.end.lsn.0);
         let oldest = files::oldest(&directory, size).map_or(end, |oldest| oldest.0);
         let mut summary = Summary {
@@ -151,13 +152,7 @@ pub(super) fn lister(
             transactions: 0,
             is_complete: start == end || oldest <= start,
         };
-        let temporary = path.with_extension("new");
-        let mut file = BufWriter::new(
-            state_dir::private_file()
-                .create(true)
-                .truncate(true)
-                .open(&temporary)?,
-        );
+        let mut file = BufWriter::new(file);
         file.write_all(&summary.encode())?;
         let mut scanner = Scanner::default();
         for number in (start.max(oldest) / size..end.div_ceil(size)).filter(|_| start < end) {
@@ -191,12 +186,10 @@ pub(super) fn lister(
         }
         file.rewind()?;
         file.write_all(&summary.encode())?;
-        file.into_inner()?.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        path.parent()
-            .map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+        file.flush()?;
         Ok(summary)
-    }
+    };
+    move || durable::replace(&path, &path.with_extension("new"), durable::PRIVATE, fill)
 }
 
 /// The list, positioned at its first transaction. None: there is none.

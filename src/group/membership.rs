@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::rejoin::REWIND_SLOT;
 use super::rejoin::journal::{read_json, write_json};
-use crate::node::state_dir::{Error, directory, ensure_directory, private_file, remove, sync_directory};
+use crate::node::state_dir::{
+    Error, directory, ensure_directory, private_file, remove, sync_directory, write,
+};
 use crate::pg::server;
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::layout;
@@ -237,18 +239,7 @@ pub(crate) fn append_log(payloads: &[Vec<u8>], begun: bool) -> Result<(), Error>
 /// Replaces the log atomically and durably.
 pub(crate) fn replace_log(payloads: &[Vec<u8>]) -> Result<(), Error> {
     let path = ensure_directory()?.join("consensus");
-    let bytes = encoded(&path, payloads)?;
-    let temporary = path.with_extension("new");
-    let mut file = private_file()
-        .create(true)
-        .truncate(true)
-        .open(&temporary)
-        .map_err(Error::io("create", &temporary))?;
-    file.write_all(&bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(Error::io("write", &temporary))?;
-    fs::rename(&temporary, &path).map_err(Error::io("rename to", &path))?;
-    path.parent().map_or(Ok(()), sync_directory)
+    write(&path, &encoded(&path, payloads)?)
 }
 
 fn encoded(path: &std::path::Path, payloads: &[Vec<u8>]) -> Result<Vec<u8>, Error> {

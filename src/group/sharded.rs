@@ -9,6 +9,7 @@
 //! | any | a file for this restore point, or for none | a member |
 //! | a file | no file, or one for another restore point | isolated: Citus can open no connection |
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rejoin::journal::{read_json, write_json};
 use super::restart;
-use crate::node::state_dir;
+use crate::node::{durable, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, server};
 
@@ -87,11 +88,9 @@ pub(crate) fn read_line(path: &Path) -> Option<String> {
 /// Writes a file of one line atomically and durably.
 pub(crate) fn write_line(path: &Path, line: &str) -> Result<(), state_dir::Error> {
     let temporary = path.with_extension("new");
-    std::fs::write(&temporary, format!("{}\n", line.trim()))
-        .and_then(|()| std::fs::File::open(&temporary)?.sync_all())
-        .and_then(|()| std::fs::rename(&temporary, path))
-        .map_err(state_dir::Error::io("write", path))?;
-    path.parent().map_or(Ok(()), state_dir::sync_directory)
+    let fill = |file: &mut std::fs::File| writeln!(file, "{}", line.trim());
+    durable::replace(path, &temporary, durable::AS_DATA_FILES, fill)
+        .map_err(state_dir::Error::io("write", path))
 }
 
 /// Makes this server a member, or with `None` isolates it. Returns whether that needed a reload.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use pg_ha_model::record;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use super::durable;
 use crate::guc;
 use crate::pg::error::{Report, sentence};
 use crate::pg::server;
@@ -157,17 +158,14 @@ pub(crate) fn write_sealed(path: &Path, payload: &[u8]) -> Result<(), Error> {
         path: path.to_owned(),
         reason: reason.to_string(),
     })?;
+    write(path, &content)
+}
+
+/// Replaces a file atomically and durably.
+pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     let temporary = path.with_extension("new");
-    let mut file = private_file()
-        .create(true)
-        .truncate(true)
-        .open(&temporary)
-        .map_err(Error::io("create", &temporary))?;
-    file.write_all(&content)
-        .and_then(|()| file.sync_all())
-        .map_err(Error::io("write", &temporary))?;
-    fs::rename(&temporary, path).map_err(Error::io("rename to", path))?;
-    path.parent().map_or(Ok(()), sync_directory)
+    durable::replace(path, &temporary, durable::PRIVATE, |file| file.write_all(content))
+        .map_err(Error::io("write", path))
 }
 
 /// Removes a file durably; no error if it is not there.

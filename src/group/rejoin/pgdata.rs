@@ -7,10 +7,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
-use fs_err::os::unix::fs::OpenOptionsExt;
 use pgrx::pg_sys;
 
 use super::journal;
+use crate::node::durable;
 use crate::pg::{postmaster, server};
 
 pub(super) const WAL: &str = "pg_wal";
@@ -128,31 +128,25 @@ pub(super) fn restore_kept_files() -> io::Result<()> {
 
 /// Copies a file. After a crash the destination has the old content or the new.
 pub(super) fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
-    replace(to, |temporary| {
-        fs::copy(from, temporary)?;
-        sync(temporary)
+    let mut source = fs::File::open(from)?;
+    replace(to, |file| {
+        io::copy(&mut source, file)?;
+        file.set_permissions(source.metadata()?.permissions())
     })
 }
 
 /// Replaces a file's content. After a crash it has the old content or the new.
 pub(super) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    replace(path, |temporary| {
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(temporary)?;
-        file.write_all(content)?;
-        file.sync_all()
-    })
+    replace(path, |file| file.write_all(content))
 }
 
-fn replace(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    let temporary = path.with_added_extension("pg_ha");
-    remove(&temporary)?;
-    write(&temporary)?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), sync)
+fn replace(path: &Path, fill: impl FnOnce(&mut std::fs::File) -> io::Result<()>) -> io::Result<()> {
+    durable::replace(path, &path.with_added_extension("pg_ha"), durable::PRIVATE, fill).map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("could not write \"{}\": {error}", path.display()),
+        )
+    })
 }
 
 /// Removes a file if it exists, and makes that durable.

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use pg_ha_model::Lsn;
 use pg_ha_model::wal::SegmentName;
 
+use crate::node::durable;
 use crate::pg::{server, wal};
 
 fn directory() -> PathBuf {
@@ -57,11 +58,9 @@ pub(crate) fn write(lsn: Lsn, bytes: &[u8]) -> io::Result<()> {
     let target = path(lsn);
     // PostgreSQL cleans up files with such a name after a crash.
     let temporary = target.with_extension(format!("snap.{}.tmp", server::process_id()));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, &target)?;
-    File::open(directory())?.sync_all()
+    durable::replace(&target, &temporary, durable::AS_DATA_FILES, |file| {
+        file.write_all(bytes)
+    })
 }
 
 /// Whether the WAL segment with this position still exists, on any timeline.
