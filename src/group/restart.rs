@@ -201,38 +201,12 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration) {
 /// begins no further file; the next primary sends the rest. From the third second on, its command and the checkpointer's are
 /// killed, and stopped processes are continued. After `limit` the shutdown becomes an immediate one.
 fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration>) -> std::io::Result<()> {
-    /// Runs while the restart request and the lock file's PID, directory and start time are unchanged. A command is killed
-    /// before its children, so that it cannot report a success. The checkpointer and the logger ignore SIGTERM. A
-    /// postmaster with PID 1 also has children that are other programs.
-    const WATCH: &str = r#"
-        seen() { cksum < "$1" && sed -n 1,3p postmaster.pid; }
-        children() { grep -ls "^PPid:.$1\$" /proc/[0-9]*/status | cut -d/ -f3; }
-        end() { set -- "$1" $(children "$1"); kill -KILL "$1"; shift; for child do end "$child"; done; }
-        same=$(seen "$2" 2>/dev/null) || exit 0
-        waited=0
-        while [ "$3" -eq 0 ] || [ "$waited" -lt "$3" ]; do
-            sleep 1
-            [ "$(seen "$2" 2>/dev/null)" = "$same" ] && kill -0 "$1" || exit 0
-            waited=$((waited + 1))
-            for runner in $4; do
-                grep -qs "^PPid:.$1\$" "/proc/$runner/status" || continue
-                [ "$waited" -ge 3 ] && for command in $(children "$runner"); do end "$command"; done
-            done
-            for process in $(children "$1"); do
-                [ "$(cat "/proc/$process/comm")" = "$(cat "/proc/$1/comm")" ] || continue
-                [ "$waited" -ge 3 ] && kill -CONT "$process"
-                case " $6 " in *" $process "*) [ "$waited" -lt "$5" ] && continue; esac
-                kill -TERM "$process"
-            done
-        done
-        kill -QUIT "$1"
-    "#;
     let runners: Vec<String> = shell_commands::run_at_shutdown()
         .map(|pid| pid.to_string())
         .collect();
     let kept: Vec<String> = kept.iter().map(ToString::to_string).collect();
     Command::new("/bin/sh")
-        .args(["-c", WATCH, "pg_ha"])
+        .args(["-c", include_str!("restart/watch_shutdown.sh"), "pg_ha"])
         .arg(server::postmaster_id().to_string())
         .arg(journal::restart_path())
         .arg(limit.map_or(0, |limit| limit.as_secs().max(1)).to_string())

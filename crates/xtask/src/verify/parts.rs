@@ -51,7 +51,7 @@ impl Run {
         });
     }
 
-    /// The forge's workflows, and the shell commands in them.
+    /// The forge's workflows, the shell commands in them, and the extension's shell script.
     pub(super) fn workflows(&self) {
         self.part(whole("workflows", None), |_| {
             let tools = prerequisites::from_conda_forge("actionlint=1.7")
@@ -60,10 +60,12 @@ impl Run {
                 Ok(prefixes) => prefixes,
                 Err(error) => return Ok(PartOutcome::Skipped(format!("{error:#}"))),
             };
-            let mut command = Command::new(actionlint.join("bin/actionlint"));
+            let mut command = Command::new("sh");
             command
-                .args(["-no-color", "-shellcheck"])
+                .args(["-c", r#""$1" -no-color -shellcheck "$2" && "$2" "$3""#, "sh"])
+                .arg(actionlint.join("bin/actionlint"))
                 .arg(shellcheck.join("bin/shellcheck"))
+                .arg("src/group/restart/watch_shutdown.sh")
                 .current_dir(layout::repository());
             program::run("workflows", command, Counting::Nothing)
         });
