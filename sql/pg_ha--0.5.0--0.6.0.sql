@@ -172,6 +172,38 @@ COMMENT ON FUNCTION ha.rehearse_analyze(text) IS
     'internal: refreshes and analyzes a relation as a join does, and rolls that back';
 REVOKE ALL ON FUNCTION ha.rehearse_analyze(text) FROM PUBLIC;
 
+-- Several backup repositories ---------------------------------------------------------------------------------
+
+CREATE OR REPLACE VIEW ha.backups AS
+    SELECT * FROM pg_catalog.jsonb_to_recordset(ha.backups_read()) AS backup (
+        backup_id bigint, node_name name, kind text, state text, started_at timestamptz, finished_at timestamptz,
+        timeline integer, start_lsn pg_lsn, stop_lsn pg_lsn, bytes bigint, verified_at timestamptz,
+        restore_time interval, error text, label text, verification text, progress text, repository text);
+COMMENT ON COLUMN ha.backups.repository IS
+    'the repository of pgBackRest that it is in, such as repo1; NULL with the other drivers';
+
+CREATE OR REPLACE VIEW ha.status_archive AS
+    SELECT * FROM pg_catalog.jsonb_to_recordset(ha.archive_read()) AS archive (
+        archived_through text, segments_waiting bigint, gaps integer, last_error text, recoverable_from timestamptz,
+        recoverable_to timestamptz, driver text, location text, schedule text, retention interval,
+        next_backup_at timestamptz, last_backup_at timestamptz, last_verified_at timestamptz, backup_overdue boolean,
+        verification_overdue boolean, repositories jsonb);
+COMMENT ON COLUMN ha.status_archive.repositories IS
+    'an object with a key for each repository of pgBackRest, such as repo1; NULL with the other drivers. Each has its '
+    'own archived_through, segments_waiting, recoverable_from, recoverable_to, last_backup_at, last_verified_at, '
+    'backup_overdue and verification_overdue, and an error if it cannot be read or has lost files';
+
+COMMENT ON FUNCTION ha.backup_start() IS
+    'queues a backup and returns its id, or that of a backup that is already waiting to start. With several '
+    'repositories it queues one for each, and returns the first id';
+COMMENT ON FUNCTION ha.backup_verify(bigint) IS
+    'queues the verification of a backup (NULL: the newest completed one of each repository) and returns that backup''s '
+    'id, or the first one''s. A member restores it in a scratch directory, replays the archive to the present and runs '
+    'pg_amcheck';
+COMMENT ON FUNCTION ha.backup_wait(bigint, interval) IS
+    'waits for a backup, and for its verification if one is queued. Returns false after the timeout, and raises an '
+    'error if either has failed. An id that was returned for several repositories stands for the backups in all';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -51,8 +51,9 @@ CREATE VIEW ha.backups AS
     backup.error,
     backup.label,
     backup.verification,
-    backup.progress
-   FROM jsonb_to_recordset(ha.backups_read()) backup(backup_id bigint, node_name name, kind text, state text, started_at timestamp with time zone, finished_at timestamp with time zone, timeline integer, start_lsn pg_lsn, stop_lsn pg_lsn, bytes bigint, verified_at timestamp with time zone, restore_time interval, error text, label text, verification text, progress text);
+    backup.progress,
+    backup.repository
+   FROM jsonb_to_recordset(ha.backups_read()) backup(backup_id bigint, node_name name, kind text, state text, started_at timestamp with time zone, finished_at timestamp with time zone, timeline integer, start_lsn pg_lsn, stop_lsn pg_lsn, bytes bigint, verified_at timestamp with time zone, restore_time interval, error text, label text, verification text, progress text, repository text);
 GRANT SELECT ON ha.backups TO pg_monitor;
 
 CREATE VIEW ha.status_archive AS
@@ -70,6 +71,7 @@ CREATE VIEW ha.status_archive AS
     archive.last_backup_at,
     archive.last_verified_at,
     archive.backup_overdue,
-    archive.verification_overdue
-   FROM jsonb_to_recordset(ha.archive_read()) archive(archived_through text, segments_waiting bigint, gaps integer, last_error text, recoverable_from timestamp with time zone, recoverable_to timestamp with time zone, driver text, location text, schedule text, retention interval, next_backup_at timestamp with time zone, last_backup_at timestamp with time zone, last_verified_at timestamp with time zone, backup_overdue boolean, verification_overdue boolean);
+    archive.verification_overdue,
+    archive.repositories
+   FROM jsonb_to_recordset(ha.archive_read()) archive(archived_through text, segments_waiting bigint, gaps integer, last_error text, recoverable_from timestamp with time zone, recoverable_to timestamp with time zone, driver text, location text, schedule text, retention interval, next_backup_at timestamp with time zone, last_backup_at timestamp with time zone, last_verified_at timestamp with time zone, backup_overdue boolean, verification_overdue boolean, repositories jsonb);
 GRANT SELECT ON ha.status_archive TO pg_monitor;

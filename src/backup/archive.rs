@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use pg_ha_backup_policy::backlog::{self, Backlog};
 use pg_ha_backup_policy::config::{ARCHIVE_ERROR_FILE, Repository};
 use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::wal::History;
@@ -50,6 +51,34 @@ pub(crate) fn position() -> Position {
         next,
         current: end.lsn.0 / size,
         gaps: state.map_or(0, |state| state.report.gaps().len() + state.damaged.len()),
+    }
+}
+
+/// How far some repositories of a location are, while WAL waits for the others.
+pub(crate) struct Lead {
+    /// The repositories that are not ahead.
+    pub(crate) behind: Vec<u32>,
+    /// The number of the first segment that the others lack.
+    pub(super) next: u64,
+}
+
+impl Position {
+    /// None while all repositories have the same WAL. Only the primary knows.
+    pub(crate) fn lead(&self, location: &Repository) -> Option<Lead> {
+        let archived = self.next.filter(|_| !server::in_recovery())?;
+        let json = std::fs::read(state_dir::directory().join(backlog::FILE)).ok()?;
+        let backlog: Backlog = serde_json::from_slice(&json).ok()?;
+        let next = backlog.next_ahead(archived, &self.history, wal::segment_size());
+        (backlog.location == location.location && next > archived).then_some(Lead {
+            behind: backlog.behind,
+            next,
+        })
+    }
+
+    /// The number of the first segment that a repository lacks.
+    pub(super) fn next_in(&self, lead: Option<&Lead>, repo: u32) -> Option<u64> {
+        let lead = lead.filter(|lead| !lead.behind.contains(&repo));
+        lead.map(|lead| lead.next).or(self.next)
     }
 }
 
@@ -108,14 +137,26 @@ fn commit_path() -> PathBuf {
     state_dir::directory().join("archived-commit")
 }
 
-/// The time of the newest commit that this member has seen in an archived segment.
-pub(crate) fn last_commit() -> Option<i64> {
-    read_json(&commit_path()).ok()?
+fn lead_commit_path() -> PathBuf {
+    state_dir::directory().join("archived-commit-ahead")
 }
 
-/// Looks for the last commit in the segments from `seen` that are archived now. They are read from `pg_wal`, where they
-/// stay until a checkpoint.
-pub(super) fn record_last_commit(position: &Position, seen: u64) -> Result<(), state_dir::Error> {
+/// The time of the newest commit that this member has seen in a segment that a repository has.
+pub(crate) fn last_commit(lead: Option<&Lead>, repo: u32) -> Option<i64> {
+    let ahead = lead.and_then(|lead| {
+        let (behind, time): (Vec<u32>, i64) = read_json(&lead_commit_path()).ok()??;
+        (behind == lead.behind && !behind.contains(&repo)).then_some(time)
+    });
+    ahead.max(read_json(&commit_path()).ok().flatten())
+}
+
+/// Looks for the last commit in the segments from `seen` that are archived now, or that only the repositories in the
+/// `lead` have. They are read from `pg_wal`, where they stay until a checkpoint.
+pub(super) fn record_last_commit(
+    position: &Position,
+    lead: Option<&Lead>,
+    seen: u64,
+) -> Result<(), state_dir::Error> {
     let size = wal::segment_size();
     let last_in = |number: u64| {
         let name = position.history.segment(number, size).name(size);
@@ -127,9 +168,10 @@ pub(super) fn record_last_commit(position: &Position, seen: u64) -> Result<(), s
         });
         times.max()
     };
-    let mut newest_first = (seen..position.next.unwrap_or(0)).rev().take(SEARCHED);
-    match newest_first.find_map(last_in) {
-        Some(time) => write_json(&commit_path(), &time),
-        None => Ok(()),
+    let end = lead.map(|lead| lead.next).or(position.next).unwrap_or(0);
+    match ((seen..end).rev().take(SEARCHED).find_map(last_in), lead) {
+        (Some(time), Some(lead)) => write_json(&lead_commit_path(), &(&lead.behind, time)),
+        (Some(time), None) => write_json(&commit_path(), &time),
+        (None, _) => Ok(()),
     }
 }

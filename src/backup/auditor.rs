@@ -1,6 +1,7 @@
-//! The auditor: the part of the primary's backup worker that compares the records with the repository. It needs no place
-//! in the queue, since it only reads.
+//! The auditor: the part of the primary's backup worker that compares the records with each repository in turn. It needs
+//! no place in the queue, since it only reads.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::{Config, Repository};
@@ -25,6 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 struct Running {
     run: Run,
     repository: Repository,
+    repo: u32,
     /// A backup that is filed later may not be in the survey.
     records: Vec<Record>,
     started: Instant,
@@ -33,8 +35,8 @@ struct Running {
 #[derive(Default)]
 pub(super) struct Auditor {
     running: Option<Running>,
-    /// When the last survey ended, and how long it took.
-    last: Option<(Instant, Duration)>,
+    /// When the last survey of each repository ended, and how long it took.
+    last: BTreeMap<u32, (Instant, Duration)>,
 }
 
 impl Auditor {
@@ -43,17 +45,22 @@ impl Auditor {
         self.running = None;
     }
 
-    /// `archived` is the number of the first segment that is not archived.
+    /// `archived` gives the number of the first segment that is not archived in a repository.
     pub(super) fn step(
         &mut self,
         config: &Config,
         registry: &Registry,
-        archived: Option<u64>,
+        archived: impl Fn(u32) -> Option<u64>,
     ) -> SqlResult<()> {
-        self.running
-            .take_if(|running| running.repository != config.repository);
+        self.running.take_if(|running| {
+            running.repository != config.repository || !config.repos.contains(&running.repo)
+        });
         let Some(running) = &mut self.running else {
-            return self.start_if_due(config, registry, archived);
+            let due = config.repos.iter().filter(|repo| self.is_due(registry, **repo));
+            return match due.min_by_key(|repo| self.last.get(*repo)).copied() {
+                Some(repo) => self.start(config, registry, repo, archived(repo)),
+                None => Ok(()),
+            };
         };
         let survey = match running.run.poll() {
             Some(Message::Done(Outcome::Surveyed(survey))) => Ok(survey),
@@ -68,54 +75,80 @@ impl Auditor {
         };
         // The signal that shuts this server down also ends the program. That says nothing about the repository.
         bgworker::handle_interrupts(0);
-        let records = std::mem::take(&mut running.records);
-        self.last = Some((Instant::now(), running.started.elapsed()));
+        let (records, repo) = (std::mem::take(&mut running.records), running.repo);
+        self.last
+            .insert(repo, (Instant::now(), running.started.elapsed()));
         self.cancel();
-        file(registry, &records, survey)
+        file(config, registry, repo, &records, survey)
     }
 
-    fn start_if_due(&mut self, config: &Config, registry: &Registry, archived: Option<u64>) -> SqlResult<()> {
-        let interval = match registry.audit.error {
-            Some(_) => guc::backup_check_interval().min(RETRY_INTERVAL),
-            None => guc::backup_check_interval(),
-        };
-        let is_recent = |(ended, took): (Instant, Duration)| {
-            ended.elapsed() < interval.max((took * PAUSE_FACTOR).min(TIMEOUT))
-        };
-        if self.last.is_some_and(is_recent) {
-            return Ok(());
-        }
+    fn is_due(&self, registry: &Registry, repo: u32) -> bool {
+        self.last.get(&repo).is_none_or(|(ended, took)| {
+            let pause = match registry.audit(repo).error {
+                Some(_) => guc::backup_check_interval().min(RETRY_INTERVAL),
+                None => guc::backup_check_interval().max((*took * PAUSE_FACTOR).min(TIMEOUT)),
+            };
+            ended.elapsed() >= pause
+        })
+    }
+
+    fn start(
+        &mut self,
+        config: &Config,
+        registry: &Registry,
+        repo: u32,
+        archived: Option<u64>,
+    ) -> SqlResult<()> {
         let started = Instant::now();
         let run = bgworker::read(LocalNode::read)
-            .and_then(|node| Run::start(&config.repository, &node, Action::Survey { archived }));
+            .and_then(|node| Run::start(&config.repository.only(repo), &node, Action::Survey { archived }));
         match run {
             Ok(run) => {
                 self.running = Some(Running {
                     run,
                     repository: config.repository.clone(),
-                    records: registry.records.clone(),
+                    repo,
+                    records: registry.records_in(repo),
                     started,
                 });
                 Ok(())
             }
             Err(report) => {
-                self.last = Some((started, Duration::ZERO));
-                file(registry, &registry.records, Err(report.message().to_owned()))
+                self.last.insert(repo, (started, Duration::ZERO));
+                file(
+                    config,
+                    registry,
+                    repo,
+                    &registry.records_in(repo),
+                    Err(report.message().to_owned()),
+                )
             }
         }
     }
 }
 
-fn file(registry: &Registry, surveyed: &[Record], survey: Result<Survey, String>) -> SqlResult<()> {
-    let audit = registry.audit.next(surveyed, survey, super::now());
-    if audit == registry.audit {
+fn file(
+    config: &Config,
+    registry: &Registry,
+    repo: u32,
+    surveyed: &[Record],
+    survey: Result<Survey, String>,
+) -> SqlResult<()> {
+    let earlier = registry.audit(repo);
+    let audit = earlier.next(&config.repos, surveyed, survey, super::now());
+    if audit == earlier {
         return Ok(());
     }
-    registry::set_audit(&audit)?;
-    let [before, after] =
-        [&registry.audit, &audit].map(|audit| audit.finding(&registry.queue, &registry.records));
-    if let Some(finding) = after.filter(|_| before.is_none() || audit.found_at > registry.audit.found_at) {
-        let message = format!("backups cannot be restored as recorded: {finding}");
+    registry::set_audit(repo, &audit)?;
+    let finding = audit.finding(&registry.queue, &registry.records_in(repo));
+    if let Some(finding) =
+        finding.filter(|_| registry.finding(repo).is_none() || audit.found_at > earlier.found_at)
+    {
+        let place = config
+            .distinguish(repo)
+            .map(|name| format!(" in {name}"))
+            .unwrap_or_default();
+        let message = format!("backups{place} cannot be restored as recorded: {finding}");
         events::record(
             "backup_missing",
             Severity::Error,

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
 use pg_ha_backup_policy::job::{Action, Message, Outcome, OwnWal};
-use pg_ha_backup_policy::registry::{MAX_JOBS, State, Task};
+use pg_ha_backup_policy::registry::coordinator::job_order;
+use pg_ha_backup_policy::registry::{MAX_JOBS, Record, State, Task};
 use pg_ha_backup_policy::schedule::Schedule;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
@@ -68,7 +69,13 @@ fn validate_repository(name: &str, location: String) -> SqlResult<Repository> {
         text if driver != Driver::Pgbackrest && !text.starts_with('/') => {
             "It is not an absolute path.".to_owned()
         }
-        _ => return Ok(Repository { driver, location }),
+        _ => {
+            return Ok(Repository {
+                driver,
+                location,
+                repo: None,
+            });
+        }
     };
     Err(invalid("invalid backup location")
         .detail(fault)
@@ -81,22 +88,35 @@ fn validate_repository(name: &str, location: String) -> SqlResult<Repository> {
         }))
 }
 
-/// Has the driver check and prepare the repository. Returns whether standbys can take backups.
-fn initialize(repository: &Repository) -> SqlResult<bool> {
+/// Has the driver check and prepare the location. Returns whether standbys can take backups, and its repositories. `old`
+/// is the configuration that has this location already.
+fn initialize(repository: &Repository, old: Option<&Config>) -> SqlResult<(bool, Vec<u32>)> {
     let mut node = LocalNode::read()?;
-    if (Registry::load().config).is_none_or(|old| old.repository != *repository) {
-        let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
-        entries::await_controller();
-        let first = spi::read_one(first, &[], |row| row.get::<i32>(1))?;
-        node.own_wal = Some(OwnWal {
-            first_timeline: first.map_or(wal::end().timeline.0, i32::cast_unsigned),
-            end: pg::current_wal(),
-        });
-    }
+    let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
+    entries::await_controller();
+    let first = spi::read_one(first, &[], |row| row.get::<i32>(1))?;
+    node.own_wal = Some(OwnWal {
+        first_timeline: first.map_or(wal::end().timeline.0, i32::cast_unsigned),
+        end: pg::current_wal(),
+    });
+    node.known_repos = old.map(|old| old.repos.clone()).unwrap_or_default();
     let mut run = Run::start(repository, &node, Action::Initialize)?;
     loop {
         match run.poll() {
-            Some(Message::Done(Outcome::Initialized { on_standby })) => return Ok(on_standby),
+            Some(Message::Done(Outcome::Initialized {
+                on_standby,
+                repos,
+                warnings,
+            })) => {
+                for warning in &warnings {
+                    Report::new(Code::ERRCODE_WARNING, warning.clone())
+                        .detail("The group uses this repository already, so the new configuration applies regardless.")
+                        .hint("If the repository is full, a shorter retention frees space. See ha.doctor().")
+                        .warn();
+                }
+                let unchecked = old.filter(|_| !warnings.is_empty());
+                return Ok((unchecked.map_or(on_standby, |old| old.on_standby), repos));
+            }
             Some(Message::Done(Outcome::Failed { message, hint })) => {
                 let report = not_ready(message).detail("The backup configuration was not changed.");
                 return Err(report
@@ -181,8 +201,11 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
             .detail("Without archived WAL a backup cannot be restored to a point in time.")
             .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart()."));
     }
+    let old = Registry::load().config.filter(|old| old.repository == repository);
+    let (on_standby, repos) = initialize(&repository, old.as_ref())?;
     let config = Config {
-        on_standby: initialize(&repository)?,
+        on_standby,
+        repos,
         repository,
         schedule: new.schedule,
         verify_schedule: new.verify_schedule,
@@ -196,8 +219,8 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
         registry::clear()?;
     }
     start_archiving(&config.repository)?;
-    registry::set_config(Some(&config))?;
-    let Repository { driver, location } = &config.repository;
+    registry::configure(&config)?;
+    let Repository { driver, location, .. } = &config.repository;
     let message = format!("backups go to \"{location}\" with driver {}", driver.name());
     events::record(
         "backup_configured",
@@ -227,9 +250,9 @@ pub(crate) fn disable() -> SqlResult<bool> {
     Ok(true)
 }
 
-fn require_configured(registry: &Registry) -> SqlResult<()> {
-    match registry.config {
-        Some(_) => Ok(()),
+fn require_configured(registry: &Registry) -> SqlResult<&Config> {
+    match &registry.config {
+        Some(config) => Ok(config),
         None => Err(not_ready("backups are not configured")
             .detail("This server's group has no backup location.")
             .hint("Call ha.backup_configure() first.")),
@@ -254,68 +277,91 @@ fn unknown(id: i64) -> Report {
     .hint("See ha.backups.")
 }
 
-/// Queues a backup, and returns its id.
+/// Queues a backup for each repository, and returns the id of the first.
 pub(crate) fn start() -> SqlResult<i64> {
     registry::update_queue(|registry, queue| {
-        require_configured(registry)?;
-        queue.request_backup().ok_or_else(queue_is_full)
+        let repos = job_order(require_configured(registry)?, &registry.audits);
+        queue.request_backup(&repos).ok_or_else(queue_is_full)
     })
 }
 
-/// Queues the verification of a backup, by default the newest completed one, and returns that backup's id.
+/// Queues the verification of a backup, by default of each repository's newest completed one. Returns the first id.
 pub(crate) fn verify(backup_id: Option<i64>) -> SqlResult<i64> {
     registry::update_queue(|registry, queue| {
-        require_configured(registry)?;
-        let newest = registry
-            .records
-            .iter()
-            .rfind(|record| record.state == State::Completed);
-        let id = backup_id.or(newest.map(|record| record.id)).ok_or_else(|| {
-            not_ready("there is no completed backup to verify")
-                .detail("No row of ha.backups is in the state completed.")
-                .hint("Take one: SELECT ha.backup_wait(ha.backup_start())")
-        })?;
-        match registry.record(id).map(|record| record.state) {
-            Some(State::Completed) => {}
-            None if queue.find(Task::Backup, id).is_some() => {}
-            None => return Err(unknown(id)),
-            Some(_) => {
+        let repos = job_order(require_configured(registry)?, &registry.audits);
+        let newest = |repo: u32| {
+            let is_wanted = |record: &&Record| record.repo == repo && record.state == State::Completed;
+            Some((registry.records.iter().rfind(is_wanted)?.id, repo))
+        };
+        let backups: Vec<(i64, u32)> = match backup_id.map(|id| (id, registry.record(id))) {
+            None => repos.into_iter().filter_map(newest).collect(),
+            Some((id, None)) => vec![(id, queue.find(Task::Backup, id).ok_or_else(|| unknown(id))?.repo)],
+            Some((id, Some(record))) if record.state == State::Completed => vec![(id, record.repo)],
+            Some((id, Some(_))) => {
                 let message = format!("cannot verify backup {id} because it has failed or expired");
                 return Err(not_ready(message)
                     .detail("Only a completed backup can be restored.")
                     .hint("See ha.backups."));
             }
+        };
+        if backups.is_empty() {
+            return Err(not_ready("there is no completed backup to verify")
+                .detail("No row of ha.backups is in the state completed.")
+                .hint("Take one: SELECT ha.backup_wait(ha.backup_start())"));
         }
-        queue
-            .request_verification(id)
-            .ok_or_else(queue_is_full)
-            .map(|()| id)
+        queue.request_verification(&backups).ok_or_else(queue_is_full)
     })
 }
 
-/// Waits until a backup has no job left. False: the timeout has passed. Fails if the backup or its verification has.
+/// Fails if one of the backups of a request has failed, or its verification.
+fn require_success(config: &Config, records: &[&Record]) -> SqlResult<()> {
+    let failure = records
+        .iter()
+        .find_map(|record| Some((record, record.error.as_ref()?)));
+    let Some((failed, error)) = failure else {
+        return Ok(());
+    };
+    let name = |record: &Record| config.describe_backup(record.id, record.repo);
+    let what = if failed.state == State::Failed {
+        "failed"
+    } else {
+        "failed verification"
+    };
+    let others = records
+        .iter()
+        .filter(|record| record.id != failed.id)
+        .map(|record| {
+            let result = if record.error.is_some() {
+                "has failed too"
+            } else {
+                "is not affected"
+            };
+            sentence(&format!("{} {result}", name(record)))
+        });
+    let hint = match failed.is_untested {
+        true => "Remove the cause, and run ha.backup_verify() again.",
+        false => "Remove the cause, and take a new backup with ha.backup_start().",
+    };
+    Err(not_ready(format!("{} {what}", name(failed)))
+        .detail(Vec::from_iter([sentence(error)].into_iter().chain(others)).join(" "))
+        .hint(hint))
+}
+
+/// Waits until a backup, and those that were requested with it, have no job left. False: the timeout has passed. Fails if
+/// one of them or its verification has.
 pub(crate) fn wait(id: i64, timeout: Option<Duration>) -> SqlResult<bool> {
     let started = Instant::now();
     loop {
         let registry = Registry::load();
-        require_configured(&registry)?;
-        if registry.queue.jobs.iter().all(|job| job.backup_id != id) {
+        let config = require_configured(&registry)?;
+        let has_ended = |id: &i64| registry.queue.jobs.iter().all(|job| job.backup_id != *id);
+        if has_ended(&id) {
             let record = registry.record(id).ok_or_else(|| unknown(id))?;
-            let Some(error) = &record.error else {
-                return Ok(true);
-            };
-            let what = if record.state == State::Failed {
-                "failed"
-            } else {
-                "failed verification"
-            };
-            let hint = match record.is_untested {
-                true => "Remove the cause, and run ha.backup_verify() again.",
-                false => "Remove the cause, and take a new backup with ha.backup_start().",
-            };
-            return Err(not_ready(format!("backup {id} {what}"))
-                .detail(sentence(error))
-                .hint(hint));
+            if record.companions.iter().all(has_ended) {
+                let companions = record.companions.iter().filter_map(|id| registry.record(*id));
+                let records = Vec::from_iter([record].into_iter().chain(companions));
+                return require_success(config, &records).map(|()| true);
+            }
         }
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             return Ok(false);

@@ -48,6 +48,8 @@ pub(crate) struct LocalNode {
     group: String,
     /// For a repository that the group does not use yet.
     pub(crate) own_wal: Option<OwnWal>,
+    /// The repositories that it does use, at a location that is configured again.
+    pub(crate) known_repos: Vec<u32>,
 }
 
 impl LocalNode {
@@ -64,6 +66,7 @@ impl LocalNode {
                     databases::own_registration().map_or(0, |further| further.salt),
                 ),
                 own_wal: None,
+                known_repos: Vec::new(),
             }),
             None => Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -128,9 +131,13 @@ impl Run {
                 socket_directory: socket.map(str::to_owned),
                 conninfo,
                 history: archive::position().history,
-                archives_here: archive::feeds(repository),
+                archives_here: archive::feeds(&Repository {
+                    repo: None,
+                    ..repository.clone()
+                }),
                 files: FILE_SETTINGS.iter().filter_map(file).collect(),
                 own_wal: node.own_wal,
+                known_repos: node.known_repos.clone(),
             },
             action,
         };

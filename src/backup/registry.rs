@@ -1,5 +1,7 @@
 //! The backup configuration, queue, records and audit, as they are stored in the group's entries.
 
+use std::collections::BTreeMap;
+
 use pg_ha_backup_policy::config::{self, Config};
 use pg_ha_backup_policy::registry::audit::{self, Audit};
 use pg_ha_backup_policy::registry::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
@@ -14,7 +16,8 @@ pub(crate) struct Registry {
     pub(crate) queue: Queue,
     /// In the order of their ids.
     pub(crate) records: Vec<Record>,
-    pub(crate) audit: Audit,
+    /// By repository.
+    pub(crate) audits: BTreeMap<u32, Audit>,
     /// The queue's entry as it was read.
     stored_queue: Option<String>,
 }
@@ -40,14 +43,15 @@ impl Registry {
         let queue = stored_queue
             .as_ref()
             .and_then(|text| serde_json::from_str(text).ok());
-        let audit = all
-            .get(audit::ENTRY)
+        let config: Option<Config> = all
+            .get(config::ENTRY)
             .and_then(|text| serde_json::from_str(text).ok());
+        let audit = |repo: &u32| Some((*repo, serde_json::from_str(all.get(&audit::entry(*repo))?).ok()?));
         Registry {
-            audit: audit.unwrap_or_default(),
-            config: all
-                .get(config::ENTRY)
-                .and_then(|text| serde_json::from_str(text).ok()),
+            audits: (config.iter().flat_map(|config| &config.repos))
+                .filter_map(audit)
+                .collect(),
+            config,
             queue: queue.unwrap_or_default(),
             records,
             stored_queue,
@@ -56,6 +60,19 @@ impl Registry {
 
     pub(crate) fn record(&self, id: i64) -> Option<&Record> {
         self.records.iter().find(|record| record.id == id)
+    }
+
+    pub(crate) fn records_in(&self, repo: u32) -> Vec<Record> {
+        registry::in_repo(&self.records, repo)
+    }
+
+    pub(crate) fn audit(&self, repo: u32) -> Audit {
+        self.audits.get(&repo).cloned().unwrap_or_default()
+    }
+
+    /// What a repository has lost, or why it cannot be read.
+    pub(crate) fn finding(&self, repo: u32) -> Option<String> {
+        self.audit(repo).finding(&self.queue, &self.records_in(repo))
     }
 
     /// Replaces the queue. False: it has changed since it was read.
@@ -93,28 +110,43 @@ pub(super) fn store(record: &Record) -> SqlResult<()> {
     Ok(())
 }
 
-pub(crate) fn set_config(config: Option<&Config>) -> SqlResult<()> {
+fn set_config(config: Option<&Config>) -> SqlResult<()> {
     entries::set(config::ENTRY, config.map(encode).as_deref())
 }
 
-pub(super) fn set_audit(audit: &Audit) -> SqlResult<()> {
+pub(super) fn set_audit(repo: u32, audit: &Audit) -> SqlResult<()> {
     let text = (*audit != Audit::default()).then(|| encode(audit));
-    entries::set(audit::ENTRY, text.as_deref())
+    entries::set(&audit::entry(repo), text.as_deref())
+}
+
+/// Forgets the audits and records of all repositories but these.
+fn keep_only(registry: &Registry, repos: &[u32]) -> SqlResult<()> {
+    let mut audited = registry.audits.keys().filter(|repo| !repos.contains(repo));
+    audited.try_for_each(|repo| set_audit(*repo, &Audit::default()))?;
+    let records = Registry::load().records;
+    let mut others = records.iter().filter(|record| !repos.contains(&record.repo));
+    others.try_for_each(|record| entries::set(&record_key(record.id), None))
+}
+
+/// Stores a configuration. If there is one, it has the same location, but perhaps other repositories.
+pub(super) fn configure(config: &Config) -> SqlResult<()> {
+    let before = Registry::load();
+    set_config(Some(config))?;
+    let old = before.config.as_ref().map_or(&config.repos, |old| &old.repos);
+    update_queue(|_, queue| {
+        queue.change_repos(old, &config.repos);
+        Ok(())
+    })?;
+    keep_only(&before, &config.repos)
 }
 
 /// Forgets the configuration, the jobs and the records. Ids are not used again.
 pub(crate) fn clear() -> SqlResult<()> {
+    let before = Registry::load();
     set_config(None)?;
-    set_audit(&Audit::default())?;
     update_queue(|_, queue| {
-        *queue = Queue {
-            last_id: queue.last_id,
-            ..Queue::default()
-        };
+        *queue = queue.emptied();
         Ok(())
     })?;
-    let records = Registry::load().records;
-    records
-        .iter()
-        .try_for_each(|record| entries::set(&record_key(record.id), None))
+    keep_only(&before, &[])
 }

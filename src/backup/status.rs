@@ -1,14 +1,15 @@
 //! The rows of `ha.backups` and `ha.status_archive`, as JSON objects with the views' column names.
 
+use pg_ha_backup_policy::config::Config;
 use pg_ha_backup_policy::job::Outcome;
 use pg_ha_backup_policy::registry::audit::Audit;
 use pg_ha_backup_policy::registry::summary::{self, Summary};
 use pg_ha_backup_policy::registry::{Job, Record, State, Task};
 use pg_ha_backup_policy::time;
 use pg_ha_model::Lsn;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::archive;
+use super::archive::{self, Lead};
 use super::registry::Registry;
 use crate::pg::error::SqlResult;
 use crate::pg::wal::{self, files::archiver};
@@ -27,7 +28,12 @@ fn progress(job: &Job) -> Option<&str> {
     }
 }
 
-fn finished_row(record: &Record, audit: &Audit, verification: Option<&Job>) -> Value {
+fn finished_row(
+    record: &Record,
+    repository: Option<&str>,
+    audit: &Audit,
+    verification: Option<&Job>,
+) -> Value {
     let backup = record.backup.as_ref();
     let loss = match &audit.absent_wal {
         _ if audit.is_missing(record) => {
@@ -65,6 +71,7 @@ fn finished_row(record: &Record, audit: &Audit, verification: Option<&Job>) -> V
             None => record.verified.map(|_| "passed"),
         },
         "progress": verification.and_then(progress),
+        "repository": repository,
     })
 }
 
@@ -72,6 +79,7 @@ fn finished_row(record: &Record, audit: &Audit, verification: Option<&Job>) -> V
 pub(crate) fn backups() -> Vec<Value> {
     let registry = Registry::load();
     let verification = |id| registry.queue.find(Task::Verify, id);
+    let name = |repo| registry.config.as_ref()?.repository.driver.repo_name(repo);
     let is_unfinished = |job: &&Job| job.task == Task::Backup && registry.record(job.backup_id).is_none();
     let unfinished = registry.queue.jobs.iter().filter(is_unfinished).map(|job| {
         json!({
@@ -81,27 +89,30 @@ pub(crate) fn backups() -> Vec<Value> {
             "started_at": job.runner.as_ref().map(|(_, since)| time::format(*since)),
             "verification": verification(job.backup_id).map(|_| "pending"),
             "progress": progress(job),
+            "repository": name(job.repo),
         })
     });
-    let finished = registry
-        .records
-        .iter()
-        .map(|record| finished_row(record, &registry.audit, verification(record.id)));
+    let finished = registry.records.iter().map(|record| {
+        finished_row(
+            record,
+            name(record.repo).as_deref(),
+            &registry.audit(record.repo),
+            verification(record.id),
+        )
+    });
     finished.chain(unfinished).collect()
 }
 
-/// None if backups are not configured.
-pub(crate) fn summarize(registry: &Registry) -> Option<Summary> {
-    let config = registry.config.as_ref()?;
-    let last_commit = archive::last_commit().filter(|_| archive::feeds(&config.repository));
-    Some(summary::summarize(
+/// The summary of one repository.
+pub(crate) fn summarize(registry: &Registry, config: &Config, lead: Option<&Lead>, repo: u32) -> Summary {
+    summary::summarize(
         config,
         &registry.queue,
-        &registry.records,
-        &registry.audit,
-        last_commit,
+        &registry.records_in(repo),
+        &registry.audit(repo),
+        archive::last_commit(lead, repo).filter(|_| archive::feeds(&config.repository)),
         super::now(),
-    ))
+    )
 }
 
 /// The row of `ha.status_archive`, if this server archives. Needs a transaction.
@@ -110,28 +121,51 @@ pub(crate) fn archive() -> SqlResult<Option<Value>> {
         return Ok(None);
     }
     let (registry, position, size) = (Registry::load(), archive::position(), wal::segment_size());
-    let (config, summary) = (registry.config.as_ref(), summarize(&registry));
-    let time = |pick: fn(Summary) -> Option<i64>| summary.and_then(pick).map(time::format);
-    // The first segment of a cluster has the number 1.
-    let last = position
-        .next
-        .filter(|next| *next > 1)
-        .map(|next| position.history.segment(next - 1, size));
-    Ok(Some(json!({
-        "archived_through": last.map(|last| last.name(size)),
-        "segments_waiting": position.next.map(|next| position.current.saturating_sub(next)),
-        "gaps": position.gaps,
-        "last_error": archive::last_error()?,
-        "recoverable_from": time(|summary| Some(summary.window?.0)),
-        "recoverable_to": time(|summary| Some(summary.window?.1)),
-        "driver": config.map(|config| config.repository.driver.name()),
-        "location": config.map(|config| &config.repository.location),
-        "schedule": config.map(|config| &config.schedule),
-        "retention": config.map(|config| interval(config.retention)),
-        "next_backup_at": time(|summary| summary.next_backup_at),
-        "last_backup_at": time(|summary| summary.last_backup_at),
-        "last_verified_at": time(|summary| summary.last_verified_at),
-        "backup_overdue": summary.map(|summary| summary.backup_overdue),
-        "verification_overdue": summary.map(|summary| summary.verification_overdue),
-    })))
+    // The columns that each repository has too.
+    let columns = |next: Option<u64>, summary: Option<Summary>| {
+        let time = |pick: fn(Summary) -> Option<i64>| summary.and_then(pick).map(time::format);
+        // The first segment of a cluster has the number 1.
+        let last = next
+            .filter(|next| *next > 1)
+            .map(|next| position.history.segment(next - 1, size));
+        json!({
+            "archived_through": last.map(|last| last.name(size)),
+            "segments_waiting": next.map(|next| position.current.saturating_sub(next)),
+            "recoverable_from": time(|summary| Some(summary.window?.0)),
+            "recoverable_to": time(|summary| Some(summary.window?.1)),
+            "last_backup_at": time(|summary| summary.last_backup_at),
+            "last_verified_at": time(|summary| summary.last_verified_at),
+            "backup_overdue": summary.map(|summary| summary.backup_overdue),
+            "verification_overdue": summary.map(|summary| summary.verification_overdue),
+        })
+    };
+    let (config, mut summaries, mut repositories) = (registry.config.as_ref(), Vec::new(), Map::new());
+    if let Some(config) = config {
+        let lead = position.lead(&config.repository);
+        for &repo in &config.repos {
+            let summary = summarize(&registry, config, lead.as_ref(), repo);
+            let mut row = columns(position.next_in(lead.as_ref(), repo), Some(summary));
+            row["error"] = registry.finding(repo).into();
+            repositories.extend(config.repository.driver.repo_name(repo).map(|name| (name, row)));
+            summaries.push(summary);
+        }
+    }
+    let summary = summaries.into_iter().reduce(Summary::merge);
+    let mut row = columns(position.next, summary);
+    row["gaps"] = position.gaps.into();
+    row["last_error"] = archive::last_error()?.into();
+    row["next_backup_at"] = summary
+        .and_then(|summary| summary.next_backup_at)
+        .map(time::format)
+        .into();
+    if let Some(config) = config {
+        row["driver"] = config.repository.driver.name().into();
+        row["location"] = config.repository.location.clone().into();
+        row["schedule"] = config.schedule.clone().into();
+        row["retention"] = interval(config.retention).into();
+    }
+    if !repositories.is_empty() {
+        row["repositories"] = repositories.into();
+    }
+    Ok(Some(row))
 }

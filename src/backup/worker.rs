@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use pg_ha_backup_policy::config::{Config, SAVED_CONFIGURATION};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
 use pg_ha_backup_policy::registry::coordinator::{self, Facts};
-use pg_ha_backup_policy::registry::{Job, Mark, Record, Task, unusable};
+use pg_ha_backup_policy::registry::{Job, Mark, Record, State, Task, newest_good, unusable};
 use pg_ha_model::{Lsn, Millis};
 use serde_json::json;
 
-use super::archive::{self, Position};
+use super::archive::{self, Lead, Position};
 use super::auditor::Auditor;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
@@ -21,6 +21,7 @@ use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
 use crate::pg::error::{LastLogged, SqlResult};
+use crate::pg::wal::files::archiver;
 use crate::pg::{self, bgworker, encoding, latch, server, spi, wal};
 use crate::shmem::{self, fence};
 
@@ -49,6 +50,8 @@ struct Worker {
     auditor: Auditor,
     /// The first segment that was not searched for commits, and when the last search was.
     searched: (u64, Instant),
+    /// The same for the repositories that are ahead of others.
+    searched_ahead: (u64, Instant),
 }
 
 pub(crate) fn run() {
@@ -71,6 +74,7 @@ pub(crate) fn run() {
         active: None,
         auditor: Auditor::default(),
         searched: (0, Instant::now()),
+        searched_ahead: (0, Instant::now()),
     };
     let mut errors = LastLogged::default();
     loop {
@@ -111,13 +115,11 @@ impl Worker {
     fn step(&mut self, config: &Config, registry: &Registry) -> SqlResult<()> {
         self.run_job(config, registry)?;
         let position = archive::position();
-        let (seen, searched_at) = self.searched;
-        if let Some(next) = position
-            .next
-            .filter(|next| *next != seen && searched_at.elapsed() >= COMMIT_INTERVAL)
-        {
-            self.searched = (next, Instant::now());
-            archive::record_last_commit(&position, seen)?;
+        let lead = position.lead(&config.repository);
+        let lead = lead.as_ref();
+        search_commits(&mut self.searched, &position, None)?;
+        if lead.is_some() {
+            search_commits(&mut self.searched_ahead, &position, lead)?;
         }
         let may_commit = shmem::area().is_some_and(|area| fence::closed(&area.fence).is_none());
         if !may_commit || server::in_recovery() {
@@ -125,9 +127,10 @@ impl Worker {
             return Ok(());
         }
         if self.active.is_none() {
-            self.auditor.step(config, registry, position.next)?;
+            self.auditor
+                .step(config, registry, |repo| position.next_in(lead, repo))?;
         }
-        self.coordinate(config, registry, position)
+        self.coordinate(config, registry, position, lead)
     }
 
     /// Starts, follows or ends the job that is assigned to this member.
@@ -170,15 +173,23 @@ impl Worker {
         })
     }
 
-    fn coordinate(&self, config: &Config, registry: &Registry, position: Position) -> SqlResult<()> {
+    fn coordinate(
+        &self,
+        config: &Config,
+        registry: &Registry,
+        position: Position,
+        lead: Option<&Lead>,
+    ) -> SqlResult<()> {
         let (healthy, reachable) = standbys();
-        let is_waiting = registry.queue.jobs.first().is_some_and(|job| job.mark.is_some());
+        let is_waiting =
+            (registry.queue.jobs.iter()).any(|job| job.mark.is_some() || job.task == Task::Expire);
+        let next = (registry.queue.jobs.first()).and_then(|job| position.next_in(lead, job.repo));
         let facts = Facts {
             now: super::now(),
             primary: self.name.clone(),
             healthy,
             reachable,
-            archived: position.next.unwrap_or(0) * wal::segment_size(),
+            archived: next.unwrap_or(0) * wal::segment_size(),
             archive_error: if is_waiting {
                 bgworker::read(archive::last_error)?
             } else {
@@ -187,30 +198,53 @@ impl Worker {
             archives_here: archive::feeds(&config.repository),
             has_gap: position.gaps > 0,
             history: position.history,
+            audits: registry.audits.clone(),
         };
         let mut step = coordinator::step(config, &registry.queue, &registry.records, &facts);
         if let Some(job) = step.queue.jobs.first_mut().filter(|_| step.mark) {
             job.mark = Some(mark(facts.history.timeline)?);
         }
         step.records.iter().try_for_each(registry::store)?;
-        if registry.replace_queue(&step.queue)?
-            && let Some((task, record)) = step.ended.zip(step.records.first())
-        {
-            record_event(task, record);
+        if !registry.replace_queue(&step.queue)? {
+            return Ok(());
+        }
+        match (step.ended, step.records.first()) {
+            // After a failure it sleeps for a minute, and there may be room now.
+            (Some(Task::Expire), _) => archiver::wake(),
+            (Some(task), Some(record)) => record_event(config, task, record),
+            _ => {}
         }
         Ok(())
     }
 }
 
+/// Records the last commit of newly archived segments, unless the last search is recent.
+fn search_commits(searched: &mut (u64, Instant), position: &Position, lead: Option<&Lead>) -> SqlResult<()> {
+    let (seen, searched_at) = *searched;
+    let next = lead.map(|lead| lead.next).or(position.next);
+    if let Some(next) = next.filter(|next| *next != seen && searched_at.elapsed() >= COMMIT_INTERVAL) {
+        *searched = (next, Instant::now());
+        archive::record_last_commit(position, lead, seen)?;
+    }
+    Ok(())
+}
+
 fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
-    let (retention, unusable) = (config.retention, unusable(&registry.records));
+    let records = registry.records_in(job.repo);
+    let unusable = unusable(&records);
     let action = match job.task {
         Task::Backup => Action::Backup {
             wal_start: registry.queue.wal_start,
-            retention,
+            retention: config.retention,
             unusable,
         },
-        Task::Expire => Action::Expire { retention, unusable },
+        Task::Expire => Action::Expire {
+            retention: config.retention,
+            unusable,
+            newest_good: Some(newest_good(&records, &registry.audit(job.repo))),
+            is_urgent: records.last().is_some_and(|record| record.state == State::Failed)
+                || bgworker::read(archive::last_error).is_ok_and(|error| error.is_some()),
+        },
         Task::Verify => {
             let backup = registry
                 .record(job.backup_id)
@@ -222,8 +256,8 @@ fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
             }
         }
     };
-    let started =
-        bgworker::read(LocalNode::read).and_then(|node| Run::start(&config.repository, &node, action));
+    let started = bgworker::read(LocalNode::read)
+        .and_then(|node| Run::start(&config.repository.only(job.repo), &node, action));
     Active {
         job: job.clone(),
         outcome: started
@@ -276,19 +310,19 @@ fn mark(timeline: u32) -> SqlResult<Mark> {
     })
 }
 
-fn record_event(task: Task, record: &Record) {
-    let id = record.id;
+fn record_event(config: &Config, task: Task, record: &Record) {
+    let (id, backup) = (record.id, config.describe_backup(record.id, record.repo));
     let (kind, message) = match (task, &record.error) {
         (Task::Expire, _) => return,
         (Task::Backup, None) => (
             "backup_completed",
-            format!("backup {id} was taken on \"{}\"", record.node),
+            format!("{backup} was taken on \"{}\"", record.node),
         ),
-        (Task::Backup, Some(error)) => ("backup_failed", format!("backup {id} failed: {error}")),
-        (Task::Verify, None) => ("backup_verified", format!("backup {id} was restored and checked")),
+        (Task::Backup, Some(error)) => ("backup_failed", format!("{backup} failed: {error}")),
+        (Task::Verify, None) => ("backup_verified", format!("{backup} was restored and checked")),
         (Task::Verify, Some(error)) => (
             "backup_verification_failed",
-            format!("backup {id} failed verification: {error}"),
+            format!("{backup} failed verification: {error}"),
         ),
     };
     let severity = if record.error.is_some() {

@@ -1,69 +1,131 @@
 //! Checks of the group's backups. A group that has not configured any has none.
 
+use std::collections::BTreeSet;
+
+use pg_ha_backup_policy::config::Config;
 use pg_ha_backup_policy::registry::State;
 use pg_ha_backup_policy::time;
 
+use crate::backup::archive::Lead;
 use crate::backup::registry::Registry;
 use crate::backup::{archive, status};
 use crate::node::prerequisites::Check;
 use crate::pg::server;
 
+/// Whether a repository passes a check, and what was found.
+type Verdict = (bool, String);
+
+/// The verdict on all repositories. If there are several, it names those that fail, or else all.
+fn judge(config: &Config, verdict: impl Fn(u32) -> Verdict) -> Verdict {
+    let verdicts: Vec<(u32, Verdict)> = config.repos.iter().map(|repo| (*repo, verdict(*repo))).collect();
+    let all_ok = verdicts.iter().all(|(_, (ok, _))| *ok);
+    let shown = verdicts.into_iter().filter(|(_, (ok, _))| *ok == all_ok);
+    let found = shown.map(|(repo, (_, found))| match config.distinguish(repo) {
+        Some(name) => format!("{name}: {found}"),
+        None => found,
+    });
+    (all_ok, Vec::from_iter(found).join("; "))
+}
+
+/// When a repository's last backup was `what`, with the last error in a backup of that `state` if one is overdue.
+fn age(
+    registry: &Registry,
+    repo: u32,
+    (what, state): (&str, State),
+    last: Option<i64>,
+    is_overdue: bool,
+) -> Verdict {
+    let mut found = last.map_or_else(
+        || format!("no backup is {what}"),
+        |last| format!("last {what} at {}", time::format(last)),
+    );
+    let records = registry.records.iter().rev();
+    let mut records = records.filter(|record| is_overdue && record.repo == repo && record.state == state);
+    if let Some((id, error)) = records.find_map(|record| Some((record.id, record.error.as_ref()?))) {
+        found = format!("{found}; backup {id} failed: {error}");
+    }
+    (!is_overdue, found)
+}
+
+fn repository(registry: &Registry, config: &Config, lead: Option<&Lead>) -> Check {
+    const WANTED: &str = "has the backups and their WAL";
+    let (ok, found) = judge(config, |repo| {
+        let is_behind = lead.is_some_and(|lead| lead.behind.contains(&repo));
+        let behind =
+            is_behind.then(|| "lacks WAL that another repository has, and that stays in pg_wal".to_owned());
+        let problem = registry.finding(repo).or(behind);
+        (problem.is_none(), problem.unwrap_or_else(|| WANTED.to_owned()))
+    });
+    let new: BTreeSet<&u32> = registry
+        .audits
+        .values()
+        .flat_map(|audit| &audit.new_repos)
+        .collect();
+    let new = new.into_iter().filter(|repo| !config.repos.contains(repo));
+    let mut problems =
+        Vec::from_iter(new.map(|repo| format!("repo{repo}: is not set up, and gets no backups")));
+    let hint = if !problems.is_empty() {
+        "Call ha.backup_configure() again, with the same arguments."
+    } else if config.repos.len() > 1 {
+        "WAL stays in pg_wal until every repository has it. Repair this one and run SELECT ha.backup_start(). Or remove \
+         it from pgBackRest's configuration on all members, and call ha.backup_configure() again."
+    } else {
+        "Check that the location is mounted, and that nothing else removes files from it. Put the files back, or run \
+         SELECT ha.backup_start(). If the location is empty now, first call ha.backup_configure() again."
+    };
+    let all_ok = ok && problems.is_empty();
+    problems.extend((all_ok || !ok).then_some(found));
+    Check::new("backup: repository", all_ok, problems.join("; "), WANTED, hint)
+}
+
 pub(super) fn all() -> Vec<Check> {
     let registry = Registry::load();
     // The primary shows the findings of its standbys too, and these would be the same.
-    let known = registry.config.as_ref().zip(status::summarize(&registry));
-    let Some((config, summary)) = known.filter(|_| !server::in_recovery()) else {
+    let Some(config) = registry.config.as_ref().filter(|_| !server::in_recovery()) else {
         return Vec::new();
     };
-    let failure = |state: State| {
-        let record = registry
-            .records
-            .iter()
-            .rfind(|record| record.state == state && record.error.is_some())?;
-        Some(format!("backup {} failed: {}", record.id, record.error.as_ref()?))
-    };
-    let describe = |what: &str, last: Option<i64>, failure: Option<String>| {
-        let last = last.map_or_else(
-            || format!("no backup is {what}"),
-            |last| format!("last {what} at {}", time::format(last)),
-        );
-        [Some(last), failure]
-            .into_iter()
-            .flatten()
-            .collect::<Vec<_>>()
-            .join("; ")
-    };
+    let lead = archive::position().lead(&config.repository);
+    let summary = |repo| status::summarize(&registry, config, lead.as_ref(), repo);
+    let completed = judge(config, |repo| {
+        let summary = summary(repo);
+        age(
+            &registry,
+            repo,
+            ("completed", State::Failed),
+            summary.last_backup_at,
+            summary.backup_overdue,
+        )
+    });
+    let verified = judge(config, |repo| {
+        let summary = summary(repo);
+        age(
+            &registry,
+            repo,
+            ("verified", State::Completed),
+            summary.last_verified_at,
+            summary.verification_overdue,
+        )
+    });
+    let expired = judge(config, |repo| {
+        let error = registry.queue.expire_error(repo);
+        (error.is_none(), error.unwrap_or_default().to_owned())
+    });
     let feeds = archive::feeds(&config.repository);
-    let loss = registry.audit.finding(&registry.queue, &registry.records);
     let mut checks = vec![
-        Check::new(
-            "backup: repository",
-            loss.is_none(),
-            loss.as_deref().unwrap_or("has the backups and their WAL"),
-            "has the backups and their WAL",
-            "Check that the location is mounted, and that nothing else removes files from it. Put the files back, or \
-             run SELECT ha.backup_start().",
-        ),
+        repository(&registry, config, lead.as_ref()),
         Check::new(
             "backup: age",
-            !summary.backup_overdue,
-            describe(
-                "completed",
-                summary.last_backup_at,
-                failure(State::Failed).filter(|_| summary.backup_overdue),
-            ),
+            completed.0,
+            completed.1,
             "a completed backup in every period of the schedule",
-            "Look for errors in ha.backups, then run SELECT ha.backup_start(). If a backup stays pending, the backup \
-             worker cannot start: raise max_worker_processes.",
+            "Look for errors in ha.backups, then run SELECT ha.backup_start(). If the repository is full, first call \
+             ha.backup_configure() with a shorter retention. If a backup stays pending, the backup worker cannot \
+             start: raise max_worker_processes.",
         ),
         Check::new(
             "backup: verification",
-            !summary.verification_overdue,
-            describe(
-                "verified",
-                summary.last_verified_at,
-                failure(State::Completed).filter(|_| summary.verification_overdue),
-            ),
+            verified.0,
+            verified.1,
             "a recent backup that was restored and checked",
             "Run SELECT ha.backup_wait(ha.backup_verify()). If a backup has failed verification, take a new one first.",
         ),
@@ -82,14 +144,14 @@ pub(super) fn all() -> Vec<Check> {
             ),
         ),
     ];
-    checks.extend(registry.queue.expire_error.iter().map(|error| {
-        Check::new(
+    if !expired.0 {
+        checks.push(Check::new(
             "backup: retention",
             false,
-            error,
+            expired.1,
             "old backups and WAL are removed",
-            "The repository grows until the cause is removed. The next backup tries again.",
-        )
-    }));
+            "The repository grows until the cause is removed. The primary tries again every minute.",
+        ));
+    }
     checks
 }

@@ -25,8 +25,8 @@ pub(super) fn launch_if_missing() {
     }
 }
 
-/// The command that reads the archive, if `archive_command` is the one of the group's backups.
+/// The command that probes the archive, if `archive_command` is the one of the group's backups.
 pub(super) fn restore_command(archive_command: &str) -> Option<String> {
     let Config { repository, .. } = serde_json::from_str(&entries::get(config::ENTRY)?).ok()?;
-    (repository.archive_command() == archive_command).then(|| repository.restore_command())
+    (repository.archive_command() == archive_command).then(|| repository.probe_command())
 }

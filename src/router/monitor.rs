@@ -72,8 +72,9 @@ const VIEWS: &[Section] = &[
     ),
     (
         "backups",
-        "SELECT extract(epoch FROM started_at) AS at, backup_id, kind, state, bytes, verification, error \
-           FROM ha.backups WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
+        "SELECT extract(epoch FROM started_at) AS at, backup_id, state, bytes, verification, error, \
+                coalesce(concat(kind, ' in ') || (to_jsonb(b) ->> 'repository'), kind) AS kind \
+           FROM ha.backups b WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
     ),
     (
         "comparisons",

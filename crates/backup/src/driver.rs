@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
-use pg_ha_backup_policy::config::{Driver, Repository};
+use pg_ha_backup_policy::config::{Driver, Repository, first_repo};
 use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::wal;
@@ -37,6 +37,11 @@ pub(crate) struct Order<'a> {
 
 /// A repository, through its driver. All paths are absolute.
 pub(crate) trait Store {
+    /// All repositories of its location.
+    fn repos(&self) -> Vec<u32> {
+        vec![first_repo()]
+    }
+
     /// Checks the repository, and prepares it if it is new. Returns whether standbys can take backups.
     fn initialize(&self, member: &Member) -> Result<bool>;
 
@@ -51,7 +56,7 @@ pub(crate) trait Store {
     /// Names the owner of a repository that has none.
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()>;
 
-    /// Stores a WAL file durably. Succeeds if the same file is there already.
+    /// Stores a WAL file durably, in all repositories of the location. Succeeds if the same file is there already.
     fn push(&self, path: &Path) -> Result<()>;
 
     /// Writes a WAL file to `path`, for the server in `data`. False: it is not archived.
@@ -99,8 +104,19 @@ pub(crate) trait Store {
     /// Unpacks a backup and checks its files.
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()>;
 
-    /// Removes these backups, which are the oldest, and the WAL that only they need.
+    /// Removes these backups, which are the oldest, the WAL that only they need, and what interrupted backups have left.
     fn expire(&self, expired: &[&Backup]) -> Result<()>;
+
+    /// Removes the `earlier` incremental backups that have the full backup of `first`, and the WAL that leads from that
+    /// full backup to `first`. False: the driver cannot.
+    fn trim(&self, _first: &Backup, _earlier: &[&Backup]) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Removes backups that are not the oldest, if the driver can.
+    fn discard(&self, _backups: &[&Backup]) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Reads a driver's name, for clap.
@@ -115,11 +131,29 @@ pub(crate) fn open(repository: &Repository) -> Result<Box<dyn Store>> {
             "location \"{location}\" is not an absolute path"
         )));
     }
-    Ok(match repository.driver {
+    let store: Box<dyn Store> = match repository.driver {
         Driver::Directory => Box::new(directory::Directory::new(location)),
-        Driver::Pgbackrest => Box::new(pgbackrest::PgBackRest::new(location)?),
+        Driver::Pgbackrest => Box::new(pgbackrest::PgBackRest::new(location, repository.repo)?),
         Driver::Command => Box::new(command::Program::new(location)),
-    })
+    };
+    match repository.repo.filter(|repo| !store.repos().contains(repo)) {
+        None => Ok(store),
+        Some(repo) => Err(Error::new(format!("location \"{location}\" has no repo{repo}")).hint(
+            "After a repository was removed from pgBackRest's configuration, call ha.backup_configure() again.",
+        )),
+    }
+}
+
+/// Reads the number of a repository, or a name such as `repo2`, for clap.
+pub(crate) fn parse_repo(text: &str) -> std::result::Result<u32, &'static str> {
+    let number = text.strip_prefix("repo").unwrap_or(text).parse();
+    number.map_err(|_| "write the number of one of pgBackRest's repositories, such as 2")
+}
+
+/// The repositories of a location, or the one that was chosen.
+pub(crate) fn repos(repository: &Repository) -> Result<Vec<u32>> {
+    let store = open(repository)?;
+    Ok(repository.repo.map_or_else(|| store.repos(), |repo| vec![repo]))
 }
 
 /// Whether some cluster has written to a location. A directory may be missing, or be another driver's.
@@ -131,7 +165,16 @@ pub(crate) fn is_used(repository: &Repository) -> Result<bool> {
         Driver::Command => false,
     };
     if !is_directory {
-        return open(repository)?.is_used();
+        // One that cannot be read matters only if no other is used.
+        let mut answer = Ok(false);
+        for repo in repos(repository)? {
+            match open(&repository.only(repo))?.is_used() {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                failed => answer = failed,
+            }
+        }
+        return answer;
     }
     let (path, signs) = (Path::new(location), [directory::MARKER, "base", "wal"]);
     let names = files::names(path)?;
@@ -139,7 +182,7 @@ pub(crate) fn is_used(repository: &Repository) -> Result<bool> {
 }
 
 /// The repository at a location that a person has typed, which may be a relative path.
-pub(crate) fn recognize(location: &str, driver: Option<Driver>) -> Result<Repository> {
+pub(crate) fn recognize(location: &str, driver: Option<Driver>, repo: Option<u32>) -> Result<Repository> {
     let path = std::path::absolute(location)?;
     let is_stanza = !location.contains(['/', ':']) && !path.exists();
     let driver = match driver {
@@ -163,7 +206,11 @@ pub(crate) fn recognize(location: &str, driver: Option<Driver>) -> Result<Reposi
         Driver::Pgbackrest if is_stanza => location.to_owned(),
         _ => path.to_string_lossy().into_owned(),
     };
-    Ok(Repository { driver, location })
+    Ok(Repository {
+        driver,
+        location,
+        repo,
+    })
 }
 
 /// Fails unless `path` is a directory. A location is never created, since a missing one may be a missing mount.

@@ -2,16 +2,15 @@
 
 use std::path::Path;
 
-use pg_ha_backup_policy::config::STATE_VARIABLE;
-use pg_ha_backup_policy::job::{Action, Message, Outcome, Request};
-use pg_ha_backup_policy::plan::{Backup, Inventory};
-use pg_ha_backup_policy::restore_point::{self, KEEP_FROM_FILE};
+use pg_ha_backup_policy::config::MAX_REPOS;
+use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
+use pg_ha_backup_policy::plan::Inventory;
 
 use crate::driver::{self, Order};
-use crate::error::{Error, Result};
+use crate::error::{Context, Error, Result};
 use crate::progress::{self, Progress};
 use crate::survey::{self, Archive};
-use crate::{config_files, files, owner, process, timeline, verify};
+use crate::{config_files, expire, owner, process, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -26,20 +25,39 @@ pub(crate) fn run(request: &str) -> Result<bool> {
     Ok(succeeded)
 }
 
-/// The time of the newest restore point that all groups of a sharded cluster have archived. However old it is, it must
-/// stay restorable.
-fn keep_from() -> Result<Option<i64>> {
-    let Some(state) = std::env::var_os(STATE_VARIABLE) else {
-        return Ok(None);
-    };
-    let path = Path::new(&state).join(KEEP_FROM_FILE);
-    let parse = |text: String| {
-        let unreadable = || Error::new(format!("could not read a time from file \"{}\"", path.display()));
-        Ok(restore_point::parse_keep_from(&text).ok_or_else(unreadable)? * 1000)
-    };
-    files::if_exists(fs_err::read_to_string(&path))?
-        .map(parse)
-        .transpose()
+/// Checks and prepares each repository. One that the group uses already may be full or down, and must not prevent the
+/// change of configuration that helps.
+fn initialize(request: &Request) -> Result<Outcome> {
+    let (location, repos) = (&request.repository.location, driver::repos(&request.repository)?);
+    if repos.len() > MAX_REPOS {
+        let message = format!("location \"{location}\" has {} repositories", repos.len());
+        return Err(Error::new(message).hint(format!("Configure at most {MAX_REPOS} for this stanza.")));
+    }
+    let (mut on_standby, mut warnings) = (true, Vec::new());
+    for &repo in &repos {
+        let is_known = request.member.known_repos.contains(&repo);
+        let member = Member {
+            own_wal: request.member.own_wal.filter(|_| !is_known),
+            ..request.member.clone()
+        };
+        let store = driver::open(&request.repository.only(repo))?;
+        let mut result = store.initialize(&member).and_then(|allows_standby| {
+            on_standby &= allows_standby;
+            owner::require(&*store, location, &member)
+        });
+        if repos.len() > 1 {
+            result = result.context(|| format!("repo{repo}"));
+        }
+        match result {
+            Err(error) if is_known => warnings.push(error.message),
+            result => result?,
+        }
+    }
+    Ok(Outcome::Initialized {
+        on_standby,
+        repos,
+        warnings,
+    })
 }
 
 fn perform(request: &Request) -> Result<Outcome> {
@@ -47,14 +65,8 @@ fn perform(request: &Request) -> Result<Outcome> {
     let (history, progress) = (&member.history, Progress::new(true));
     let data = Path::new(&member.data_directory);
     let require_own = || owner::require(&*store, &request.repository.location, member);
-    let with_damaged = |backups: &[Backup], unusable: &[String]| -> Result<Vec<String>> {
-        Ok([unusable, &survey::damaged(&*store, backups)?].concat())
-    };
     match &request.action {
-        Action::Initialize => {
-            let on_standby = store.initialize(member)?;
-            require_own().map(|()| Outcome::Initialized { on_standby })
-        }
+        Action::Initialize => initialize(request),
         Action::Survey { archived } => {
             require_own()?;
             let archive = archived.filter(|_| member.archives_here).map(|end| Archive {
@@ -72,7 +84,7 @@ fn perform(request: &Request) -> Result<Outcome> {
         } => {
             require_own()?;
             let backups = &store.list()?;
-            let unusable = &with_damaged(backups, unusable)?;
+            let unusable = &[unusable.clone(), survey::damaged(&*store, backups)?].concat();
             let order = Order {
                 member,
                 parent: Inventory {
@@ -91,24 +103,17 @@ fn perform(request: &Request) -> Result<Outcome> {
             let missing = || Error::new("the driver reported success, but lists no new backup");
             newest.map(Outcome::Copied).ok_or_else(missing)
         }
-        Action::Expire { retention, unusable } => {
+        Action::Expire {
+            retention,
+            unusable,
+            newest_good,
+            is_urgent,
+        } => {
             require_own()?;
-            let backups = &store.list()?;
-            timeline::require_current(&*store, backups, history)?;
-            let unusable = &with_damaged(backups, unusable)?;
-            let cutoff = process::now().saturating_sub(*retention);
-            let cutoff = keep_from()?.map_or(cutoff, |point| point.min(cutoff));
-            store.expire(
-                &Inventory {
-                    backups,
-                    history,
-                    unusable,
-                }
-                .expired(cutoff),
-            )?;
+            let trimmed_to = expire::run(&*store, member, *retention, unusable, *newest_good, *is_urgent)?;
             let kept = store.list()?;
             Ok(Outcome::Expired {
-                oldest: kept.iter().map(|backup| backup.finished_at).min(),
+                oldest: trimmed_to.or(kept.iter().map(|backup| backup.finished_at).min()),
                 wal_start: kept.iter().map(|backup| backup.start_lsn).min().unwrap_or(0),
             })
         }

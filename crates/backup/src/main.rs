@@ -3,9 +3,11 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
+mod choice;
 mod config_files;
 mod driver;
 mod error;
+mod expire;
 mod files;
 mod job;
 mod owner;
@@ -44,6 +46,9 @@ struct Place {
     driver: Driver,
     /// As in ha.backup_configure()
     location: String,
+    /// One repository of pgBackRest to read from
+    #[arg(long, value_name = "NUMBER", value_parser = driver::parse_repo)]
+    repo: Option<u32>,
 }
 
 impl Place {
@@ -51,6 +56,7 @@ impl Place {
         Repository {
             driver: self.driver,
             location: self.location,
+            repo: self.repo,
         }
     }
 
@@ -79,6 +85,9 @@ enum Command {
         /// The private directory of the recovery that asks
         #[arg(long, hide = true)]
         recovery: Option<PathBuf>,
+        /// Counts a file as archived only if every repository has it, for a new primary's probe
+        #[arg(long, hide = true)]
+        everywhere: bool,
     },
     /// Restores a backup to a point in time, and starts it as a server of its own
     Restore(restore::Options),
@@ -132,9 +141,34 @@ fn fetch(place: Place, name: &str, path: PathBuf, recovery: Option<PathBuf>) -> 
     }
 }
 
+fn fetch_everywhere(place: Place, name: &str, path: PathBuf) -> Result<bool> {
+    let (location, data, path) = (
+        place.repository(),
+        std::env::current_dir()?,
+        std::path::absolute(path)?,
+    );
+    let mut first: Option<Vec<u8>> = None;
+    for repo in driver::repos(&location)? {
+        if !driver::open(&location.only(repo))?.fetch(&data, name, &path)? {
+            return Ok(false);
+        }
+        // The caller compares only one copy with its own file.
+        let content = fs_err::read(&path)?;
+        if first.as_ref().is_some_and(|first| *first != content) {
+            return Ok(false);
+        }
+        first = Some(content);
+    }
+    Ok(true)
+}
+
 fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
-    let store = driver::open(&driver::recognize(location, driver)?)?;
-    println!("{}", serde_json::Value::from(survey::rows(&*store)?));
+    let (location, mut rows) = (driver::recognize(location, driver, None)?, Vec::new());
+    for (repo, contents) in choice::readable(&location)? {
+        let name = location.driver.repo_name(repo);
+        rows.extend(contents.backups.iter().map(|listed| listed.row(name.as_deref())));
+    }
+    println!("{}", serde_json::Value::from(rows));
     Ok(true)
 }
 
@@ -155,7 +189,15 @@ fn main() -> ExitCode {
             place,
             name,
             path,
+            everywhere: true,
+            ..
+        } => (fetch_everywhere(place, &name, path), ABORT_RECOVERY),
+        Command::WalFetch {
+            place,
+            name,
+            path,
             recovery,
+            ..
         } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
         Command::List { from, driver } => (list(&from, driver), 1),

@@ -167,6 +167,14 @@ fn collect(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
 
 /// Runs a child to its end, and calls `tick` meanwhile.
 pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Output> {
+    watch(command, || {
+        tick();
+        Ok(())
+    })
+}
+
+/// Runs a child to its end, and calls `check` meanwhile. If that fails, the child is killed.
+pub(crate) fn watch(command: &mut Command, mut check: impl FnMut() -> Result<()>) -> Result<Output> {
     let program = Path::new(command.get_program())
         .file_name()
         .unwrap_or_default()
@@ -180,10 +188,13 @@ pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Ou
         collect(guard.child.stdout.take()),
         collect(guard.child.stderr.take()),
     );
+    let mut verdict = Ok(());
     let status = guard.wait_until(|| {
-        tick();
-        false
+        verdict = check();
+        verdict.is_err()
     })?;
+    // A process that waits for a network file system takes no signal that it could catch.
+    verdict.inspect_err(|_| guard.send(Signal::SIGKILL))?;
     Ok(Output {
         program,
         status: status.unwrap_or_default(),

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
 use crate::recovery::{Goal, Recovery};
-use crate::{config_files, driver, files, process};
+use crate::{choice, config_files, driver, files, process};
 
 const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 
@@ -57,6 +57,9 @@ pub(crate) struct Options {
     /// directory, pgbackrest or command [default: recognized from the location]
     #[arg(long, value_parser = driver::parse)]
     driver: Option<Driver>,
+    /// The repository of pgBackRest to restore from [default: the one that suits the target]
+    #[arg(long, value_name = "NUMBER", value_parser = driver::parse_repo)]
+    repo: Option<u32>,
     /// The new server's port [default: that of the backup, or the next free one]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -93,7 +96,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Err(Error::new("cannot be run as root").hint("Run it as the user that will own the server."));
     }
-    let repository = driver::recognize(&options.from, options.driver)?;
+    let repository = driver::recognize(&options.from, options.driver, options.repo)?;
     let data: PathBuf = std::path::absolute(&options.data)?.components().collect();
     // pg_ctl puts the path between double quotes and gives it to a shell.
     if (data.to_string_lossy()).contains(|c: char| c.is_control() || "\"$`\\".contains(c)) {
@@ -117,6 +120,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         _ => Goal::Target(Target::End),
     };
     let (log, progress) = (files::with_suffix(&data, ".log"), Progress::new(false));
+    let target = match goal {
+        Goal::Target(target) => target,
+        Goal::Name(_) => Target::End,
+    };
+    let (repository, others) = choice::choose(repository, target, options.backup.as_deref())?;
     let store = driver::open(&repository)?;
     process::catch_signals()?;
     let mut directory = NewDirectory::claim(&data)?;
@@ -130,8 +138,17 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         progress: &progress,
         replayed_tablespaces: Default::default(),
     };
-    let restored = recover(&recovery, &goal, options, &data).inspect_err(|_| {
+    let restored = recover(&recovery, &goal, options, &data).map_err(|mut error| {
         let _best_effort = recovery.remove_replayed_tablespaces();
+        if let Some(other) = others.first() {
+            let advice = format!("If this repository is damaged, pass --repo {other}.");
+            error.hint = Some(
+                error
+                    .hint
+                    .map_or(advice.clone(), |hint| format!("{hint} {advice}")),
+            );
+        }
+        error
     })?;
     directory.commit()?;
     println!("Restored to {}.", restored.position);

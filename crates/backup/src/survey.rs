@@ -49,6 +49,7 @@ pub(crate) fn run(store: &dyn Store, backups: &[Backup], archive: Option<&Archiv
     let labels = |backups: &[&Backup]| backups.iter().map(|backup| backup.label.clone()).collect();
     let mut survey = Survey {
         intact: labels(&intact),
+        repos: store.repos(),
         ..Survey::default()
     };
     let Some(archive) = archive else { return Ok(survey) };
@@ -99,11 +100,49 @@ fn newest_absent(
     Ok(None)
 }
 
-/// The rows of `pg_ha backup list --from`, oldest first, with the column names of `ha.backups`.
-pub(crate) fn rows(store: &dyn Store) -> Result<Vec<Value>> {
+/// What a repository offers to a restore, as far as that can be seen without a server.
+pub(crate) struct Contents {
+    /// The name of its last segment, if the driver can tell.
+    pub(crate) newest: Option<String>,
+    /// Oldest first.
+    pub(crate) backups: Vec<Listed>,
+}
+
+pub(crate) struct Listed {
+    pub(crate) backup: Backup,
+    pub(crate) is_intact: bool,
+    /// None if the driver cannot tell.
+    pub(crate) reaches_end: Option<bool>,
+    error: Option<String>,
+}
+
+impl Listed {
+    /// A row of `pg_ha backup list --from`, with the column names of `ha.backups`.
+    pub(crate) fn row(&self, repository: Option<&str>) -> Value {
+        let backup = &self.backup;
+        json!({
+            "label": backup.label,
+            "kind": if backup.parent.is_some() { "incremental" } else { "full" },
+            "state": if self.is_intact { "completed" } else { "missing" },
+            "finished_at": time::format(backup.finished_at),
+            "timeline": backup.timeline,
+            "start_lsn": Lsn(backup.start_lsn).to_string(),
+            "stop_lsn": Lsn(backup.stop_lsn).to_string(),
+            "bytes": backup.bytes,
+            "reaches_end": self.reaches_end,
+            "error": self.error,
+            "repository": repository,
+        })
+    }
+}
+
+pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
     let (mut backups, newest) = (store.list()?, store.newest_segment()?);
     if backups.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Contents {
+            newest,
+            backups: Vec::new(),
+        });
     }
     backups.sort_by_key(|backup| backup.finished_at);
     let (restorable, private) = (store.restorable()?, Temporary::new()?);
@@ -119,7 +158,7 @@ pub(crate) fn rows(store: &dyn Store) -> Result<Vec<Value>> {
         data: private.path(),
     });
     let survey = run(store, &backups, archive.as_ref())?;
-    let row = |backup: &Backup| {
+    let listed = |backup: &Backup| {
         let (is_intact, is_cut_off) = (
             survey.intact.contains(&backup.label),
             survey.cut_off.contains(&backup.label),
@@ -133,18 +172,15 @@ pub(crate) fn rows(store: &dyn Store) -> Result<Vec<Value>> {
             )),
             _ => Some(format!("it does not lead to timeline {}", history.timeline)),
         };
-        json!({
-            "label": backup.label,
-            "kind": if backup.parent.is_some() { "incremental" } else { "full" },
-            "state": if is_intact { "completed" } else { "missing" },
-            "finished_at": time::format(backup.finished_at),
-            "timeline": backup.timeline,
-            "start_lsn": Lsn(backup.start_lsn).to_string(),
-            "stop_lsn": Lsn(backup.stop_lsn).to_string(),
-            "bytes": backup.bytes,
-            "reaches_end": archive.as_ref().map(|_| error.is_none() && !backup.has_wal),
-            "error": error,
-        })
+        Listed {
+            backup: backup.clone(),
+            is_intact,
+            reaches_end: archive.as_ref().map(|_| error.is_none() && !backup.has_wal),
+            error,
+        }
     };
-    Ok(backups.iter().map(row).collect())
+    Ok(Contents {
+        backups: backups.iter().map(listed).collect(),
+        newest,
+    })
 }

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pg_ha_backup_policy::config::{Driver, Repository};
+use pg_ha_backup_policy::plan::Target;
 
 use crate::driver::{self, Destination};
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::Recovery;
-use crate::{config_files, files, process};
+use crate::{choice, config_files, files, process};
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -30,7 +31,9 @@ pub(crate) fn run(options: Options) -> Result<String> {
     let repository = Repository {
         driver: options.driver,
         location: options.from,
+        repo: None,
     };
+    let (repository, _others) = choice::choose(repository, Target::End, None)?;
     let store = driver::open(&repository)?;
     let destination = Destination {
         data: options.pgdata,

@@ -22,6 +22,11 @@ pub(crate) fn run(
     scratch: &Path,
     progress: &Progress,
 ) -> Result<Outcome> {
+    let store = driver::open(&request.repository)?;
+    // A repository that is down says nothing against its backups.
+    if let Err(error) = store.newest_segment() {
+        return Ok(Outcome::Prevented(error.message));
+    }
     let scratch = match prepare(scratch, Path::new(&request.member.data_directory)) {
         Ok(scratch) => scratch,
         Err(Error { message, .. }) => {
@@ -38,7 +43,7 @@ pub(crate) fn run(
     let started = process::now();
     let recovery = Recovery {
         repository: &request.repository,
-        store: &*driver::open(&request.repository)?,
+        store: &*store,
         destination: &destination,
         log: &scratch.path().join("log"),
         is_trial: true,

@@ -53,6 +53,12 @@ impl Driver {
         }
     }
 
+    /// The name of one of its repositories. None if its locations have only one.
+    #[must_use]
+    pub fn repo_name(self, repo: u32) -> Option<String> {
+        (self == Driver::Pgbackrest).then(|| format!("repo{repo}"))
+    }
+
     /// The inverse of [`Driver::name`].
     #[must_use]
     pub fn parse(name: &str) -> Option<Driver> {
@@ -61,11 +67,33 @@ impl Driver {
     }
 }
 
+/// The most repositories of one location. Each has its own jobs in the queue.
+pub const MAX_REPOS: usize = 4;
+
+/// The number of a location's only repository, and of the one that earlier releases have used. A location of pgBackRest
+/// may have others, which are numbered as in its options.
+#[must_use]
+pub fn first_repo() -> u32 {
+    1
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(crate) fn is_first_repo(repo: &u32) -> bool {
+    *repo == first_repo()
+}
+
+fn only_first_repo() -> Vec<u32> {
+    vec![first_repo()]
+}
+
 /// Where a group's backups and WAL are stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
     pub driver: Driver,
     pub location: String,
+    /// One of the location's repositories. None: the location as a whole.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repo: Option<u32>,
 }
 
 /// `text` as one word of `archive_command` or `restore_command`, safe from the shell and from the server's `%`.
@@ -79,10 +107,23 @@ fn invocation(action: &str) -> String {
 }
 
 impl Repository {
-    /// The driver and the location, as words of a command.
+    /// One repository of this location.
+    #[must_use]
+    pub fn only(&self, repo: u32) -> Repository {
+        Repository {
+            repo: Some(repo),
+            ..self.clone()
+        }
+    }
+
+    /// The driver, the location and any choice of a repository, as words of a command.
     #[must_use]
     pub fn words(&self) -> String {
-        format!("{} {}", self.driver.name(), command_word(&self.location))
+        let repo = self
+            .repo
+            .map(|repo| format!(" --repo={repo}"))
+            .unwrap_or_default();
+        format!("{} {}{repo}", self.driver.name(), command_word(&self.location))
     }
 
     /// The `archive_command` that stores WAL here.
@@ -95,6 +136,12 @@ impl Repository {
     #[must_use]
     pub fn restore_command(&self) -> String {
         format!("{}{} %f %p", invocation("wal-fetch"), self.words())
+    }
+
+    /// A command like it that finds a file only if every repository of the location has it.
+    #[must_use]
+    pub fn probe_command(&self) -> String {
+        format!("{} --everywhere", self.restore_command())
     }
 
     /// Whether this `archive_command` stores WAL here. Other tools have their own commands for that, so any command
@@ -135,6 +182,27 @@ pub struct Config {
     pub retention: i64,
     /// Schedules count from this time.
     pub configured_at: i64,
+    /// The location's repositories at that time.
+    #[serde(default = "only_first_repo")]
+    pub repos: Vec<u32>,
+}
+
+impl Config {
+    /// The name by which messages tell a repository from the others. None if there are no others.
+    #[must_use]
+    pub fn distinguish(&self, repo: u32) -> Option<String> {
+        self.repository
+            .driver
+            .repo_name(repo)
+            .filter(|_| self.repos.len() > 1)
+    }
+
+    /// A backup, as messages name it.
+    #[must_use]
+    pub fn describe_backup(&self, id: i64, repo: u32) -> String {
+        let place = self.distinguish(repo).map(|name| format!(" in {name}"));
+        format!("backup {id}{}", place.unwrap_or_default())
+    }
 }
 
 /// The first time of a schedule after `time`; None without a schedule.
@@ -152,6 +220,7 @@ mod tests {
         let at = |location: &str| Repository {
             driver: Driver::Directory,
             location: location.to_owned(),
+            repo: None,
         };
         let appended = format!("cp %p /other/%f && {}", at("/b/shop2").archive_command());
         for command in [
@@ -168,6 +237,7 @@ mod tests {
         let repository = Repository {
             driver: Driver::Directory,
             location: "/b/it's 100%p $(x)".to_owned(),
+            repo: None,
         };
         let command = repository.archive_command();
         assert_eq!(

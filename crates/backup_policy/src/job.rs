@@ -29,6 +29,9 @@ pub struct Member {
     /// Set unless the group is known to use this repository already.
     #[serde(default)]
     pub own_wal: Option<OwnWal>,
+    /// The location's repositories that the group uses already, whatever `own_wal` says. Only for [`Action::Initialize`].
+    #[serde(default)]
+    pub known_repos: Vec<u32>,
 }
 
 /// The part of a member's history that its group has written. What comes before may be shared with other groups.
@@ -54,7 +57,7 @@ impl OwnWal {
 /// What the program is to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Checks the repository, and prepares it if it is new.
+    /// Checks the location's repositories, and prepares those that are new.
     Initialize,
     Backup {
         /// A backup that begins before this position cannot be restored from the archive.
@@ -63,7 +66,16 @@ pub enum Action {
         unusable: Vec<String>,
     },
     /// Removes what the retention no longer needs.
-    Expire { retention: i64, unusable: Vec<String> },
+    Expire {
+        retention: i64,
+        unusable: Vec<String>,
+        /// No backup that ends later replaces another.
+        #[serde(default)]
+        newest_good: Option<i64>,
+        /// The repository may be full. What lies between the oldest needed backup and its full backup then goes too.
+        #[serde(default)]
+        is_urgent: bool,
+    },
     /// Restores a backup in `scratch`, replays the WAL up to a timeline and position, and checks the result.
     Verify {
         label: String,
@@ -83,6 +95,9 @@ pub struct Survey {
     pub cut_off: Vec<String>,
     /// The newest file that the archive lacks.
     pub absent_wal: Option<String>,
+    /// All repositories that its location has now.
+    #[serde(default)]
+    pub repos: Vec<u32>,
 }
 
 /// A job.
@@ -98,6 +113,11 @@ pub struct Request {
 pub enum Outcome {
     Initialized {
         on_standby: bool,
+        #[serde(default)]
+        repos: Vec<u32>,
+        /// What is wrong with repositories that the group uses already. A new configuration may be the remedy.
+        #[serde(default)]
+        warnings: Vec<String>,
     },
     Copied(Backup),
     /// The earliest finish time and start position of the backups that the repository still has.

@@ -4,6 +4,7 @@
 //! - [`schedule`]: cron schedules.
 //! - [`registry`]: the group's queue of jobs, and the primary's decisions about it.
 //! - [`job`]: the messages between the backup worker and the program `pg_ha_backup`.
+//! - [`backlog`]: the WAL that some repositories have and others lack.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`restore_point`]: the points to which all groups of a sharded cluster are restored.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
@@ -12,6 +13,7 @@
 //! Times are microseconds since 1970 in UTC. `docs/internals/backups.md` describes the design.
 #![forbid(unsafe_code)]
 
+pub mod backlog;
 pub mod config;
 pub mod job;
 pub mod plan;

@@ -37,6 +37,18 @@ pub enum Target {
     Lsn(u64),
 }
 
+impl Target {
+    /// Whether it is at or after a backup's end.
+    #[must_use]
+    pub fn follows(self, backup: &Backup) -> bool {
+        match self {
+            Target::End => true,
+            Target::Time(time) => backup.finished_at <= time,
+            Target::Lsn(lsn) => backup.stop_lsn <= lsn,
+        }
+    }
+}
+
 /// Why no backup leads to a target.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NoBackup {
@@ -63,17 +75,16 @@ pub fn on_history<'a>(backups: &'a [Backup], history: &History) -> Result<Vec<&'
 /// The newest backup from which a recovery along `history` reaches `target`.
 pub fn choose<'a>(backups: &'a [Backup], history: &History, target: Target) -> Result<&'a Backup, NoBackup> {
     let candidates = on_history(backups, history)?;
-    let precedes = |backup: &&&Backup| match target {
-        Target::End => true,
-        Target::Time(time) => backup.finished_at <= time,
-        Target::Lsn(lsn) => backup.stop_lsn <= lsn,
-    };
-    candidates.iter().find(precedes).copied().ok_or_else(|| {
-        let (time, lsn) = candidates
-            .last()
-            .map_or((0, 0), |oldest| (oldest.finished_at, oldest.stop_lsn));
-        NoBackup::TooEarly { time, lsn }
-    })
+    candidates
+        .iter()
+        .find(|backup| target.follows(backup))
+        .copied()
+        .ok_or_else(|| {
+            let (time, lsn) = candidates
+                .last()
+                .map_or((0, 0), |oldest| (oldest.finished_at, oldest.stop_lsn));
+            NoBackup::TooEarly { time, lsn }
+        })
 }
 
 /// The backups of a repository, and what the group knows about them.
@@ -94,11 +105,36 @@ impl<'a> Inventory<'a> {
             .filter(move |backup| usable(&backup.label) && backup.parent.as_ref().is_none_or(usable))
     }
 
+    /// The backup from which a restore to `cutoff` would start.
+    #[must_use]
+    pub fn anchor(&self, cutoff: i64) -> Option<&'a Backup> {
+        self.good().find(|backup| backup.finished_at <= cutoff)
+    }
+
+    /// The unusable backups between the anchor and `cutoff` that no other needs. A restore starts from the anchor instead.
+    #[must_use]
+    pub fn superfluous(&self, cutoff: i64) -> Vec<&'a Backup> {
+        let Some(anchor) = self.anchor(cutoff) else {
+            return Vec::new();
+        };
+        let is_needed = |full: &Backup| {
+            let mut all = self.backups.iter();
+            all.any(|backup| backup.parent.as_ref() == Some(&full.label))
+        };
+        let mut found: Vec<&Backup> = self.backups.iter().collect();
+        found.retain(|backup| {
+            (anchor.finished_at..=cutoff).contains(&backup.finished_at)
+                && self.unusable.contains(&backup.label)
+                && !is_needed(backup)
+        });
+        found
+    }
+
     /// The backups that may go, newest first, if every time from `cutoff` on must stay recoverable. The newest good
     /// backup before that time stays, with its full backup and all later ones.
     #[must_use]
     pub fn expired(&self, cutoff: i64) -> Vec<&'a Backup> {
-        let anchor = self.good().find(|backup| backup.finished_at <= cutoff);
+        let anchor = self.anchor(cutoff);
         let label = anchor.map(|anchor| anchor.parent.as_ref().unwrap_or(&anchor.label));
         let Some(full) = self.backups.iter().find(|backup| Some(&backup.label) == label) else {
             return Vec::new();
@@ -204,6 +240,23 @@ pub(crate) mod tests {
         assert_eq!(expired(1000, &[]), [30, 22, 20, 10]);
         assert_eq!(expired(1000, &["40"]), [10]);
         assert_eq!(expired(1000, &["40", "20"]), []);
+    }
+
+    #[test]
+    fn a_failed_backup_is_superfluous_only_behind_a_good_one() {
+        let backups = [backup(1, 10, None), backup(1, 20, None), backup(1, 22, None)];
+        let superfluous = |cutoff, unusable: &[&str]| {
+            let unusable = &Vec::from_iter(unusable.iter().map(|label| (*label).to_owned()));
+            let inventory = Inventory {
+                backups: &backups,
+                history: &forked(),
+                unusable,
+            };
+            Vec::from_iter(inventory.superfluous(cutoff).iter().map(|backup| backup.stop_lsn))
+        };
+        assert_eq!(superfluous(21, &["20", "22"]), [20]);
+        assert_eq!(superfluous(99, &["20", "22"]), [20, 22]);
+        assert_eq!(superfluous(99, &["10", "20", "22"]), []);
     }
 
     #[test]

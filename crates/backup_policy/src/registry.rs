@@ -3,15 +3,23 @@
 //! One job runs at a time. The primary assigns it to a *runner* and files its outcome ([`coordinator`]); the runner
 //! writes only its progress and the outcome. Every change of the queue is a compare-and-set, so a runner that has been
 //! replaced cannot report.
+//!
+//! Each job and each record belongs to one repository. A request for a backup makes one backup in each.
 
 pub mod audit;
 pub mod coordinator;
+mod expiry;
 pub mod summary;
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::{first_repo, is_first_repo};
 use crate::job::Outcome;
 use crate::plan::Backup;
+
+pub use expiry::newest_good;
 
 /// The key of the entry that holds the [`Queue`].
 pub const QUEUE_ENTRY: &str = "backup.queue";
@@ -45,7 +53,13 @@ pub struct Mark {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     pub task: Task,
+    /// 0 for an expiry that follows no backup.
     pub backup_id: i64,
+    #[serde(default = "first_repo", skip_serializing_if = "is_first_repo")]
+    pub repo: u32,
+    /// The backups in other repositories that the same request is about, if it has returned this one's id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub companions: Vec<i64>,
     /// The member that runs it, and since when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runner: Option<(String, i64)>,
@@ -61,10 +75,12 @@ pub struct Job {
 }
 
 impl Job {
-    fn new(task: Task, backup_id: i64) -> Job {
+    fn new(task: Task, backup_id: i64, repo: u32) -> Job {
         Job {
             task,
             backup_id,
+            repo,
+            companions: Vec::new(),
             runner: None,
             failures: Vec::new(),
             mark: None,
@@ -77,6 +93,7 @@ impl Job {
     #[must_use]
     pub fn continues(&self, earlier: &Job) -> bool {
         (self.task, self.backup_id, &self.runner) == (earlier.task, earlier.backup_id, &earlier.runner)
+            && self.repo == earlier.repo
             && self.outcome.is_none()
     }
 }
@@ -96,32 +113,94 @@ pub struct Queue {
     pub has_gap: bool,
     /// The archive may lack the WAL before this position.
     pub wal_start: u64,
-    /// Why the last expiry failed.
-    pub expire_error: Option<String>,
+    /// When an expiry was last due, or has last failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expiry_at: Option<i64>,
+    /// Why the last expiry failed in the first repository, and in the others.
+    expire_error: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    other_expire_errors: BTreeMap<u32, String>,
 }
 
 impl Queue {
-    /// Queues a backup, unless one is waiting to start. Returns its id; None if the queue is full.
-    pub fn request_backup(&mut self) -> Option<i64> {
-        let is_waiting = |job: &&Job| job.task == Task::Backup && job.runner.is_none();
-        if let Some(waiting) = self.jobs.iter().find(is_waiting) {
-            return Some(waiting.backup_id);
-        }
-        self.push(Task::Backup, self.last_id + 1)?;
-        self.last_id += 1;
-        Some(self.last_id)
-    }
-
-    /// Queues a verification, unless that backup has one in the queue. None if the queue is full.
-    pub fn request_verification(&mut self, backup_id: i64) -> Option<()> {
-        match self.find(Task::Verify, backup_id) {
-            Some(_) => Some(()),
-            None => self.push(Task::Verify, backup_id),
+    /// An empty queue that uses no id of this one again.
+    #[must_use]
+    pub fn emptied(&self) -> Queue {
+        Queue {
+            last_id: self.last_id,
+            ..Queue::default()
         }
     }
 
-    fn push(&mut self, task: Task, backup_id: i64) -> Option<()> {
-        (self.jobs.len() < MAX_JOBS).then(|| self.jobs.push(Job::new(task, backup_id)))
+    /// Follows a change of the location's repositories. With a schedule, a new one gets a verified backup at once.
+    pub fn change_repos(&mut self, old: &[u32], new: &[u32]) {
+        self.jobs.retain(|job| new.contains(&job.repo));
+        for repo in old.iter().filter(|repo| !new.contains(repo)) {
+            self.set_expire_error(*repo, None);
+        }
+        if new.iter().any(|repo| !old.contains(repo)) {
+            (self.backup_scheduled_at, self.verify_scheduled_at) = (None, None);
+        }
+    }
+
+    /// Queues a backup for each repository that has none waiting to start. Returns the id of the first repository's;
+    /// None if the queue is full.
+    pub fn request_backup(&mut self, repos: &[u32]) -> Option<i64> {
+        let (mut last_id, mut backups) = (self.last_id, Vec::new());
+        for &repo in repos {
+            let is_waiting =
+                |job: &&Job| job.task == Task::Backup && job.repo == repo && job.runner.is_none();
+            let waiting = self.jobs.iter().find(is_waiting).map(|job| job.backup_id);
+            last_id += i64::from(waiting.is_none());
+            backups.push((waiting.unwrap_or(last_id), repo));
+        }
+        let id = self.request(Task::Backup, &backups)?;
+        self.last_id = last_id;
+        Some(id)
+    }
+
+    /// Queues a verification for each of these ids and repositories that has none in the queue. Returns the first id;
+    /// None if there is none, or the queue is full.
+    pub fn request_verification(&mut self, backups: &[(i64, u32)]) -> Option<i64> {
+        self.request(Task::Verify, backups)
+    }
+
+    fn request(&mut self, task: Task, backups: &[(i64, u32)]) -> Option<i64> {
+        let (&(first, _), others) = backups.split_first()?;
+        let new = backups.iter().filter(|(id, _)| self.find(task, *id).is_none());
+        let new: Vec<Job> = new.map(|&(id, repo)| Job::new(task, id, repo)).collect();
+        if !new.is_empty() && self.jobs.len() + new.len() > MAX_JOBS {
+            return None;
+        }
+        self.jobs.extend(new);
+        let job = self
+            .jobs
+            .iter_mut()
+            .find(|job| job.task == task && job.backup_id == first)?;
+        for (id, _) in others {
+            if !job.companions.contains(id) {
+                job.companions.push(*id);
+            }
+        }
+        Some(first)
+    }
+
+    /// Why the last expiry in a repository failed.
+    #[must_use]
+    pub fn expire_error(&self, repo: u32) -> Option<&str> {
+        match is_first_repo(&repo) {
+            true => self.expire_error.as_deref(),
+            false => self.other_expire_errors.get(&repo).map(String::as_str),
+        }
+    }
+
+    fn set_expire_error(&mut self, repo: u32, error: Option<String>) {
+        if is_first_repo(&repo) {
+            self.expire_error = error;
+        } else {
+            self.other_expire_errors.remove(&repo);
+            self.other_expire_errors.extend(error.map(|error| (repo, error)));
+        }
     }
 
     /// The job of this kind for a backup.
@@ -145,6 +224,11 @@ pub enum State {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub id: i64,
+    #[serde(default = "first_repo", skip_serializing_if = "is_first_repo")]
+    pub repo: u32,
+    /// Those of its last job.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub companions: Vec<i64>,
     pub state: State,
     pub node: String,
     pub started_at: i64,
@@ -170,6 +254,23 @@ impl Record {
     }
 }
 
+/// The records of one repository.
+#[must_use]
+pub fn in_repo(records: &[Record], repo: u32) -> Vec<Record> {
+    records
+        .iter()
+        .filter(|record| record.repo == repo)
+        .cloned()
+        .collect()
+}
+
+/// Whether the newest of one repository's backups that was verified at all has failed that.
+fn has_failed_verification(records: &[Record]) -> bool {
+    let mut completed = records.iter().filter(|record| record.state == State::Completed);
+    let checked = completed.rfind(|record| record.verified.is_some() || record.error.is_some());
+    checked.is_some_and(|record| record.error.is_some())
+}
+
 /// The labels of the backups that retention must not rely on.
 #[must_use]
 pub fn unusable(records: &[Record]) -> Vec<String> {
@@ -181,19 +282,17 @@ pub fn unusable(records: &[Record]) -> Vec<String> {
         .collect()
 }
 
-/// The record to drop when there are too many. `records` are in the order of their ids. The oldest good backup and
-/// the last verified one stay, since the status is derived from them.
+/// The record to drop when there are too many. `records` are in the order of their ids. Each repository's oldest, newest
+/// and last verified good backup stay, since the status is derived from them.
 #[must_use]
 pub fn least_useful(records: &[Record]) -> Option<i64> {
-    let oldest = records.iter().find(|record| record.is_good());
-    let verified = records
-        .iter()
-        .filter(|record| record.is_good())
-        .max_by_key(|record| record.verified);
+    let is_needed = |record: &Record| {
+        let good = || (records.iter()).filter(|other| other.repo == record.repo && other.is_good());
+        let verified = good().max_by_key(|other| other.verified);
+        [good().next(), good().next_back(), verified].contains(&Some(record))
+    };
     let older = records.get(..records.len().saturating_sub(10))?;
-    let mut candidates = older
-        .iter()
-        .filter(|record| Some(*record) != oldest && Some(*record) != verified);
+    let mut candidates = older.iter().filter(|record| !is_needed(record));
     let gone = candidates
         .clone()
         .find(|record| record.state == State::Expired || record.backup.is_none());

@@ -194,8 +194,25 @@ impl Store for Directory {
         let size = self.marker()?.segment_size;
         base::remove(self, expired)?;
         match self.list()?.iter().map(|backup| backup.start_lsn).min() {
-            Some(start) => archive::remove_before(self, start / size.max(1), size),
+            Some(start) => archive::remove(self, size, |number| number < start / size.max(1)),
             None => Ok(()),
         }
+    }
+
+    fn trim(&self, first: &Backup, earlier: &[&Backup]) -> Result<bool> {
+        let size = self.marker()?.segment_size.max(1);
+        base::remove(self, earlier)?;
+        let kept = self.list()?;
+        let is_needed = |number| {
+            (kept.iter()).any(|kept| (kept.start_lsn / size..=kept.stop_lsn / size).contains(&number))
+        };
+        archive::remove(self, size, |number| {
+            number < first.start_lsn / size && !is_needed(number)
+        })?;
+        Ok(true)
+    }
+
+    fn discard(&self, backups: &[&Backup]) -> Result<()> {
+        base::remove(self, backups)
     }
 }

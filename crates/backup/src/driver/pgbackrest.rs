@@ -3,6 +3,12 @@
 //! - a stanza of the default configuration;
 //! - a configuration file, `/path/name.conf`, optionally followed by `:STANZA`;
 //! - a directory, which becomes a repository without any configuration file.
+//!
+//! A configuration may have [several] repositories. All but the storing of WAL then happens in one of them.
+
+mod configuration;
+mod retention;
+mod several;
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -10,6 +16,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::process::Command;
 
+use pg_ha_backup_policy::config::first_repo;
 use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::time::SECOND;
@@ -21,6 +28,7 @@ use serde_json::Value;
 use super::{Destination, Order, Store};
 use crate::error::{Error, Result};
 use crate::owner::{self, Owner};
+use crate::process::Output;
 use crate::progress::{Progress, megabytes};
 use crate::{files, process};
 
@@ -29,7 +37,11 @@ const DEFAULT_STANZA: &str = "pg_ha";
 const OWNER_FILE: &str = "pg_ha.owner";
 
 pub(super) struct PgBackRest {
+    location: String,
     stanza: String,
+    /// All repositories of the stanza, and the one that was chosen.
+    repos: Vec<u32>,
+    chosen: Option<u32>,
     arguments: Vec<String>,
     /// Options in the environment. Unlike arguments, they are ignored by the commands that do not know them.
     options: Vec<(&'static str, String)>,
@@ -51,25 +63,8 @@ pub(super) fn split_config(location: &str) -> Option<(&str, Option<&str>)> {
     }
 }
 
-/// The stanza of a configuration file that has at most one.
-fn only_stanza(file: &str) -> Result<String> {
-    let text = fs_err::read_to_string(file)?;
-    let sections = text
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix('[')?.strip_suffix(']'));
-    let stanzas: Vec<&str> = sections
-        .filter(|name| *name != "global" && !name.contains(':'))
-        .collect();
-    match stanzas[..] {
-        [] => Ok(DEFAULT_STANZA.to_owned()),
-        [stanza] => Ok(stanza.to_owned()),
-        _ => Err(Error::new(format!("file \"{file}\" has several stanzas"))
-            .hint(format!("Name one in the location: \"{file}:STANZA\"."))),
-    }
-}
-
 impl PgBackRest {
-    pub(super) fn new(location: &str) -> Result<PgBackRest> {
+    pub(super) fn new(location: &str, chosen: Option<u32>) -> Result<PgBackRest> {
         let (mut arguments, mut options, mut directory) = (Vec::new(), Vec::new(), None);
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
         let stanza = match split_config(location) {
@@ -83,7 +78,10 @@ impl PgBackRest {
             }
             Some((file, stanza)) => {
                 arguments.push(format!("--config={file}"));
-                stanza.map_or_else(|| only_stanza(file), |stanza| Ok(stanza.to_owned()))?
+                stanza.map_or_else(
+                    || configuration::only_stanza(file),
+                    |stanza| Ok(stanza.to_owned()),
+                )?
             }
             None => {
                 super::require_directory(Path::new(location))?;
@@ -103,7 +101,14 @@ impl PgBackRest {
             }
         };
         arguments.push(format!("--stanza={stanza}"));
+        let repos = match directory {
+            Some(_) => vec![first_repo()],
+            None => configuration::repos(split_config(location).map(|(file, _)| file), &stanza)?,
+        };
         Ok(PgBackRest {
+            location: location.to_owned(),
+            repos,
+            chosen,
             stanza,
             arguments,
             options,
@@ -112,7 +117,42 @@ impl PgBackRest {
         })
     }
 
+    /// The chosen repository, or else the first.
+    fn repo(&self) -> u32 {
+        self.chosen
+            .or(self.repos.first().copied())
+            .unwrap_or_else(first_repo)
+    }
+
+    fn other_repos(&self) -> Vec<u32> {
+        self.repos
+            .iter()
+            .copied()
+            .filter(|repo| *repo != self.repo())
+            .collect()
+    }
+
+    /// A command for one repository.
     fn command(&self, name: &str) -> Command {
+        let mut command = self.for_all(name);
+        command.arg(format!("--repo={}", self.repo()));
+        command
+    }
+
+    /// Runs a command for one repository, and calls `tick` meanwhile.
+    fn output(&self, command: &mut Command, tick: impl FnMut()) -> Result<Output> {
+        match self.repos.len() {
+            1 => process::output(command, tick),
+            _ => several::output(self, command, tick),
+        }
+    }
+
+    fn run(&self, command: &mut Command) -> Result<String> {
+        self.output(command, || ())?.success()
+    }
+
+    /// A command that names no repository.
+    fn for_all(&self, name: &str) -> Command {
         let mut command = Command::new("pgbackrest");
         command
             .args(&self.arguments)
@@ -122,22 +162,6 @@ impl PgBackRest {
                 .iter()
                 .map(|(name, value)| (format!("PGBACKREST_{name}"), value)),
         );
-        command
-    }
-
-    /// A command that connects to the member. Members differ in these options, so no shared file can have them.
-    fn on(&self, name: &str, member: &Member) -> Command {
-        let mut command = self.command(name);
-        command
-            .env("PGOPTIONS", session::options(SESSION))
-            .arg(format!("--pg1-path={}", member.data_directory))
-            .arg(format!("--pg1-port={}", member.port))
-            .args(
-                member
-                    .socket_directory
-                    .iter()
-                    .map(|path| format!("--pg1-socket-path={path}")),
-            );
         command
     }
 
@@ -158,21 +182,20 @@ impl PgBackRest {
         let Some(archive) = self.archive()? else {
             return Ok(None);
         };
-        unless_missing(
-            self.command("repo-get")
-                .args(["--ignore-missing", &format!("{archive}/{name}")]),
-        )
+        let mut command = self.command("repo-get");
+        command.args(["--ignore-missing", &format!("{archive}/{name}")]);
+        unless_missing(self.output(&mut command, || ())?)
     }
 
     /// The entries of a path within the repository.
     fn names(&self, path: &str, options: &[&str]) -> Result<Vec<String>> {
-        let text = process::run(self.command("repo-ls").args(options).arg(path))?;
+        let text = self.run(self.command("repo-ls").args(options).arg(path))?;
         Ok(text.lines().map(str::to_owned).collect())
     }
 
     /// The stanza's entry in the output of `info`, whatever its status.
     fn unchecked_info(&self) -> Result<Value> {
-        let text = process::run(self.command("info").arg("--output=json"))?;
+        let text = self.run(self.command("info").arg("--output=json"))?;
         // With a wrong key, the status quotes what was decrypted, and does not escape its control characters.
         let all: Value = serde_json::from_str(&text.replace(char::is_control, " ")).unwrap_or_default();
         Ok(all[0].clone())
@@ -197,16 +220,28 @@ impl PgBackRest {
             "pgbackrest could not read stanza \"{}\": {}",
             self.stanza, status
         ))
-        .hint("Check the repository's settings, including repo1-cipher-pass."))
+        .hint(format!(
+            "Check the repository's settings, including repo{}-cipher-pass.",
+            self.repo()
+        )))
     }
 }
 
-/// The entries of `info[list]` in the first repository that belong to the present cluster, not to one before an upgrade.
+/// Makes a command connect to the member. Members differ in these options, so no shared file can have them.
+fn on(mut command: Command, member: &Member) -> Command {
+    command
+        .env("PGOPTIONS", session::options(SESSION))
+        .arg(format!("--pg1-path={}", member.data_directory))
+        .arg(format!("--pg1-port={}", member.port))
+        .args((member.socket_directory.iter()).map(|path| format!("--pg1-socket-path={path}")));
+    command
+}
+
+/// The entries of `info[list]` that belong to the present cluster, not to one before an upgrade.
 fn current<'a>(info: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
     let databases = info["db"].as_array().into_iter().flatten();
     let id = databases.filter_map(|database| database["id"].as_u64()).max();
-    let is_current =
-        move |entry: &&Value| entry["database"]["id"].as_u64() == id && entry["database"]["repo-key"] == 1;
+    let is_current = move |entry: &&Value| entry["database"]["id"].as_u64() == id;
     info[list].as_array().into_iter().flatten().filter(is_current)
 }
 
@@ -227,8 +262,7 @@ fn parse_backup(entry: &Value) -> Option<Backup> {
 }
 
 /// The output of a command that exits with 1 if a file is missing.
-fn unless_missing(command: &mut Command) -> Result<Option<String>> {
-    let output = process::output(command, || ())?;
+fn unless_missing(output: Output) -> Result<Option<String>> {
     match output.status.code() {
         Some(1) => Ok(None),
         _ => output.success().map(Some),
@@ -236,6 +270,10 @@ fn unless_missing(command: &mut Command) -> Result<Option<String>> {
 }
 
 impl Store for PgBackRest {
+    fn repos(&self) -> Vec<u32> {
+        self.repos.clone()
+    }
+
     fn initialize(&self, member: &Member) -> Result<bool> {
         process::run(Command::new("pgbackrest").arg("version"))
             .map_err(|error| error.hint("Install pgBackRest on every member."))?;
@@ -245,7 +283,12 @@ impl Store for PgBackRest {
         {
             return Err(owner::foreign(location, "the driver directory"));
         }
-        process::run(&mut self.on("stanza-create", member))?;
+        let (mut command, elsewhere) = (
+            on(self.for_all("stanza-create"), member),
+            files::Temporary::new()?,
+        );
+        several::divert(&mut command, &self.other_repos(), elsewhere.path());
+        self.run(&mut command)?;
         // On a standby it needs SSH or its TLS server on the primary.
         Ok(false)
     }
@@ -264,12 +307,9 @@ impl Store for PgBackRest {
     }
 
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()> {
-        let mut command = self.command("archive-push");
-        command.args([
-            "--no-archive-async",
-            &format!("--pg1-path={}", member.data_directory),
-        ]);
-        owner.push(OWNER_FILE, |path| process::run(command.arg(path)).map(drop))
+        // It would replace the file in another repository, which may be another group's.
+        let (data, others) = (Path::new(&member.data_directory), self.other_repos());
+        owner.push(OWNER_FILE, |path| several::push_except(self, data, path, &others))
     }
 
     fn push(&self, path: &Path) -> Result<()> {
@@ -279,17 +319,28 @@ impl Store for PgBackRest {
             .nth(2)
             .filter(|data| data.join("PG_VERSION").exists());
         let data = data.map_or_else(std::env::current_dir, |data| Ok(data.to_owned()))?;
+        if self.repos.len() > 1 {
+            return several::push(self, &data, path);
+        }
+        let _usually_absent = several::backlog_file().map(std::fs::remove_file);
         let data = format!("--pg1-path={}", data.display());
-        process::run(self.command("archive-push").arg(data).arg(path)).map(drop)
+        process::run(self.for_all("archive-push").arg(data).arg(path)).map(drop)
     }
 
     fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool> {
-        let mut command = self.command("archive-get");
+        // Without a choice, pgBackRest takes the file from the first repository that has it.
+        let mut command = self.for_all("archive-get");
+        command.args(self.chosen.map(|repo| format!("--repo={repo}")));
         // The spool directory may belong to a running server.
         command
             .arg("--no-archive-async")
             .arg(format!("--pg1-path={}", data.display()));
-        Ok(unless_missing(command.arg(name).arg(path))?.is_some())
+        command.arg(name).arg(path);
+        let output = match self.chosen {
+            Some(_) => self.output(&mut command, || ())?,
+            None => process::output(&mut command, || ())?,
+        };
+        Ok(unless_missing(output)?.is_some())
     }
 
     fn history(&self, timeline: u32) -> Result<Option<String>> {
@@ -357,8 +408,9 @@ impl Store for PgBackRest {
     fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
         let kind = if order.parent.is_some() { "diff" } else { "full" };
         progress.step(&format!("running pgbackrest backup --type={kind}"));
-        let mut command = self.on("backup", order.member);
-        process::run(command.args(["--start-fast", "--no-expire-auto", "--type", kind])).map(drop)
+        let mut command = on(self.command("backup"), order.member);
+        self.run(command.args(["--start-fast", "--no-expire-auto", "--type", kind]))
+            .map(drop)
     }
 
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
@@ -384,30 +436,14 @@ impl Store for PgBackRest {
                 destination.tablespaces.display()
             ));
         let tick = || progress.update(|| format!("unpacking: {}", megabytes(files::size(&destination.data))));
-        process::output(&mut command, tick)?.success().map(drop)
+        self.output(&mut command, tick)?.success().map(drop)
     }
 
     fn expire(&self, expired: &[&Backup]) -> Result<()> {
-        let full = expired.iter().filter(|backup| backup.parent.is_none());
-        let Some(last) = full.map(|backup| backup.label.as_str()).max() else {
-            return Ok(());
-        };
-        // pgBackRest also counts what `list` leaves out, such as offline backups. Labels begin with their time.
-        let info = self.info()?;
-        let all = info["backup"].as_array().into_iter().flatten();
-        let kept = all
-            .filter(|entry| entry["type"] == "full" && entry["database"]["repo-key"] == 1)
-            .filter(|entry| entry["label"].as_str() > Some(last))
-            .count();
-        let mut command = self.command("expire");
-        command.args([
-            "--repo=1",
-            "--repo1-retention-full-type=count",
-            // In the user's configuration, these would remove backups and WAL within the recoverable window.
-            "--reset-repo1-retention-diff",
-            "--reset-repo1-retention-archive",
-            "--reset-repo1-retention-archive-type",
-        ]);
-        process::run(command.arg(format!("--repo1-retention-full={}", kept.max(1)))).map(drop)
+        retention::expire(self, expired)
+    }
+
+    fn trim(&self, first: &Backup, earlier: &[&Backup]) -> Result<bool> {
+        retention::trim(self, first, earlier)
     }
 }

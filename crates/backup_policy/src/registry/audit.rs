@@ -3,10 +3,17 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Queue, Record, State};
+use crate::config::is_first_repo;
 use crate::job::Survey;
 
-/// The key of the entry that holds the [`Audit`].
-pub const ENTRY: &str = "backup.audit";
+/// The key of the entry that holds a repository's [`Audit`].
+#[must_use]
+pub fn entry(repo: u32) -> String {
+    match is_first_repo(&repo) {
+        true => "backup.audit".to_owned(),
+        false => format!("backup.audit.{repo}"),
+    }
+}
 
 /// The result of the last comparison. The default says that the records are right.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,12 +29,16 @@ pub struct Audit {
     pub absent_wal: Option<String>,
     /// When the last of these losses was found.
     pub found_at: i64,
+    /// The repositories that were added to the location after backups were configured.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub new_repos: Vec<u32>,
 }
 
 impl Audit {
-    /// The audit that follows this one. `records` are those from before the survey began.
+    /// The audit that follows this one. `records` are the repository's from before the survey began, and `repos` those
+    /// of the configuration.
     #[must_use]
-    pub fn next(&self, records: &[Record], survey: Result<Survey, String>, now: i64) -> Audit {
+    pub fn next(&self, repos: &[u32], records: &[Record], survey: Result<Survey, String>, now: i64) -> Audit {
         let (error, survey) = (survey.clone().err(), survey.unwrap_or_default());
         let completed = records.iter().filter(|record| record.state == State::Completed);
         let labels = completed.filter_map(|record| Some((record.id, &record.backup.as_ref()?.label)));
@@ -48,6 +59,9 @@ impl Audit {
                 false => now,
             },
             absent_wal: survey.absent_wal.filter(|_| !cut_off.is_empty()),
+            new_repos: (survey.repos.into_iter())
+                .filter(|repo| !repos.contains(repo))
+                .collect(),
             error,
             missing,
             cut_off,
@@ -104,6 +118,7 @@ mod tests {
             intact: owned(intact),
             cut_off: owned(cut_off),
             absent_wal: Some("S".to_owned()),
+            repos: vec![1],
         })
     }
 
@@ -111,7 +126,7 @@ mod tests {
     fn the_window_and_the_finding_follow_the_repository() {
         let (records, queue) = ([record(1), record(2), record(3)], Queue::default());
         let judge = |survey| {
-            let audit = Audit::default().next(&records, survey, 50);
+            let audit = Audit::default().next(&[1], &records, survey, 50);
             let summary = summarize(&config(None), &queue, &records, &audit, Some(100), 200);
             (
                 summary.window,
@@ -143,18 +158,18 @@ mod tests {
     #[test]
     fn a_later_backup_or_the_return_of_the_files_ends_the_finding() {
         let (records, queue) = ([record(1), record(2), record(3)], Queue::default());
-        let lost = Audit::default().next(&records[..2], survey(&["20"], &[]), 22);
+        let lost = Audit::default().next(&[1], &records[..2], survey(&["20"], &[]), 22);
         assert!(lost.finding(&queue, &records[..2]).is_some());
-        let again = lost.next(&records, survey(&["20", "30"], &[]), 40);
+        let again = lost.next(&[1], &records, survey(&["20", "30"], &[]), 40);
         assert_eq!((&again, again.finding(&queue, &records)), (&lost, None));
         assert!(
             again
-                .next(&records, survey(&["30"], &[]), 50)
+                .next(&[1], &records, survey(&["30"], &[]), 50)
                 .finding(&queue, &records)
                 .is_some()
         );
         assert_eq!(
-            lost.next(&records, survey(&["10", "20", "30"], &[]), 60),
+            lost.next(&[1], &records, survey(&["10", "20", "30"], &[]), 60),
             Audit::default()
         );
     }

@@ -5,9 +5,12 @@
 //! verify:  mark, wait until the mark is archived, assign, run, file
 //! ```
 
+use std::collections::BTreeMap;
+
 use pg_ha_model::Millis;
 
-use super::{Job, Queue, Record, State, Task};
+use super::audit::Audit;
+use super::{Job, Queue, Record, State, Task, expiry, has_failed_verification, in_repo};
 use crate::config::{Config, next_run};
 use crate::job::Outcome;
 use crate::wal::History;
@@ -30,13 +33,32 @@ pub struct Facts {
     /// The standbys that can go on with one.
     pub reachable: Vec<String>,
     pub history: History,
-    /// All WAL before this position is archived.
+    /// All WAL before this position is in the first job's repository.
     pub archived: u64,
     /// Why the archiver is failing.
     pub archive_error: Option<String>,
     /// Whether `archive_command` stores WAL in the repository.
     pub archives_here: bool,
     pub has_gap: bool,
+    pub audits: BTreeMap<u32, Audit>,
+}
+
+impl Facts {
+    pub(super) fn audit(&self, repo: u32) -> Audit {
+        self.audits.get(&repo).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn can_read(&self, repo: u32) -> bool {
+        self.audit(repo).error.is_none()
+    }
+}
+
+/// The repositories in the order of their jobs. One that cannot be read comes last, since its job may take long to fail.
+#[must_use]
+pub fn job_order(config: &Config, audits: &BTreeMap<u32, Audit>) -> Vec<u32> {
+    let mut repos = config.repos.clone();
+    repos.sort_by_key(|repo| audits.get(repo).is_some_and(|audit| audit.error.is_some()));
+    repos
 }
 
 /// What the primary does next.
@@ -61,8 +83,10 @@ pub fn step(config: &Config, queue: &Queue, records: &[Record], facts: &Facts) -
         ended: None,
     };
     schedule(config, &mut step.queue, records, facts);
+    expiry::schedule(config, &mut step.queue, records, facts);
     if let Some(mut job) = step.queue.jobs.first().cloned() {
-        advance(config, &mut job, records, facts, &mut step);
+        let records = in_repo(records, job.repo);
+        advance(config, &mut job, &records, facts, &mut step);
         if step.ended.is_some() {
             step.queue.jobs.remove(0);
         } else if let Some(first) = step.queue.jobs.first_mut() {
@@ -78,32 +102,45 @@ fn schedule(config: &Config, queue: &mut Queue, records: &[Record], facts: &Fact
         let since = last.unwrap_or(0).max(config.configured_at);
         next_run(schedule.as_deref(), since).is_some_and(|next| next <= facts.now)
     };
-    let is_first = config.schedule.is_some()
-        && queue.backup_scheduled_at.is_none()
-        && !records.iter().any(Record::is_good);
-    if (is_first || is_due(&config.schedule, queue.backup_scheduled_at)) && queue.request_backup().is_some() {
+    let repos = job_order(config, &facts.audits);
+    let has_backup = |repo: &u32| {
+        records
+            .iter()
+            .any(|record| record.repo == *repo && record.is_good())
+    };
+    let is_first =
+        config.schedule.is_some() && queue.backup_scheduled_at.is_none() && !repos.iter().all(has_backup);
+    if (is_first || is_due(&config.schedule, queue.backup_scheduled_at))
+        && queue.request_backup(&repos).is_some()
+    {
         queue.backup_scheduled_at = Some(facts.now);
     }
     // No older backup leads past a gap.
     if !facts.has_gap {
         queue.has_gap = false;
-    } else if !queue.has_gap && queue.request_backup().is_some() {
+    } else if !queue.has_gap && queue.request_backup(&repos).is_some() {
         (queue.has_gap, queue.gap_at) = (true, Some(facts.now));
     }
     // The first scheduled backup is verified at once, and so is one whose time both schedules name.
     let is_first =
         config.schedule.is_some() && config.verify_schedule.is_some() && queue.verify_scheduled_at.is_none();
-    if (is_first || is_due(&config.verify_schedule, queue.verify_scheduled_at))
-        && let Some(id) = to_verify(queue, records)
-        && queue.request_verification(id).is_some()
-    {
-        queue.verify_scheduled_at = Some(facts.now);
+    if is_first || is_due(&config.verify_schedule, queue.verify_scheduled_at) {
+        let newest = |repo: &u32| Some((to_verify(queue, records, *repo)?, *repo));
+        let backups: Vec<(i64, u32)> = repos.iter().filter_map(newest).collect();
+        if queue.request_verification(&backups).is_some() {
+            queue.verify_scheduled_at = Some(facts.now);
+        }
     }
 }
 
-fn to_verify(queue: &Queue, records: &[Record]) -> Option<i64> {
-    let queued = queue.jobs.iter().rfind(|job| job.task == Task::Backup);
-    let completed = records.iter().rfind(|record| record.state == State::Completed);
+fn to_verify(queue: &Queue, records: &[Record], repo: u32) -> Option<i64> {
+    let queued = queue
+        .jobs
+        .iter()
+        .rfind(|job| job.task == Task::Backup && job.repo == repo);
+    let completed = records
+        .iter()
+        .rfind(|record| record.state == State::Completed && record.repo == repo);
     queued
         .map(|job| job.backup_id)
         .or(completed.map(|record| record.id))
@@ -127,18 +164,19 @@ fn is_archived(job: &Job, facts: &Facts, step: &mut Step) -> Result<bool, String
     }
 }
 
+/// `records` are those of the job's repository.
 fn advance(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, step: &mut Step) {
     let known = records.iter().find(|record| record.id == job.backup_id);
     if job.task == Task::Verify && known.is_none_or(|record| record.state != State::Completed) {
         // Whoever waits for the verification must not take it for passed.
         let expired = known.filter(|record| record.state == State::Expired);
         let outcome = Outcome::Prevented("it expired before it was verified".to_owned());
-        return file_verification(expired, outcome, facts, step);
+        return file_verification(job, expired, outcome, facts, step);
     }
     match (job.outcome.clone(), &job.runner) {
-        (Some(outcome), _) if job.task == Task::Backup => file_backup(job, outcome, facts, step),
-        (Some(outcome), _) if job.task == Task::Verify => file_verification(known, outcome, facts, step),
-        (Some(outcome), _) => file_expiry(records, outcome, step),
+        (Some(outcome), _) if job.task == Task::Backup => file_backup(config, job, outcome, facts, step),
+        (Some(outcome), _) if job.task == Task::Verify => file_verification(job, known, outcome, facts, step),
+        (Some(outcome), _) => expiry::file(job, records, outcome, facts, step),
         (None, Some((name, since)))
             if job.progress.is_none() && facts.now - since > START_TIMEOUT.micros() =>
         {
@@ -149,7 +187,7 @@ fn advance(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, st
         (None, Some((name, _))) if *name == facts.primary || facts.reachable.contains(name) => {}
         (None, Some(_)) => restart(job),
         (None, None) if job.task == Task::Verify => match is_archived(job, facts, step) {
-            Ok(true) => assign(config, job, facts),
+            Ok(true) => assign(config, job, records, facts, &step.queue),
             Ok(false) => {}
             Err(message) => job.outcome = Some(Outcome::Prevented(message)),
         },
@@ -158,18 +196,22 @@ fn advance(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, st
                 .failures
                 .last()
                 .is_some_and(|(_, at)| facts.now - at < RETRY_DELAY.micros()) => {}
-        (None, None) => assign(config, job, facts),
+        (None, None) => assign(config, job, records, facts, &step.queue),
     }
 }
 
-fn restart(job: &mut Job) {
+pub(super) fn restart(job: &mut Job) {
     (job.runner, job.mark, job.progress, job.outcome) = (None, None, None, None);
 }
 
-fn assign(config: &Config, job: &mut Job, facts: &Facts) {
+fn assign(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, queue: &Queue) {
+    // Only a backup of the primary clears the finding about a gap. That of a standby begins at the last checkpoint, and
+    // so may need the same lost or unusable WAL as the backup that it is to replace.
+    let is_remedy = facts.has_gap
+        || has_failed_verification(records)
+        || facts.audit(job.repo).finding(queue, records).is_some();
     let on_standby = match job.task {
-        // Only a backup of the primary clears the finding about a gap.
-        Task::Backup => config.on_standby && !facts.has_gap && job.failures.len() + 1 < ATTEMPTS,
+        Task::Backup => config.on_standby && !is_remedy && job.failures.len() + 1 < ATTEMPTS,
         Task::Verify => true,
         Task::Expire => false,
     };
@@ -178,7 +220,9 @@ fn assign(config: &Config, job: &mut Job, facts: &Facts) {
     job.runner = Some((standby.unwrap_or(&facts.primary).clone(), facts.now));
 }
 
-fn file_backup(job: &mut Job, outcome: Outcome, facts: &Facts, step: &mut Step) {
+fn file_backup(config: &Config, job: &mut Job, outcome: Outcome, facts: &Facts, step: &mut Step) {
+    // Further attempts in a repository that is known to be down would hold up the others.
+    let may_repeat = config.repos.len() == 1 || facts.can_read(job.repo);
     let (node, started_at) = job.runner.clone().unwrap_or_default();
     let (backup, error) = match outcome {
         // A failover has discarded its WAL.
@@ -191,17 +235,21 @@ fn file_backup(job: &mut Job, outcome: Outcome, facts: &Facts, step: &mut Step) 
             Ok(false) => return,
             archived => (Some(backup), archived.err()),
         },
-        _ if job.failures.len() + 1 < ATTEMPTS => {
+        _ if may_repeat && job.failures.len() + 1 < ATTEMPTS => {
             job.failures.push((node, facts.now));
             return restart(job);
         }
         failed => (None, Some(describe(failed))),
     };
-    if error.is_none() {
-        step.queue.jobs.insert(1, Job::new(Task::Expire, job.backup_id));
+    if error.is_none() || facts.can_read(job.repo) {
+        step.queue
+            .jobs
+            .insert(1, Job::new(Task::Expire, job.backup_id, job.repo));
     }
     step.records.push(Record {
         id: job.backup_id,
+        repo: job.repo,
+        companions: job.companions.clone(),
         state: if error.is_none() {
             State::Completed
         } else {
@@ -218,7 +266,7 @@ fn file_backup(job: &mut Job, outcome: Outcome, facts: &Facts, step: &mut Step) 
     step.ended = Some(Task::Backup);
 }
 
-fn file_verification(known: Option<&Record>, outcome: Outcome, facts: &Facts, step: &mut Step) {
+fn file_verification(job: &Job, known: Option<&Record>, outcome: Outcome, facts: &Facts, step: &mut Step) {
     let is_untested = matches!(outcome, Outcome::Prevented(_)) && known.is_some_and(Record::is_good);
     let (verified, error) = match outcome {
         Outcome::Verified { restore_time } => (Some((facts.now, restore_time)), None),
@@ -228,30 +276,13 @@ fn file_verification(known: Option<&Record>, outcome: Outcome, facts: &Facts, st
         verified,
         error,
         is_untested,
+        companions: job.companions.clone(),
         ..record
     }));
     step.ended = Some(Task::Verify);
 }
 
-fn file_expiry(records: &[Record], outcome: Outcome, step: &mut Step) {
-    step.ended = Some(Task::Expire);
-    let Outcome::Expired { oldest, wal_start } = outcome else {
-        step.queue.expire_error = Some(describe(outcome));
-        return;
-    };
-    step.queue.expire_error = None;
-    step.queue.wal_start = step.queue.wal_start.max(wal_start);
-    let is_gone = |record: &&Record| {
-        record.state == State::Completed && oldest.is_none_or(|oldest| record.finished_at < oldest)
-    };
-    step.records
-        .extend(records.iter().filter(is_gone).map(|record| Record {
-            state: State::Expired,
-            ..record.clone()
-        }));
-}
-
-fn describe(outcome: Outcome) -> String {
+pub(super) fn describe(outcome: Outcome) -> String {
     match outcome {
         Outcome::Failed {
             message,
@@ -263,184 +294,4 @@ fn describe(outcome: Outcome) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::*;
-    use crate::config::{Driver, Repository};
-    use crate::plan::tests::backup;
-    use crate::registry::Mark;
-    use crate::time::SECOND;
-
-    pub(in crate::registry) fn config(schedule: Option<&str>) -> Config {
-        Config {
-            repository: Repository {
-                driver: Driver::Directory,
-                location: "/b".to_owned(),
-            },
-            on_standby: true,
-            schedule: schedule.map(str::to_owned),
-            verify_schedule: None,
-            retention: 0,
-            configured_at: 0,
-        }
-    }
-
-    struct Group {
-        config: Config,
-        queue: Queue,
-        records: Vec<Record>,
-        facts: Facts,
-    }
-
-    impl Group {
-        fn new(schedule: Option<&str>) -> Group {
-            let standbys = vec!["n2".to_owned(), "n3".to_owned()];
-            Group {
-                config: config(schedule),
-                queue: Queue::default(),
-                records: Vec::new(),
-                facts: Facts {
-                    now: SECOND,
-                    primary: "n1".to_owned(),
-                    healthy: standbys.clone(),
-                    reachable: standbys,
-                    history: History::parse(1, ""),
-                    archived: 0,
-                    archive_error: None,
-                    archives_here: true,
-                    has_gap: false,
-                },
-            }
-        }
-
-        /// Steps for some seconds. Returns the runner of the first job.
-        fn run(&mut self, seconds: i64) -> Option<&str> {
-            for _ in 0..seconds {
-                self.facts.now += SECOND;
-                let step = step(&self.config, &self.queue, &self.records, &self.facts);
-                self.queue = step.queue;
-                for record in step.records {
-                    self.records.retain(|known| known.id != record.id);
-                    self.records.push(record);
-                }
-                if step.mark {
-                    self.queue.jobs[0].mark = Some(Mark {
-                        timeline: self.facts.history.timeline,
-                        lsn: 90,
-                        end: 100,
-                        at: self.facts.now,
-                    });
-                }
-            }
-            Some(&self.queue.jobs.first()?.runner.as_ref()?.0)
-        }
-
-        fn finish(&mut self, outcome: Outcome) {
-            self.queue.jobs[0].outcome = Some(outcome);
-        }
-    }
-
-    #[test]
-    fn a_backup_counts_once_its_wal_is_archived() {
-        let mut group = Group::new(Some("@hourly"));
-        assert_eq!(group.run(1), Some("n2"));
-        group.finish(Outcome::Copied(backup(1, 50, None)));
-        group.run(100);
-        assert_eq!(group.records, []);
-        group.facts.archived = 100;
-        assert_eq!(group.run(2), Some("n1"));
-        assert!(group.records[0].is_good() && group.queue.jobs[0].task == Task::Expire);
-        group.finish(Outcome::Expired {
-            oldest: Some(50),
-            wal_start: 49,
-        });
-        assert_eq!(group.run(3), None);
-        assert!(group.records[0].is_good());
-        // Missed periods yield one backup.
-        group.facts.now += 5 * 3600 * SECOND;
-        group.run(3);
-        assert_eq!((group.queue.last_id, group.queue.jobs.len()), (2, 1));
-    }
-
-    #[test]
-    fn a_dead_archive_fails_the_backup() {
-        let mut group = Group::new(Some("@daily"));
-        group.run(1);
-        group.finish(Outcome::Copied(backup(1, 50, None)));
-        group.facts.archive_error = Some("disk full".to_owned());
-        assert_eq!(group.run(65), None);
-        assert_eq!(group.records[0].state, State::Failed);
-        assert_eq!(crate::registry::unusable(&group.records), ["50"]);
-    }
-
-    #[test]
-    fn a_job_moves_on_after_a_loss_a_failover_or_a_failure() {
-        let mut group = Group::new(None);
-        assert_eq!(
-            (group.queue.request_backup(), group.queue.request_backup()),
-            (Some(1), Some(1))
-        );
-        assert_eq!(group.run(1), Some("n2"));
-        group.facts.healthy.remove(0);
-        assert_eq!(group.run(2), Some("n2"));
-        group.facts.reachable.remove(0);
-        assert_eq!(group.run(2), Some("n3"));
-        group.finish(Outcome::Copied(backup(1, 50, None)));
-        group.facts.history = History::parse(2, "1 0/10");
-        let failure = Outcome::Failed {
-            message: "no space".to_owned(),
-            hint: None,
-        };
-        for runner in ["n3", "n1", "n1"] {
-            assert_eq!(group.run(4), Some(runner));
-            assert_eq!(
-                (&group.queue.jobs[0].outcome, &group.records[..]),
-                (&None, &[][..])
-            );
-            group.finish(failure.clone());
-        }
-        assert_eq!(group.run(1), None);
-        assert_eq!(group.records[0].error.as_deref(), Some("no space"));
-    }
-
-    #[test]
-    fn a_gap_starts_one_backup_on_the_primary() {
-        let mut group = Group::new(None);
-        group.facts.has_gap = true;
-        assert_eq!(group.run(5), Some("n1"));
-        assert_eq!(group.queue.jobs.len(), 1);
-    }
-
-    #[test]
-    fn the_first_scheduled_backup_is_verified() {
-        let mut group = Group::new(Some("@daily"));
-        group.config.verify_schedule = Some("@daily".to_owned());
-        group.facts.archived = 100;
-        group.run(1);
-        group.finish(Outcome::Copied(backup(1, 50, None)));
-        group.run(3);
-        group.finish(Outcome::Expired {
-            oldest: Some(50),
-            wal_start: 49,
-        });
-        assert_eq!(group.run(3), Some("n2"));
-        group.finish(Outcome::Verified { restore_time: 7 });
-        assert_eq!(group.run(1), None);
-        assert_eq!(group.records[0].verified, Some((group.facts.now, 7)));
-        // A full scratch disk neither condemns a backup nor clears a damaged one.
-        let prevented = Outcome::Prevented("no space".to_owned());
-        let damaged = Outcome::Failed {
-            message: "checksum".to_owned(),
-            hint: None,
-        };
-        for (outcome, is_good) in [(prevented.clone(), true), (damaged, false), (prevented, false)] {
-            group.queue.request_verification(1);
-            group.run(2);
-            group.finish(outcome);
-            group.run(1);
-            assert_eq!(
-                (group.records[0].is_good(), group.records[0].error.is_some()),
-                (is_good, true)
-            );
-        }
-    }
-}
+pub(super) mod tests;

@@ -1,7 +1,7 @@
 //! The summary of a registry: the recoverable window, and whether a backup or a verification is overdue.
 
 use super::audit::Audit;
-use super::{Queue, Record, State, Task};
+use super::{Queue, Record, State, Task, has_failed_verification};
 use crate::config::{Config, next_run};
 use crate::time::DAY;
 
@@ -17,7 +17,24 @@ pub struct Summary {
     pub verification_overdue: bool,
 }
 
-/// `last_commit` is the time of the newest commit that is known to be in the archive.
+impl Summary {
+    /// The summary of two repositories: a restore can use the better one, and each must have its backups in time.
+    #[must_use]
+    pub fn merge(self, other: Summary) -> Summary {
+        let windows = self.window.into_iter().chain(other.window);
+        Summary {
+            window: windows.max_by_key(|(from, to)| (*to, std::cmp::Reverse(*from))),
+            next_backup_at: self.next_backup_at,
+            last_backup_at: self.last_backup_at.max(other.last_backup_at),
+            last_verified_at: self.last_verified_at.max(other.last_verified_at),
+            backup_overdue: self.backup_overdue || other.backup_overdue,
+            verification_overdue: self.verification_overdue || other.verification_overdue,
+        }
+    }
+}
+
+/// The summary of one repository, from its records and audit. `last_commit` is the time of the newest commit that is
+/// known to be in it.
 #[must_use]
 pub fn summarize(
     config: &Config,
@@ -48,13 +65,15 @@ pub fn summarize(
     };
     let newest_failed = records.last().is_some_and(|record| record.state == State::Failed);
     let backup_overdue = match last_backup_at {
-        None => queue.jobs.is_empty() || is_late(&config.schedule, 0) == Some(true),
+        None => {
+            queue.jobs.iter().all(|job| job.task != Task::Backup)
+                || is_late(&config.schedule, 0) == Some(true)
+        }
         Some(last) => is_late(&config.schedule, last).unwrap_or(now - last > config.retention.max(DAY)),
     };
     let completed = || records.iter().filter(|record| record.state == State::Completed);
-    let newest_checked = completed().rfind(|record| record.verified.is_some() || record.error.is_some());
     let verification_overdue = match last_verified_at {
-        _ if newest_checked.is_some_and(|record| record.error.is_some()) => true,
+        _ if has_failed_verification(records) => true,
         Some(last) => is_late(&config.verify_schedule, last) == Some(true),
         // The verified backup may have expired before the next verification is due.
         None => {
@@ -85,6 +104,8 @@ pub(super) mod tests {
     pub(in crate::registry) fn record(id: i64) -> Record {
         Record {
             id,
+            repo: 1,
+            companions: Vec::new(),
             state: State::Completed,
             node: "n1".to_owned(),
             started_at: id * 10 - 5,
@@ -147,6 +168,9 @@ pub(super) mod tests {
         records[1].verified = Some((30, 1));
         assert_eq!(least_useful(&records), Some(3));
         records[3].state = State::Expired;
+        assert_eq!(least_useful(&records), Some(4));
+        records[3].state = State::Completed;
+        records[2].repo = 2;
         assert_eq!(least_useful(&records), Some(4));
     }
 }

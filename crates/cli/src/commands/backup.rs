@@ -1,5 +1,6 @@
 //! `pg_ha backup`: take, list and verify the group's backups.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -36,7 +37,7 @@ pub(crate) enum BackupAction {
     },
     /// Restore a backup into a scratch directory and check it
     Verify {
-        /// The backup's number [default: the newest]
+        /// The backup's number [default: the newest of each repository]
         id: Option<u64>,
         #[command(flatten)]
         target: Target,
@@ -65,22 +66,60 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Bac
         Some(BackupAction::List { json, .. }) => list(&session()?.connection, *json)?,
         Some(BackupAction::Verify { id, .. }) => {
             let connection = session()?.into_primary()?.connection;
-            let id = connection.value("SELECT ha.backup_verify($1)", &[&id.map(|id| id.to_string())])?;
-            say!("Backup {} passed its verification.", wait(&connection, id)?);
+            let first = connection.value("SELECT ha.backup_verify($1)", &[&id.map(|id| id.to_string())])?;
+            let first = wait(&connection, first)?;
+            let all = match id {
+                Some(_) => vec![first],
+                None => requested_with(&connection, first)?,
+            };
+            for backup in all {
+                say!("Backup {backup} passed its verification.");
+            }
         }
         None => {
             let connection = session()?.into_primary()?.connection;
-            let id = connection.value("SELECT ha.backup_start()", &[])?;
-            say!("Backup {} is complete.", wait(&connection, id)?);
+            let first = wait(&connection, connection.value("SELECT ha.backup_start()", &[])?)?;
+            for backup in requested_with(&connection, first)? {
+                say!("Backup {backup} is complete.");
+            }
         }
     }
     Ok(true)
 }
 
+/// The backups that a request was about which has returned this id: the newest of each repository, if there are several.
+fn requested_with(connection: &Connection, id: String) -> Result<Vec<String>> {
+    let sql = "SELECT max(backup_id) || ' in ' || (to_jsonb(b) ->> 'repository') AS backup FROM ha.backups b \
+                WHERE state = 'completed' GROUP BY to_jsonb(b) ->> 'repository' ORDER BY max(backup_id)";
+    let rows = connection.objects(sql, &[])?;
+    Ok(match rows.len() {
+        0 | 1 => vec![id],
+        _ => rows.iter().map(|row| output::text(&row["backup"])).collect(),
+    })
+}
+
+/// The names of the repositories that have these backups, if there are several.
+fn repositories(rows: &[Value]) -> Vec<&str> {
+    let names: BTreeSet<&str> = rows.iter().filter_map(|row| row["repository"].as_str()).collect();
+    match names.len() {
+        1 => Vec::new(),
+        _ => names.into_iter().collect(),
+    }
+}
+
+/// Prints backups. Their repositories are shown unless all are in the first.
+fn print_backups(rows: &[Value], json: bool, columns: &[(&str, &str)]) {
+    let is_elsewhere = |row: &Value| row["repository"].as_str().is_some_and(|name| name != "repo1");
+    let mut columns = columns.to_vec();
+    columns.retain(|(key, _)| *key != "repository" || rows.iter().any(is_elsewhere));
+    output::print_rows(rows, json, &columns, "There are no backups.");
+}
+
 fn wait(connection: &Connection, id: Option<String>) -> Result<String> {
     let (mut progress, mut stall) = (Progress::new("running"), Stall::default());
     while !connection.exists("SELECT WHERE ha.backup_wait($1, '1 s')", &[&id])? {
-        let sql = "SELECT coalesce(progress, state) FROM ha.backups WHERE backup_id = $1";
+        let sql = "SELECT coalesce(progress, (SELECT min(progress) FROM ha.backups), state) FROM ha.backups \
+                    WHERE backup_id = $1";
         let point = connection.value(sql, &[&id])?.unwrap_or_default();
         // It may be queued behind another job.
         let sql = "SELECT FROM ha.backups WHERE 'running' IN (state, verification)";
@@ -100,11 +139,13 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
         true => "SELECT * FROM ha.backups ORDER BY backup_id",
         false => {
             "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
-                    pg_size_pretty(bytes) AS size, verification, error FROM ha.backups ORDER BY backup_id"
+                    pg_size_pretty(bytes) AS size, verification, error, \
+                    to_jsonb(b) ->> 'repository' AS repository FROM ha.backups b ORDER BY backup_id"
         }
     };
     let columns = [
         ("backup_id", "Backup"),
+        ("repository", "Repository"),
         ("label", "Label"),
         ("node_name", "Node"),
         ("kind", "Kind"),
@@ -114,12 +155,8 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
         ("verification", "Verification"),
         ("error", "Error"),
     ];
-    output::print_rows(
-        &connection.objects(sql, &[])?,
-        json,
-        &columns,
-        "There are no backups.",
-    );
+    let rows = connection.objects(sql, &[])?;
+    print_backups(&rows, json, &columns);
     let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
                        date_trunc('millisecond', recoverable_to) FROM ha.status_archive";
     if let Some(span) = connection.value(span, &[])?.filter(|_| !json) {
@@ -130,6 +167,14 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
                 restore_points(connection)?
             ),
         }
+    }
+    for name in repositories(&rows).into_iter().filter(|_| !json) {
+        let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
+                           date_trunc('millisecond', recoverable_to) \
+                      FROM jsonb_to_record((SELECT repositories -> $1::text FROM ha.status_archive)) \
+                           AS r (recoverable_from timestamptz, recoverable_to timestamptz)";
+        let span = connection.value(span, &[&name.to_owned()])?;
+        say!("{name} covers {}.", span.as_deref().unwrap_or("no time"));
     }
     Ok(())
 }
@@ -162,6 +207,7 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
         row["size"] = row["bytes"].as_i64().map(output::bytes).into();
     }
     let columns = [
+        ("repository", "Repository"),
         ("label", "Label"),
         ("kind", "Kind"),
         ("state", "State"),
@@ -170,8 +216,9 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
         ("size", "Size"),
         ("error", "Error"),
     ];
-    output::print_rows(&rows, json, &columns, "There are no backups.");
-    if let Some(first) = rows.iter().find(|row| row["reaches_end"] == true && !json) {
+    print_backups(&rows, json, &columns);
+    let whole = rows.iter().filter(|row| row["reaches_end"] == true && !json);
+    if let Some(first) = whole.min_by_key(|row| row["finished_at"].as_str()) {
         let from = output::text(&first["finished_at"]);
         say!("\nAny time from {from} to the last archived commit can be restored.");
         say!("A group of a sharded cluster is restored only to one of its restore points.");

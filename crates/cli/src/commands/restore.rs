@@ -36,6 +36,9 @@ pub(crate) struct RestoreOptions {
     /// Driver of the location [default: recognized from the location]
     #[arg(long, value_parser = backup_program::DRIVERS)]
     driver: Option<String>,
+    /// Repository of pgBackRest to restore from [default: the one that suits the target]
+    #[arg(long, value_name = "NUMBER")]
+    repo: Option<String>,
     /// Port of the new server [default: that of the backup, or the next free one]
     #[arg(long)]
     port: Option<String>,
@@ -85,6 +88,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         ("target-timeline", options.target_timeline.as_ref()),
         ("backup", options.backup.as_ref()),
         ("driver", options.driver.as_ref()),
+        ("repo", options.repo.as_ref()),
         ("port", options.port.as_ref()),
         ("debian-cluster", cluster.as_ref()),
     ] {

@@ -113,11 +113,15 @@ pub(super) fn newest(directory: &Directory) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// Removes the files of all timelines that belong to segments before `first`. History files stay.
-pub(super) fn remove_before(directory: &Directory, first: u64, segment_size: u64) -> Result<()> {
+/// Removes the files of all timelines that belong to the segments with these numbers. History files stay.
+pub(super) fn remove(
+    directory: &Directory,
+    segment_size: u64,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Result<()> {
     let is_old = |name: &str| {
         let segment = name.get(..24).and_then(|name| Segment::parse(name, segment_size));
-        segment.is_some_and(|segment| segment.number < first)
+        segment.is_some_and(|segment| is_wanted(segment.number))
     };
     for subdirectory in subdirectories(directory)? {
         let names = files::names(&subdirectory)?;

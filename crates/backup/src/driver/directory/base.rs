@@ -59,7 +59,9 @@ fn is_label(name: &str) -> bool {
 pub(super) fn remove(directory: &Directory, expired: &[&Backup]) -> Result<()> {
     for backup in expired {
         let path = path_of(directory, &backup.label);
-        fs::rename(&path, files::with_suffix(&path, PARTIAL))?;
+        let renamed = || fs::rename(&path, files::with_suffix(&path, PARTIAL));
+        // A full file system may lack the room even for the longer name. Without this file the backup counts as damaged.
+        renamed().or_else(|_| fs::remove_file(path.join(MANIFEST)).and_then(|()| renamed()))?;
         files::sync_parent(&path)?;
     }
     let names = files::names(&directory.root.join("base"))?;
