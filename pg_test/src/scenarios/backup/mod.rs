@@ -4,8 +4,10 @@ pub(crate) mod archive;
 mod failover;
 mod fixture;
 mod recovery;
+mod remedies;
 mod repository;
 mod restore;
+mod several;
 mod sites;
 mod tools;
 
@@ -14,6 +16,8 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    several::SCENARIOS,
+    remedies::SCENARIOS,
     sites::SCENARIOS,
     restore::SCENARIOS,
     repository::SCENARIOS,
