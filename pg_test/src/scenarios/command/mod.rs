@@ -3,6 +3,7 @@
 mod access;
 mod application;
 mod attached_settings;
+mod backup_repositories;
 mod bad_input;
 mod configuration_files;
 mod databases;
@@ -44,6 +45,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     host_guides::SCENARIOS,
+    backup_repositories::SCENARIOS,
     dormant::SCENARIOS,
     failover_only::SCENARIOS,
     uninstall::SCENARIOS,
