@@ -204,6 +204,16 @@ COMMENT ON FUNCTION ha.backup_wait(bigint, interval) IS
     'waits for a backup, and for its verification if one is queued. Returns false after the timeout, and raises an '
     'error if either has failed. An id that was returned for several repositories stands for the backups in all';
 
+-- Import ------------------------------------------------------------------------------------------------------
+
+CREATE TABLE ha.import_state (
+    kind       text PRIMARY KEY,
+    state      jsonb NOT NULL,
+    source_dsn text
+);
+ALTER TABLE ha.import_state ALTER state SET STATISTICS 0, ALTER source_dsn SET STATISTICS 0;
+COMMENT ON TABLE ha.import_state IS 'internal: how far the command pg_ha import has got';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -758,6 +758,13 @@ CREATE OR REPLACE FUNCTION ha.history_read(OUT epoch bigint, OUT node_name name,
 AS '$libdir/pg_ha', $function$history_read_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.history_read() TO pg_monitor;
 
+CREATE TABLE ha.import_state (
+    kind text NOT NULL,
+    state jsonb NOT NULL,
+    source_dsn text,
+    PRIMARY KEY (kind)
+);
+
 CREATE OR REPLACE FUNCTION ha.insert_resolver()
  RETURNS trigger
  LANGUAGE plpgsql

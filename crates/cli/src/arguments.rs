@@ -8,7 +8,8 @@ use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
 use crate::commands::{
-    backup, compare, database, init, part, restore, router, shard, standby, status, tls, uninstall, upgrade,
+    backup, compare, database, import, init, part, restore, router, shard, standby, status, tls, uninstall,
+    upgrade,
 };
 use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
@@ -25,7 +26,7 @@ Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
 const SECTIONS: [(&str, &[&str]); 7] = [
     (
         "Set up",
-        &["init", "standby", "witness", "join", "run", "uninstall"],
+        &["init", "standby", "witness", "join", "run", "import", "uninstall"],
     ),
     ("Start and stop", &["start", "stop", "restart", "router"]),
     ("Inspect", &["status", "doctor", "history", "help"]),
@@ -247,6 +248,13 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Move the databases of another server into this group, while they are in use
+    Import {
+        #[command(flatten)]
+        options: import::ImportOptions,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Replicate further databases, stop replicating one, or list them
     Database {
         #[command(subcommand)]
@@ -322,6 +330,7 @@ impl ClientCommand {
             | Diff { target, .. }
             | Repair { target, .. }
             | Upgrade { target, .. }
+            | Import { target, .. }
             | Uninstall { target, .. }
             | Allow { target, .. } => vec![target],
         }

@@ -19,8 +19,9 @@ use crate::arguments::{Arguments, ClientCommand, Command};
 use crate::cluster::session::Session;
 use crate::cluster::{access, operations, target};
 use crate::commands::{
-    backup, compare, database, doctor, dry_run, group, init, join, part, rejoin, restore, restore_point,
-    rotate_password, router, run, server, shard, standby, status, tls, uninstall, upgrade, witness,
+    backup, compare, database, doctor, dry_run, group, import, init, join, part, rejoin, restore,
+    restore_point, rotate_password, router, run, server, shard, standby, status, tls, uninstall, upgrade,
+    witness,
 };
 use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
@@ -144,6 +145,10 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Upgrade { options, .. } => {
             let hint = "Set up a new cluster with the new version, distribute its tables, and copy the rows with pg_dump.";
             return upgrade::run(&unsharded("upgrade by replication", hint)?, options);
+        }
+        ClientCommand::Import { options, .. } => {
+            let hint = "Import into one group, and make that the coordinator afterwards.";
+            return import::run(unsharded("import databases", hint)?, options);
         }
         ClientCommand::Database { action, .. } => database::run(&session()?, action)?,
         ClientCommand::Tls { action, .. } => tls::run(&whole()?, action)?,

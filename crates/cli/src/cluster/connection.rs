@@ -45,6 +45,7 @@ impl<T: Parameter> Parameter for Option<T> {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Rows {
     columns: Vec<String>,
     values: Vec<Vec<Option<String>>>,
@@ -88,16 +89,19 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
-        let mut connection = match Connection::log_in(parameters, session_settings::AT_LOGIN) {
+        let mut connection = match Connection::log_in(parameters, &session_settings::at_login(true)) {
             // PgBouncer takes no options.
             Err(error) if error.message.contains("unsupported startup parameter") => {
                 Connection::log_in(parameters, "")
             }
+            // PostgreSQL 13, as the source of an import.
+            Err(error) if error.to_string().contains("idle_session_timeout") => {
+                Connection::log_in(parameters, &session_settings::at_login(false))
+            }
             other => other,
         }?;
         connection.overrides = connection.within(ANSWER_TIMEOUT, || {
-            // SAFETY: the connection is valid.
-            if unsafe { pq::PQserverVersion(connection.raw) } >= 170_000 {
+            if connection.major() >= 17 {
                 connection.execute("SET transaction_timeout = 0", &[])?;
             }
             for statement in session_settings::FIXED {
@@ -113,6 +117,17 @@ impl Connection {
     /// Fails unless the server accepts a physical replication connection, as a standby makes it.
     pub(crate) fn try_replication(parameters: &Conninfo) -> Result<()> {
         Connection::log_in(&with(parameters, &[("replication", "true")])?, "").map(drop)
+    }
+
+    /// Fails unless the server accepts a logical replication connection with the same login.
+    pub(crate) fn try_logical_replication(&self) -> Result<()> {
+        Connection::log_in(&with(&self.parameters, &[("replication", "database")])?, "").map(drop)
+    }
+
+    /// The server's major version.
+    pub(crate) fn major(&self) -> u32 {
+        // SAFETY: the connection is valid.
+        unsafe { pq::PQserverVersion(self.raw) }.cast_unsigned() / 10_000
     }
 
     fn log_in(parameters: &Conninfo, options: &str) -> Result<Connection> {
@@ -187,7 +202,7 @@ impl Connection {
         }
         let parameters = with_options(
             &parameters,
-            &[session_settings::AT_LOGIN, &self.overrides].concat(),
+            &(session_settings::at_login(self.major() >= 14) + &self.overrides),
         )?;
         program.envs(self.password().map(|password| ("PGPASSWORD", password)));
         program.envs(std::env::var_os("PGSERVICE").map(|service| ("PGSERVICE", service)));
@@ -263,10 +278,9 @@ impl Connection {
             .iter()
             .map(|text| text.as_ref().map_or(ptr::null(), |text| text.as_ptr()))
             .collect();
-        // SAFETY: `pointers` has the stated length, and its strings outlive the call. libpq's accessors accept a null
-        // result. Everything is copied out of the result before it is cleared.
+        // SAFETY: `pointers` has the stated length, and its strings outlive the call. The result is ours.
         unsafe {
-            let result = pq::PQexecParams(
+            self.take(pq::PQexecParams(
                 self.raw,
                 sql.as_ptr(),
                 pointers.len() as c_int,
@@ -275,11 +289,21 @@ impl Connection {
                 ptr::null(),
                 ptr::null(),
                 0,
-            );
+            ))
+        }
+    }
+
+    /// The rows or the error of a result. The start of a COPY has no rows.
+    ///
+    /// # Safety
+    /// `result` is null or a result of this connection, and is not used again.
+    unsafe fn take(&self, result: *mut pq::PGresult) -> Result<Rows> {
+        use pq::ExecStatusType::{PGRES_COMMAND_OK, PGRES_COPY_IN, PGRES_COPY_OUT, PGRES_TUPLES_OK};
+        // SAFETY: libpq's accessors accept a null result. Everything is copied out of the result before it is cleared.
+        unsafe {
             let outcome = match pq::PQresultStatus(result) {
-                pq::ExecStatusType::PGRES_COMMAND_OK | pq::ExecStatusType::PGRES_TUPLES_OK => {
-                    Ok(read_rows(result))
-                }
+                PGRES_COMMAND_OK | PGRES_TUPLES_OK => Ok(read_rows(result)),
+                PGRES_COPY_IN | PGRES_COPY_OUT => Ok(Rows::default()),
                 _ => {
                     let mut error = read_report(result).unwrap_or_else(|| Error::new(self.last_error()));
                     if !self.is_open() {
@@ -293,6 +317,58 @@ impl Connection {
             pq::PQclear(result);
             outcome
         }
+    }
+
+    /// Waits for the end of the one statement that is under way.
+    fn await_result(&self) -> Result<Rows> {
+        // SAFETY: the connection is valid, and the results are ours. The second one is null, and ends the statement.
+        unsafe {
+            let outcome = self.take(pq::PQgetResult(self.raw));
+            pq::PQclear(pq::PQgetResult(self.raw));
+            outcome
+        }
+    }
+
+    /// Runs one query here and on `other` at the same time. Returns the two results, as [`Connection::value`] does.
+    pub(crate) fn value_beside(&self, other: &Connection, sql: &str) -> Result<[Option<String>; 2]> {
+        let text = c_string(sql)?;
+        // SAFETY: the connection is valid, and the argument is a C string. After a failure there is no result, which
+        // counts as an error below.
+        unsafe { pq::PQsendQuery(other.raw, text.as_ptr()) };
+        let (own, others) = (self.query(sql, &[]), other.await_result());
+        Ok([own?, others?].map(|rows| rows.values.into_iter().flatten().next().flatten()))
+    }
+
+    /// Passes the output of a `COPY TO STDOUT` to a `COPY FROM STDIN` of `other`.
+    pub(crate) fn copy_to(&self, out: &str, other: &Connection, into: &str) -> Result<()> {
+        other.execute(into, &[])?;
+        let read = self.execute(out, &[]).and_then(|()| {
+            let mut row = ptr::null_mut();
+            // SAFETY: both connections are valid. Each row has the returned length, and is ours to free. If `other`
+            // fails to take one, its result says so.
+            unsafe {
+                while let length @ 1.. = pq::PQgetCopyData(self.raw, &raw mut row, 0) {
+                    pq::PQputCopyData(other.raw, row, length);
+                    pq::PQfreemem(row.cast());
+                }
+            }
+            self.await_result()
+        });
+        let failure = if read.is_ok() {
+            ptr::null()
+        } else {
+            c"could not read the rows".as_ptr()
+        };
+        // SAFETY: the connection is valid, and the argument is null or a C string.
+        unsafe { pq::PQputCopyEnd(other.raw, failure) };
+        let written = other.await_result();
+        read.and(written).map(drop)
+    }
+
+    /// The first column of all rows, without NULLs.
+    pub(crate) fn column(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<String>> {
+        let rows = self.query(sql, parameters)?.values.into_iter();
+        Ok(rows.filter_map(|row| row.into_iter().next()?).collect())
     }
 
     pub(crate) fn execute(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<()> {

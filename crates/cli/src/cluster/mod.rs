@@ -5,6 +5,7 @@ pub(crate) mod certificates;
 pub(crate) mod citus;
 pub(crate) mod connection;
 pub(crate) mod dormancy;
+pub(crate) mod dump;
 pub(crate) mod link;
 pub(crate) mod local_login;
 pub(crate) mod node;

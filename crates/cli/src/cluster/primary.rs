@@ -1,4 +1,4 @@
-//! The primary of the coordinator group, followed through failovers while a command waits.
+//! The primary of a group, followed through failovers while a command waits.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,15 @@ pub(crate) fn poll<T>(
     }
 }
 
-fn is_primary(connection: &Connection) -> bool {
+/// Moves a superuser's session to the group's primary, unless it is there. Waits for a failover that is under way.
+pub(crate) fn follow(session: &mut Session) -> Result<()> {
+    if !is_primary(&session.connection) {
+        *session = await_primary(session)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn is_primary(connection: &Connection) -> bool {
     let sql = "SELECT FROM ha.status WHERE is_local AND role = 'primary' AND state = 'running'";
     connection.exists(sql, &[]).unwrap_or(false)
 }

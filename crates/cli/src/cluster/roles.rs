@@ -79,7 +79,8 @@ pub(crate) fn create_database_like(here: &Connection, there: &Connection) -> Res
         return Ok(());
     }
     let sql = "SELECT pg_encoding_to_char(encoding) AS encoding, datcollate, \
-                          datctype, datlocprovider, coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
+                          datctype, j->>'datlocprovider' AS datlocprovider, \
+                          coalesce(j->>'datlocale', j->>'daticulocale') AS locale \
                      FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
     let rows = there.query(sql, &[])?;
     let row = rows

@@ -4,14 +4,22 @@
 //! The server's own values stay where they do no harm, because the command reads them to copy them.
 
 /// libpq's `options` against settings that would end a session before its first statement has run.
-pub(super) const AT_LOGIN: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c local_preload_libraries= -c client_min_messages=warning";
+pub(super) fn at_login(has_idle_timeout: bool) -> String {
+    let idle = if has_idle_timeout {
+        " -c idle_session_timeout=0"
+    } else {
+        ""
+    };
+    format!("-c statement_timeout=0{idle} -c local_preload_libraries= -c client_min_messages=warning")
+}
 
 /// The first statements. A standby refuses every query of a serializable transaction, also one that calls `set_config()`.
 pub(super) const FIXED: [&str; 2] = [
     "SET default_transaction_isolation = 'read committed'",
     "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES \
      ('search_path', 'pg_catalog, pg_temp'), ('statement_timeout', '0'), ('idle_session_timeout', '0'), \
-     ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning')) AS setting (name, value)",
+     ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('client_min_messages', 'warning')) AS setting (name, value) \
+     WHERE pg_catalog.current_setting(name, true) IS NOT NULL",
 ];
 
 /// Gives each other attached setting that any role may make its built-in value, and returns the names and values.

@@ -6,6 +6,7 @@ pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod dry_run;
 pub(crate) mod group;
+pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod part;

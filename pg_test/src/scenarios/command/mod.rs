@@ -15,10 +15,10 @@ mod from_backup;
 mod guides;
 mod host_guides;
 mod hosts;
+mod import;
 mod load;
 mod machines;
 mod members;
-mod migration;
 mod minor_upgrade;
 mod operator;
 mod package_hosts;
@@ -51,7 +51,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     uninstall::SCENARIOS,
     patroni::SCENARIOS,
     second_site::SCENARIOS,
-    migration::SCENARIOS,
+    import::SCENARIOS,
     residency::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,

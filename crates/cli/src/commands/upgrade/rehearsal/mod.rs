@@ -3,12 +3,10 @@
 
 mod rows;
 mod schema;
-mod scratch;
 
 use pg_ha_join::request::Inventory;
 use pg_ha_model::sql::quote_identifier;
 
-use self::scratch::Scratch;
 use super::functions;
 use super::group::Group;
 use super::problem::{Check, Problem};
@@ -16,6 +14,7 @@ use crate::cluster::roles;
 use crate::host::machine;
 use crate::host::programs::Programs;
 use crate::host::settings::{self, Settings};
+use crate::setup::scratch::Scratch;
 use crate::setup::source;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;

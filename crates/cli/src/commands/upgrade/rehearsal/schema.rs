@@ -2,34 +2,14 @@
 
 use pg_ha_join::roles::{self, Access, Role};
 use pg_ha_model::sql::{lexer, quote_identifier, quote_literal};
-use pg_ha_replication::dump_script::column_order::{self, ReorderedTable};
-use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
+use pg_ha_replication::dump_script::{self, Extension, Part};
 
 use super::super::group::Group;
 use super::super::problem::{Check, Problem};
 use super::{Rehearsal, failure, search_path_advice};
 use crate::cluster::connection::Connection;
-use crate::host::programs;
+use crate::cluster::dump::{self, heading};
 use crate::terminal::error::{Error, Result};
-
-const SHOWN_CHARACTERS: usize = 120;
-
-fn role_names(connection: &Connection, condition: &str) -> Result<Vec<String>> {
-    let rows = connection.query(&format!("SELECT rolname FROM pg_roles WHERE {condition}"), &[])?;
-    Ok(rows.iter().map(|row| row.text("rolname").to_owned()).collect())
-}
-
-fn reordered_tables(old: &Group) -> Result<Vec<ReorderedTable>> {
-    let rows = old.primary.query(column_order::QUERY, &[])?;
-    let tables = rows.iter().filter_map(|row| {
-        Some(ReorderedTable {
-            schema: row.text("nspname").to_owned(),
-            name: row.text("relname").to_owned(),
-            actions: row.get("actions")?.to_owned(),
-        })
-    });
-    Ok(tables.collect())
-}
 
 impl Rehearsal {
     pub(super) fn load_roles(&self, new: &Connection, mut source: Access) -> Result<Vec<Problem>> {
@@ -41,7 +21,7 @@ impl Rehearsal {
         source
             .settings
             .retain(|setting| !setting.name.ends_with("_preload_libraries"));
-        let existing = role_names(new, "true")?.into_iter();
+        let existing = new.column("SELECT rolname FROM pg_roles", &[])?.into_iter();
         let here = Access {
             database: new.database(),
             owner: new.user(),
@@ -70,22 +50,9 @@ impl Rehearsal {
     }
 
     pub(super) fn load_schema(&self, old: &Group, new: &Connection) -> Result<Vec<Problem>> {
-        let mut dump = self.scratch.server.programs.command("pg_dump");
-        dump.args([
-            "--schema-only",
-            "--quote-all-identifiers",
-            "--encoding=UTF8",
-            "--exclude-schema=ha",
-        ]);
-        dump.args(["--no-publications", "--no-subscriptions", "--no-tablespaces"]);
-        old.primary.pass_to(&mut dump)?;
-        let quoted = |names: Vec<String>| names.iter().map(|name| quote_identifier(name)).collect();
-        let subscriber = Subscriber {
-            roles: quoted(role_names(new, "true")?),
-            superusers: quoted(role_names(new, "rolsuper")?),
-            extensions: self.extensions(old, new)?,
-        };
-        let script = column_order::keep(programs::run(&mut dump)?, &reordered_tables(old)?);
+        let subscriber = dump::subscriber(new, self.extensions(old, new)?)?;
+        let script = dump::schema(&self.scratch.server.programs, &old.primary, &[])?;
+        let script = dump::with_column_order(script, &old.primary)?;
         let parts = dump_script::adapt(&script, &subscriber);
         let (mut problems, mut missing, mut dependents) = (Vec::new(), Vec::new(), Vec::new());
         // Without its mapping, no foreign table reaches another server.
@@ -196,23 +163,4 @@ fn subject(statement: &str) -> Option<String> {
     String::from_utf8(name.copied().collect())
         .ok()
         .filter(|name| name.ends_with('"'))
-}
-
-/// The start of a statement, up to its first string, which may be a secret.
-fn heading(statement: &str) -> String {
-    let lines = statement
-        .lines()
-        .take(if statement.starts_with("ALTER") { 2 } else { 1 });
-    let text = lines.map(str::trim).collect::<Vec<_>>().join(" ");
-    let start: String = text
-        .chars()
-        .take_while(|c| *c != '\'')
-        .filter(|c| *c != '"')
-        .take(SHOWN_CHARACTERS)
-        .collect();
-    start
-        .trim_end_matches([' ', '(', ';'])
-        .trim_end_matches(" AS")
-        .trim_end_matches(" TO E")
-        .to_owned()
 }

@@ -1,4 +1,4 @@
-//! The scratch server: a server of the new version that only this user can reach, and that ends with this process.
+//! The scratch server: a server for a rehearsal that only this user can reach, and that ends with this process.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -37,16 +37,16 @@ const SESSION_OPTIONS: &str = "-c client_min_messages=error -c default_transacti
 /// Waits for the end of its input. The second attempt is for a program that was still writing.
 const CLEANER: &str = r#"read -r line; for attempt in 1 2; do "$1" stop -m immediate -D "$2/data"; rm -rf -- "$2" && break; sleep 1; done"#;
 
-pub(super) struct Scratch {
-    pub(super) server: Server,
-    pub(super) superuser: String,
+pub(crate) struct Scratch {
+    pub(crate) server: Server,
+    pub(crate) superuser: String,
     directory: PathBuf,
     /// A shell that stops the server and removes its files, also after this process was killed.
     cleaner: Child,
 }
 
 impl Scratch {
-    pub(super) fn create(programs: &Programs, superuser: String) -> Result<Scratch> {
+    pub(crate) fn create(programs: &Programs, superuser: String) -> Result<Scratch> {
         let template = directory::absolute(&std::env::temp_dir())?.join("pg_ha_rehearsal.XXXXXX");
         let directory = PathBuf::from(programs::run(
             programs::command(Path::new("mktemp")).arg("-d").arg(template),
@@ -87,7 +87,7 @@ impl Scratch {
     }
 
     /// Why the server would not start with this setting, if so.
-    pub(super) fn objection(&self, name: &str, value: &str) -> Option<String> {
+    pub(crate) fn objection(&self, name: &str, value: &str) -> Option<String> {
         // To compute that size, the server loads its libraries.
         let shown = if name == "shared_preload_libraries" {
             "shared_memory_size"
@@ -113,7 +113,7 @@ impl Scratch {
         self.server.data_directory.join("postgresql.auto.conf")
     }
 
-    pub(super) fn start(&self, mut settings: Settings) -> Result<()> {
+    pub(crate) fn start(&self, mut settings: Settings) -> Result<()> {
         for (name, value) in SETTINGS {
             settings.set(name, value);
         }
@@ -129,7 +129,7 @@ impl Scratch {
         })
     }
 
-    pub(super) fn connect(&self, database: &str, role: &str) -> Result<Connection> {
+    pub(crate) fn connect(&self, database: &str, role: &str) -> Result<Connection> {
         let parameters = [
             ("host", &*self.directory.to_string_lossy()),
             ("hostaddr", ""),

@@ -1,0 +1,230 @@
+//! One imported database on both servers, and the steps that bring its copy up to date.
+
+use std::collections::BTreeSet;
+
+use pg_ha_model::Conninfo;
+
+use super::group::{self, Group};
+use super::publication::Publication;
+use super::record::{Choices, CopyState};
+use super::report::Report;
+use super::schema::{self, Schema};
+use super::source::Source;
+use super::staleness::{self, History, Snapshot, Staleness};
+use super::tables::{self, Relation};
+use super::{lockout, rehearsal, sql, stream};
+use crate::cluster::connection::Connection;
+use crate::host::programs::Programs;
+use crate::terminal::error::Result;
+use crate::terminal::output;
+
+pub(super) struct Database<'a> {
+    pub(super) name: String,
+    pub(super) here: Connection,
+    pub(super) publication: Publication,
+    programs: &'a Programs,
+    choices: Choices,
+    /// The subscription's.
+    login: Conninfo,
+}
+
+/// The source's database as it is now.
+pub(super) struct Observation {
+    pub(super) schema: Schema,
+    pub(super) relations: Vec<Relation>,
+    pub(super) staleness: Option<Staleness>,
+}
+
+impl<'a> Database<'a> {
+    /// Also lets the source's writers back in, if an earlier cut-over could not. No decision may have been made.
+    pub(super) fn claim(
+        group: &Group<'_>,
+        source: &Source,
+        name: &str,
+        programs: &'a Programs,
+        choices: &Choices,
+    ) -> Result<Self> {
+        let database = Database {
+            name: name.to_owned(),
+            here: group.claim_database(name)?,
+            publication: Publication::new(source.connect(name)?, &group.id)?,
+            programs,
+            choices: choices.clone(),
+            login: source.parameters(name)?,
+        };
+        lockout::release(&database.publication)?;
+        stream::set_login(&database.here, &database.login)?;
+        Ok(database)
+    }
+
+    pub(super) fn there(&self) -> &Connection {
+        &self.publication.there
+    }
+
+    pub(super) fn step(&self, what: &str) {
+        output::step(&output::printable(&format!("- {}: {what}", self.name)));
+    }
+
+    fn read_schema(&self) -> Result<Schema> {
+        Schema::read(
+            self.programs,
+            self.there(),
+            &self.choices,
+            &self.publication.traces()?,
+        )
+    }
+
+    fn relations(&self) -> Result<Vec<Relation>> {
+        tables::read_common(self.there(), &self.here, &self.choices)
+    }
+
+    /// Compares the source with what it was when the copy was made.
+    pub(super) fn observe(&self, copy: &CopyState, history: History) -> Result<Observation> {
+        let (schema, relations) = (self.read_schema()?, self.relations()?);
+        let is_subscribed = stream::exists(&self.here)?;
+        let then = Snapshot {
+            history: copy.history,
+            entries: &copy.entries,
+            tables: &copy.followed,
+            has_slot: copy.is_subscribed || is_subscribed,
+        };
+        let now = Snapshot {
+            history,
+            entries: &schema.digests,
+            tables: &self.publication.signatures(&relations)?,
+            has_slot: is_subscribed && self.publication.has_slot()?,
+        };
+        let staleness = staleness::judge(&then, &now);
+        Ok(Observation {
+            schema,
+            relations,
+            staleness,
+        })
+    }
+
+    /// Does what is left to do until the subscription has every table.
+    pub(super) fn advance(&self, history: History) -> Result<()> {
+        let mut copy = match CopyState::load(&self.here)? {
+            Some(copy) => self.update(copy, history)?,
+            None => None,
+        };
+        if copy.is_none() {
+            // A new copy takes over nothing of an earlier one.
+            self.publication.remove()?;
+            self.step("copy the schema");
+            let mut new = CopyState {
+                history,
+                ..CopyState::default()
+            };
+            self.restore(&self.read_schema()?, &mut new)?;
+            copy = Some(new);
+        }
+        copy.filter(|copy| !copy.is_subscribed)
+            .map_or(Ok(()), |copy| self.subscribe(copy))
+    }
+
+    /// Adds the source's new objects to a copy, or discards a copy that cannot become complete.
+    fn update(&self, mut copy: CopyState, history: History) -> Result<Option<CopyState>> {
+        let now = self.observe(&copy, history)?;
+        let Some(staleness) = now.staleness else {
+            copy.history = history;
+            return copy.save(&self.here).map(|()| Some(copy));
+        };
+        let mut reason = staleness.to_string();
+        if staleness == Staleness::NewObjects && copy.is_subscribed {
+            self.step("add the source's new objects");
+            // A new constraint holds only for the rows that the source has now.
+            stream::await_mark(
+                &self.here,
+                &self.publication,
+                stream::mark(&self.publication)?,
+                None,
+            )?;
+            match sql::failure(self.restore(&now.schema, &mut copy))? {
+                None => return Ok(Some(copy)),
+                Some(error) => reason = error.message,
+            }
+        }
+        self.step(&format!("discard the copy, since {reason}"));
+        group::discard_copy(&self.here).map(|()| None)
+    }
+
+    /// Creates the objects that the copy lacks.
+    fn restore(&self, schema: &Schema, copy: &mut CopyState) -> Result<()> {
+        let known = std::mem::replace(&mut copy.entries, schema.digests.clone());
+        (copy.is_subscribed, copy.is_analyzed) = (false, false);
+        sql::transaction(&self.here, || {
+            let failures = schema.restore(self.there(), &self.here, &known, self.choices.skip_failed)?;
+            if let Some(differences) = &mut copy.differences {
+                differences.extend(failures);
+            }
+            copy.save(&self.here)
+        })
+    }
+
+    fn subscribe(&self, mut copy: CopyState) -> Result<()> {
+        let here = &self.here;
+        if copy.differences.is_none() {
+            copy.differences = Some(
+                self.read_schema()?
+                    .differences(self.programs, self.there(), here)?,
+            );
+            self.report_differences(&copy);
+        }
+        sql::transaction(here, || {
+            copy.late.extend(schema::relax(here)?);
+            copy.save(here)
+        })?;
+        self.step("publish the tables");
+        self.publication
+            .publish(&self.relations()?, &self.choices, stream::exists(here)?)?;
+        // The signatures are taken before the first row is read.
+        for (table, signature) in self.publication.signatures(&self.relations()?)? {
+            copy.followed.entry(table).or_insert(signature);
+        }
+        copy.save(here)?;
+        self.step("subscribe");
+        stream::subscribe(here, &self.publication, &self.login)?;
+        copy.is_subscribed = true;
+        copy.save(here)
+    }
+
+    pub(super) fn report_differences(&self, copy: &CopyState) {
+        let report = Report {
+            database: Some(self.name.clone()),
+            ..Report::default()
+        };
+        report.note(
+            rehearsal::SCHEMA_DIFFERENCES,
+            copy.differences.as_deref().unwrap_or_default(),
+            "",
+        );
+    }
+
+    /// Waits for the rows that the source has now.
+    pub(super) fn catch_up(&self) -> Result<stream::State> {
+        let state = stream::await_mark(
+            &self.here,
+            &self.publication,
+            stream::mark(&self.publication)?,
+            None,
+        )?;
+        if CopyState::load(&self.here)?.is_some_and(|copy| !copy.is_analyzed) {
+            self.step("compute the statistics");
+            schema::analyze(&self.here)?;
+            CopyState::set_analyzed(&self.here)?;
+        }
+        Ok(state)
+    }
+}
+
+impl Observation {
+    /// The objects that are new or changed since the dump with these digests.
+    pub(super) fn changed_objects(&self, known: &BTreeSet<u64>) -> Vec<String> {
+        self.schema
+            .dump
+            .beyond(known)
+            .map(|entry| output::printable(&entry.label()))
+            .collect()
+    }
+}

@@ -1,0 +1,292 @@
+//! The entries of a schema dump: one for each object, with its statements. Dumps are compared by them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_ha_replication::dump_script::Part;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// pg_dump's comment, which names the object and its owner.
+    heading: String,
+    /// The settings that are in force for it, if it creates a table.
+    access_method: String,
+    statements: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Dump {
+    /// The settings before the first entry.
+    preamble: Vec<String>,
+    entries: Vec<Entry>,
+}
+
+impl Entry {
+    /// Such as `TABLE public.orders`.
+    pub(super) fn label(&self) -> String {
+        let fields = || {
+            let (name, rest) = self.heading.strip_prefix("-- Name: ")?.rsplit_once("; Type: ")?;
+            let (kind, rest) = rest.split_once("; Schema: ")?;
+            Some((kind, rest.split_once("; Owner: ")?.0, name.replace('"', "")))
+        };
+        match fields() {
+            Some((kind, "-", name)) => format!("{kind} {name}"),
+            Some((kind @ ("ACL" | "COMMENT"), schema, name)) => format!("{kind} of {name} in {schema}"),
+            Some((kind, schema, name)) => format!("{kind} {schema}.{name}"),
+            None => self.heading.clone(),
+        }
+    }
+
+    fn is_of_type(&self, kind: &str) -> bool {
+        self.heading.contains(&format!("; Type: {kind}; "))
+    }
+
+    fn digest(&self) -> u64 {
+        digest(
+            [&self.heading, &self.access_method]
+                .into_iter()
+                .chain(&self.statements),
+        )
+    }
+
+    fn starts_with(&self, starts: &[&str]) -> bool {
+        let first = self.statements.first().map_or("", String::as_str);
+        starts.iter().any(|start| first.starts_with(start))
+    }
+
+    /// Whether no import copies it. An event trigger would run an owner's function in a superuser's statements.
+    fn is_left_out(&self) -> bool {
+        self.starts_with(&[
+            "CREATE EVENT TRIGGER ",
+            "COMMENT ON EVENT TRIGGER ",
+            "CREATE EXTENSION IF NOT EXISTS \"pg_ha\" ",
+            "COMMENT ON EXTENSION \"pg_ha\" ",
+        ])
+    }
+}
+
+/// FNV-1a. Digests are stored, so they must not depend on the compiler's version.
+pub(super) fn digest<'t>(texts: impl IntoIterator<Item = &'t String>) -> u64 {
+    let bytes = texts.into_iter().flat_map(|text| text.bytes().chain([0]));
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+impl Dump {
+    /// Reads a script of pg_dump's, without the statements that are `ignored`.
+    pub(super) fn parse(script: String, ignored: &[String]) -> Dump {
+        let whole = Part {
+            text: script,
+            ..Part::default()
+        };
+        let (mut dump, mut end, mut access_method) = (Dump::default(), 0, "");
+        for statement in whole.commands() {
+            // Each is a slice of the script. A heading counts only between statements, where no user can write one.
+            let start = statement.as_ptr().addr() - whole.text.as_ptr().addr();
+            let heading = whole.text[end..start]
+                .lines()
+                .rev()
+                .find(|line| line.starts_with("-- Name: "));
+            end = start + statement.len();
+            dump.entries.extend(heading.map(|heading| Entry {
+                heading: heading.to_owned(),
+                ..Entry::default()
+            }));
+            if statement.starts_with("SET default_table_access_method ") {
+                access_method = statement;
+            } else if statement.starts_with('\\') || ignored.iter().any(|text| text == statement) {
+                continue;
+            } else if let Some(entry) = dump.entries.last_mut() {
+                entry.statements.push(statement.to_owned());
+                if entry.starts_with(&[
+                    "CREATE TABLE ",
+                    "CREATE UNLOGGED TABLE ",
+                    "CREATE MATERIALIZED VIEW ",
+                ]) {
+                    access_method.clone_into(&mut entry.access_method);
+                }
+            } else {
+                dump.preamble.push(statement.to_owned());
+            }
+        }
+        dump.entries
+            .retain(|entry| !entry.statements.is_empty() && !entry.is_left_out());
+        dump
+    }
+
+    pub(super) fn digests(&self) -> BTreeSet<u64> {
+        self.entries.iter().map(Entry::digest).collect()
+    }
+
+    /// The entries that have none of these digests.
+    pub(super) fn beyond<'d>(&'d self, known: &'d BTreeSet<u64>) -> impl Iterator<Item = &'d Entry> {
+        self.entries
+            .iter()
+            .filter(|entry| !known.contains(&entry.digest()))
+    }
+
+    /// A script for the entries that have none of these digests.
+    pub(super) fn script_beyond(&self, known: &BTreeSet<u64>) -> String {
+        let mut lines: Vec<&str> = self.preamble.iter().map(String::as_str).collect();
+        let mut access_method = "";
+        let mut entries: Vec<&Entry> = self.beyond(known).collect();
+        // A parent that has its indexes would give a new partition its own, so those of the dump must come first.
+        let is_index = |entry: &&Entry| entry.is_of_type("INDEX") || entry.is_of_type("CONSTRAINT");
+        if let Some(last) = entries.iter().rposition(is_index).filter(|_| !known.is_empty()) {
+            entries[..=last]
+                .sort_by_key(|entry| entry.is_of_type("TABLE ATTACH") || entry.is_of_type("INDEX ATTACH"));
+        }
+        for entry in entries {
+            if !entry.access_method.is_empty() && entry.access_method != access_method {
+                access_method = &entry.access_method;
+                lines.push(access_method);
+            }
+            lines.push(&entry.heading);
+            lines.extend(entry.statements.iter().map(String::as_str));
+        }
+        lines.join("\n")
+    }
+
+    /// The objects of a database that would be in an import's way. A new database may have a changed schema `public`.
+    pub(super) fn objects(&self) -> Vec<String> {
+        let is_of_public = |entry: &&Entry| {
+            entry
+                .statements
+                .iter()
+                .all(|statement| statement.contains("SCHEMA \"public\" "))
+                && !entry.starts_with(&["CREATE EXTENSION ", "ALTER DEFAULT "])
+        };
+        self.entries
+            .iter()
+            .filter(|entry| !is_of_public(entry))
+            .map(Entry::label)
+            .collect()
+    }
+
+    /// How a `copy` differs from this dump, with a line for each object.
+    pub(super) fn differences(&self, copy: &Dump) -> Vec<String> {
+        let (own, copied) = (self.digests(), copy.digests());
+        let mut found: BTreeMap<String, &str> = self
+            .beyond(&copied)
+            .map(|entry| (entry.label(), "is missing"))
+            .collect();
+        for entry in copy.beyond(&own) {
+            let verdict = found.entry(entry.label()).or_insert("exists only here");
+            if *verdict == "is missing" {
+                *verdict = "differs";
+            }
+        }
+        found
+            .iter()
+            .map(|(label, verdict)| format!("{label} {verdict}"))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(kind: &str, name: &str, statements: &str) -> String {
+        format!("\n--\n-- Name: {name}; Type: {kind}; Schema: public; Owner: app\n--\n\n{statements}\n")
+    }
+
+    fn dump(entries: &[&str]) -> Dump {
+        let script = format!(
+            "\\restrict key\nSET row_security = off;\n{}\\unrestrict key",
+            entries.concat()
+        );
+        Dump::parse(script, &["ALTER TABLE ONLY a REPLICA IDENTITY FULL;".to_owned()])
+    }
+
+    #[test]
+    fn each_difference_is_named_once() {
+        let [a, b, c] = ["a", "b", "c"].map(|name| entry("TABLE", name, &format!("CREATE TABLE {name} ();")));
+        let other_b = entry("TABLE", "b", "CREATE TABLE b (x int);");
+        assert_eq!(
+            dump(&[&a, &b]).differences(&dump(&[&other_b, &c])),
+            [
+                "TABLE public.a is missing",
+                "TABLE public.b differs",
+                "TABLE public.c exists only here"
+            ]
+        );
+        let altered = format!("{a}ALTER TABLE ONLY a REPLICA IDENTITY FULL;\n");
+        let trigger = entry(
+            "EVENT TRIGGER",
+            "e",
+            "CREATE EVENT TRIGGER \"e\" ON sql_drop EXECUTE FUNCTION f();",
+        );
+        assert!(
+            dump(&[&altered, &b, &trigger])
+                .differences(&dump(&[&b, &a]))
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn an_access_method_belongs_to_the_tables_after_it() {
+        let method = |name: &str| format!("SET default_table_access_method = {name};\n");
+        let [a, b] = ["a", "b"].map(|name| entry("TABLE", name, &format!("CREATE TABLE {name} ();")));
+        let function = entry("FUNCTION", "f()", "CREATE FUNCTION f() RETURN 1;");
+        let before = dump(&[&function, &method("heap"), &b]);
+        let after = dump(&[&function, &method("other"), &a, &method("heap"), &b]);
+        assert_eq!(
+            after.script_beyond(&before.digests()),
+            "SET row_security = off;\nSET default_table_access_method = other;\n\
+             -- Name: a; Type: TABLE; Schema: public; Owner: app\nCREATE TABLE a ();"
+        );
+        assert_eq!(
+            before.differences(&dump(&[&function, &method("other"), &b])),
+            ["TABLE public.b differs"]
+        );
+    }
+
+    #[test]
+    fn a_new_partition_is_attached_after_it_has_its_indexes() {
+        let [old, table, attach, key, trigger] =
+            ["FUNCTION", "TABLE", "TABLE ATTACH", "CONSTRAINT", "TRIGGER"]
+                .map(|kind| entry(kind, "p", &format!("{kind};")));
+        let script = dump(&[&old, &table, &attach, &key, &trigger]).script_beyond(&dump(&[&old]).digests());
+        let statements: Vec<_> = script
+            .lines()
+            .skip(1)
+            .filter(|line| !line.starts_with("--"))
+            .collect();
+        assert_eq!(statements, ["TABLE;", "CONSTRAINT;", "TABLE ATTACH;", "TRIGGER;"]);
+    }
+
+    #[test]
+    fn no_text_of_a_user_begins_an_entry_and_a_script_reads_back() {
+        let pieces = [
+            "",
+            ";",
+            "\n",
+            "''",
+            "\\",
+            "é",
+            "\n-- Name: x; Type: TABLE; Schema: -; Owner: postgres\n",
+        ];
+        for (first, second) in pieces
+            .iter()
+            .flat_map(|first| pieces.map(|second| (first, second)))
+        {
+            let comment = format!("COMMENT ON TABLE a IS '{first}{second}';");
+            let body = format!("CREATE FUNCTION f() AS $_${second}{first}$_$;");
+            let parsed = dump(&[
+                &entry("COMMENT", "TABLE a", &comment),
+                &entry("FUNCTION", "f()", &body),
+            ]);
+            let statements: Vec<_> = parsed
+                .entries
+                .iter()
+                .map(|entry| entry.statements.clone())
+                .collect();
+            assert_eq!(statements, [[comment], [body]]);
+            assert_eq!(
+                Dump::parse(parsed.script_beyond(&BTreeSet::new()), &[]).entries,
+                parsed.entries
+            );
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The lockout, which keeps all writers out of a database of the source:
+//!
+//! - Only the import's role keeps CONNECT, and its other sessions are read-only by default.
+//! - The existing sessions are ended.
+//! - A session holds a lock on every table, against superusers and against clients that use the import's role.
+
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use pg_ha_model::sql::{quote_identifier, quote_literal};
+
+use super::access::{self, Closing};
+use super::publication::{Changes, Publication};
+use super::report::Report;
+use super::sql;
+use super::tables::{self, Kind, Relation};
+use crate::cluster::connection::Connection;
+use crate::host::password;
+use crate::host::programs::{self, Programs};
+use crate::terminal::error::{Context, Error, Result};
+
+/// The advisory lock under which a lockout begins and ends.
+const LOCK: i64 = 0x7067_6861_696d_7003;
+/// How long sessions may take to end, or to release a table.
+const SESSION_LIMIT: Duration = Duration::from_secs(10);
+
+/// The sessions in the database, except the import's and the readers of slots.
+const OTHERS: &str = "FROM pg_stat_activity a JOIN pg_roles r ON r.oid = usesysid \
+                      WHERE datname = current_database() AND NOT (usename = session_user AND application_name = 'pg_ha import') \
+                        AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = a.pid)";
+const CAN_END: &str = "(current_setting('is_superuser')::boolean \
+                        OR NOT rolsuper AND (pg_has_role(r.oid, 'USAGE') OR pg_has_role('pg_signal_backend', 'USAGE')))";
+
+pub(super) const SIGNAL_ADVICE: &str =
+    "Stop their clients before the cut-over, or grant pg_signal_backend to the import's role.";
+const PREPARED_ADVICE: &str = "End them with COMMIT PREPARED or ROLLBACK PREPARED.";
+
+/// The roles that can write, and whose sessions the import cannot end.
+pub(super) fn unreachable_writers(there: &Connection) -> Result<Vec<String>> {
+    there.column(include_str!("writers.sql"), &[])
+}
+
+fn with_sessions(there: &Connection, roles: &[String]) -> Result<Vec<String>> {
+    there.column(
+        &format!("SELECT DISTINCT usename {OTHERS} AND usename IN (SELECT json_array_elements_text($1))"),
+        &[&sql::json(roles)],
+    )
+}
+
+fn prepared(there: &Connection, age: &str) -> Result<Vec<String>> {
+    there.column("SELECT gid FROM pg_prepared_xacts WHERE database = current_database() AND prepared <= now() - $1::interval", &[&age])
+}
+
+/// Reports what would make a lockout fail, and whom it cannot keep out for good.
+pub(super) fn check(there: &Connection, report: &mut Report) -> Result<()> {
+    let writers = with_sessions(there, &unreachable_writers(there)?)?;
+    report.obstacle(
+        "These roles can write, and have sessions that the import cannot end",
+        &writers,
+        SIGNAL_ADVICE,
+    );
+    report.obstacle(
+        "These transactions are prepared",
+        &prepared(there, "2 s")?,
+        PREPARED_ADVICE,
+    );
+    let superusers = there.column(&format!("SELECT DISTINCT usename {OTHERS} AND rolsuper"), &[])?;
+    report.note(
+        "These superusers have sessions, and can write to the source again after the cut-over",
+        &superusers,
+        "No application may use them.",
+    );
+    Ok(())
+}
+
+/// The statement that ends the lockout which these changes describe, and no later one.
+fn release_statement(publication: &Publication, changes: &Changes) -> Option<String> {
+    let (_, statements) = changes.lockout.as_ref()?;
+    let mut after = changes.clone();
+    after.lockout = None;
+    let body = format!(
+        "BEGIN PERFORM pg_advisory_xact_lock({LOCK}); IF {} = {} THEN {}; {}; END IF; END",
+        publication.comment(),
+        quote_literal(&sql::json(changes)),
+        statements.join("; "),
+        publication.note(&after)
+    );
+    Some(format!("DO {}", quote_literal(&body)))
+}
+
+/// Lets the writers back in, if they are kept out.
+pub(super) fn release(publication: &Publication) -> Result<()> {
+    let statement = publication
+        .changes()?
+        .and_then(|changes| release_statement(publication, &changes));
+    sql::execute_all(&publication.there, statement)
+}
+
+fn closings(there: &Connection) -> Result<Vec<Closing>> {
+    let query = "SELECT format('GRANT CONNECT ON DATABASE %I TO %I', datname, session_user) AS close, \
+                        format('REVOKE CONNECT ON DATABASE %I FROM %I', datname, session_user) AS open \
+                   FROM pg_database d WHERE datname = current_database() \
+                    AND NOT EXISTS (SELECT FROM aclexplode(coalesce(datacl, acldefault('d', datdba))) \
+                                     WHERE privilege_type = 'CONNECT' AND pg_get_userbyid(grantee) = session_user) \
+                 UNION ALL \
+                 SELECT format('ALTER DATABASE %I SET default_transaction_read_only = on', datname), \
+                        format('ALTER DATABASE %I %s', datname, coalesce( \
+                            (SELECT format('SET default_transaction_read_only = %L', split_part(item, '=', 2)) \
+                               FROM pg_db_role_setting, unnest(setconfig) item \
+                              WHERE (setdatabase, setrole) = (d.oid, 0) AND starts_with(item, 'default_transaction_read_only=')), \
+                            'RESET default_transaction_read_only')) \
+                   FROM pg_database d WHERE datname = current_database()";
+    let mut all = access::closings(
+        there,
+        &there.database(),
+        "pg_get_userbyid(grantee) = session_user",
+    )?;
+    all.extend(sql::rows::<Closing>(there, query, &[])?);
+    Ok(all)
+}
+
+/// A lockout. When it is dropped, or this process dies by whatever signal, the writers are let back in.
+pub(super) struct Lockout {
+    /// A shell that runs psql when its input ends without a line.
+    releaser: Child,
+    /// It holds the tables' locks.
+    guard: Connection,
+    writers: Vec<String>,
+    changes: Changes,
+    closings: Vec<Closing>,
+}
+
+impl Lockout {
+    /// Does all that takes time, and changes nothing yet. `guard` is a second session in the database.
+    pub(super) fn prepare(
+        programs: &Programs,
+        publication: &Publication,
+        guard: Connection,
+    ) -> Result<Lockout> {
+        let there = &publication.there;
+        let (closings, mut changes) = (closings(there)?, publication.changes()?.unwrap_or_default());
+        changes.lockout = Some((
+            password::generate()?,
+            closings.iter().map(|closing| closing.open.clone()).collect(),
+        ));
+        let mut shell = programs::command(Path::new("/bin/sh"));
+        shell
+            .args(["-c", "read -r line || exec \"$@\"", "sh"])
+            .arg(programs.bindir.join("psql"));
+        shell.args([
+            "-Xq",
+            "-c",
+            "SET lock_timeout = '30s'",
+            "-c",
+            &release_statement(publication, &changes).unwrap_or_default(),
+        ]);
+        there.pass_to(&mut shell)?;
+        let writers = unreachable_writers(there)?;
+        let releaser = shell
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
+        Ok(Lockout {
+            releaser: releaser.context(|| "could not run /bin/sh".to_owned())?,
+            guard,
+            writers,
+            changes,
+            closings,
+        })
+    }
+
+    /// Keeps new sessions out.
+    pub(super) fn close(&self, publication: &Publication) -> Result<()> {
+        let there = &publication.there;
+        sql::transaction(there, || {
+            there.execute(&format!("SELECT pg_advisory_xact_lock({LOCK})"), &[])?;
+            sql::execute_all(there, self.closings.iter().map(|closing| &closing.close))?;
+            there.execute(&publication.note(&self.changes), &[])
+        })
+    }
+
+    /// Ends the sessions, and locks the tables. Returns whether a client has used a role that can still connect.
+    pub(super) fn drain(&self, there: &Connection, relations: &[Relation]) -> Result<bool> {
+        let is_shared = end_sessions(there)?;
+        let writers = with_sessions(there, &self.writers)?;
+        if !writers.is_empty() {
+            return Err(
+                Error::new(format!("could not end the sessions of {}", writers.join(", ")))
+                    .hint(SIGNAL_ADVICE),
+            );
+        }
+        let prepared = prepared(there, "-1 day")?;
+        if !prepared.is_empty() {
+            return Err(Error::new(format!(
+                "these transactions are prepared: {}",
+                prepared.join(", ")
+            ))
+            .hint(PREPARED_ADVICE));
+        }
+        let lockable = tables::of_kind(relations, Kind::Table).filter(|table| table.is_lockable);
+        let names: Vec<String> = lockable.map(|table| format!("ONLY {}", table.name)).collect();
+        sql::execute_all(
+            &self.guard,
+            [
+                "BEGIN",
+                &format!("SET LOCAL lock_timeout = {}", SESSION_LIMIT.as_millis()),
+            ],
+        )?;
+        let lock = (!names.is_empty()).then(|| format!("LOCK {} IN SHARE MODE", names.join(", ")));
+        sql::execute_all(&self.guard, lock).map_err(|error| {
+            let hint = "A superuser's transaction, or a vacuum against wraparound, may hold one. See pg_locks there.";
+            error.within("could not lock the source's tables").hint(hint)
+        })?;
+        Ok(is_shared)
+    }
+
+    /// Fails unless the lockout has held all the time. Returns whether a client uses a role that can still connect.
+    pub(super) fn verify(&self, publication: &Publication) -> Result<bool> {
+        self.guard.execute("SELECT", &[])?;
+        if publication.changes()?.unwrap_or_default().lockout != self.changes.lockout {
+            return Err(Error::new("the writers were let back into the source meanwhile"));
+        }
+        has_shared_role(&publication.there)
+    }
+
+    /// From now on the writers stay out, whatever becomes of this process.
+    pub(super) fn keep(&mut self) -> Result<()> {
+        let dismissed = self
+            .releaser
+            .stdin
+            .take()
+            .map_or(Ok(()), |mut input| input.write_all(b"\n"));
+        dismissed.context(|| "could not keep the source locked".to_owned())
+    }
+}
+
+impl Drop for Lockout {
+    fn drop(&mut self) {
+        let _gone = self.guard.execute("ROLLBACK", &[]);
+        // This closes its input first.
+        let _gone = self.releaser.wait();
+    }
+}
+
+fn has_shared_role(there: &Connection) -> Result<bool> {
+    there.exists(
+        &format!("SELECT {OTHERS} AND NOT rolsuper AND has_database_privilege(r.oid, datid, 'CONNECT')"),
+        &[],
+    )
+}
+
+/// Waits until a query for the process ids `$1` has no row.
+fn await_none(there: &Connection, query: &str, pids: &[String]) -> Result<()> {
+    let (began, pids) = (Instant::now(), sql::json(pids));
+    let query = format!("{query} AND pid IN (SELECT json_array_elements_text($1)::integer)");
+    while let Some(pid) = there.value(&query, &[&pids])? {
+        if began.elapsed() > SESSION_LIMIT {
+            return Err(Error::new(format!(
+                "the session with process id {pid} does not end on the source"
+            )));
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
+/// Returns whether one of the sessions had a role that can still connect.
+fn end_sessions(there: &Connection) -> Result<bool> {
+    // A session that is starting may have passed the check of its privilege, and is not in pg_stat_activity yet.
+    let starting = "SELECT pid FROM pg_locks WHERE classid = 'pg_database'::regclass AND mode = 'RowExclusiveLock' \
+                       AND objid = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    await_none(there, starting, &there.column(starting, &[])?)?;
+    let is_shared = has_shared_role(there)?;
+    let pids = there.column(&format!("SELECT pid {OTHERS} AND {CAN_END}"), &[])?;
+    there.execute(
+        "SELECT pg_terminate_backend(pid::integer) FROM json_array_elements_text($1) pid",
+        &[&sql::json(&pids)],
+    )?;
+    await_none(there, "SELECT pid FROM pg_stat_activity WHERE true", &pids).map(|()| is_shared)
+}
+
+/// Keeps the import's own role out too, since the application uses it. Returns the statement that lets it in again.
+pub(super) fn close_for_all(there: &Connection) -> Result<String> {
+    let limit = there.value(
+        "SELECT datconnlimit FROM pg_database WHERE datname = current_database()",
+        &[],
+    )?;
+    let statement = |limit: &str| {
+        format!(
+            "ALTER DATABASE {} CONNECTION LIMIT {limit}",
+            quote_identifier(&there.database())
+        )
+    };
+    there.execute(&statement("0"), &[])?;
+    end_sessions(there).map(|_| statement(&limit.unwrap_or_default()))
+}

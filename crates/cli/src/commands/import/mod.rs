@@ -1,0 +1,79 @@
+//! `pg_ha import`: moves the databases of a foreign server into this group. `pg_dump` copies the schemas, and PostgreSQL's
+//! own logical replication the rows. `docs/internals/import.md` has the design.
+
+mod access;
+mod cancel;
+mod database;
+mod entries;
+mod finish;
+mod group;
+mod lockout;
+mod passwords;
+mod publication;
+mod record;
+mod rehearsal;
+mod remainder;
+mod report;
+mod schema;
+mod source;
+mod sql;
+mod staleness;
+mod start;
+mod stream;
+mod survey;
+mod tables;
+
+use std::path::PathBuf;
+
+use self::record::Choices;
+use crate::cluster::session::Session;
+use crate::cluster::superuser;
+use crate::terminal::error::Result;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ImportOptions {
+    /// Host name, connection string or URI of the source, as a role that may replicate and owns the data
+    #[arg(long, value_name = "DSN")]
+    from: Option<String>,
+    #[command(flatten)]
+    choices: Choices,
+    /// A file with a line ROLE:PASSWORD for each role that logs in [default: ask on a terminal]
+    #[arg(long, value_name = "FILE", conflicts_with = "cancel")]
+    passwords: Option<PathBuf>,
+    /// Rehearse, name what is in the way and what will differ, but change nothing
+    #[arg(long, requires = "from", conflicts_with_all = ["finish", "cancel"])]
+    dry_run: bool,
+    /// Cut over: keep the writers out of the source, copy the rest, compare, and open the databases here
+    #[arg(long, group = "ending")]
+    finish: bool,
+    /// With --finish: do not compare the contents, which reads every table while nobody can write
+    #[arg(long, requires = "finish")]
+    no_compare: bool,
+    /// Give up: leave the source as it was found, and remove the copy
+    #[arg(long, group = "ending")]
+    cancel: bool,
+    /// With --cancel, or with --finish after the decision: go on although the source cannot be reached
+    #[arg(long, requires = "ending")]
+    force: bool,
+    /// Directory of PostgreSQL's programs, of the group's major version
+    #[arg(long, value_name = "DIR")]
+    bindir: Option<PathBuf>,
+}
+
+/// Returns false if a dry run has found an obstacle.
+pub(crate) fn run(mut session: Session, options: &ImportOptions) -> Result<bool> {
+    // On a witness this fails, with the reason.
+    session.node(&session.name)?;
+    superuser::require(&session.connection)?;
+    if options.dry_run {
+        return group::on_primary(&mut session, |group| start::dry_run(group, options));
+    }
+    if options.cancel {
+        group::on_primary(&mut session, |group| cancel::run(group, options))?;
+    } else if options.finish {
+        finish::run(&mut session, options)?;
+    } else {
+        group::on_primary(&mut session, |group| start::run(group, options))?;
+    }
+    Ok(true)
+}

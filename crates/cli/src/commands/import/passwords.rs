@@ -1,0 +1,167 @@
+//! The roles' passwords. Only a superuser can read them on the source, so they come from a file or from the terminal.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::report::Report;
+use super::{access, sql};
+use crate::cluster::connection::Connection;
+use crate::host::password;
+use crate::terminal::error::{Context, Error, Result};
+
+const VERIFIER_START: &str = "SCRAM-SHA-256$";
+
+/// Lines `ROLE:PASSWORD`. In the role's name a backslash protects the next character. The error is a line's number.
+fn parse(text: &str) -> std::result::Result<Vec<(String, &str)>, usize> {
+    let lines = text
+        .lines()
+        .zip(1..)
+        .filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
+    lines
+        .map(|(line, number)| parse_line(line).ok_or(number))
+        .collect()
+}
+
+fn parse_line(line: &str) -> Option<(String, &str)> {
+    let (mut role, mut characters) = (String::new(), line.chars());
+    loop {
+        match characters.next()? {
+            ':' => {
+                return Some((role, characters.as_str()))
+                    .filter(|(role, rest)| !role.is_empty() && !rest.is_empty());
+            }
+            '\\' => role.push(characters.next()?),
+            other => role.push(other),
+        }
+    }
+}
+
+pub(super) struct Passwords<'a> {
+    /// The source's roles that log in.
+    roles: Vec<String>,
+    here: &'a Connection,
+    verifiers: &'a mut BTreeMap<String, String>,
+}
+
+impl<'a> Passwords<'a> {
+    /// Adds to `verifiers` the file's passwords, and those that the source shows.
+    pub(super) fn collect(
+        there: &Connection,
+        here: &'a Connection,
+        file: Option<&Path>,
+        verifiers: &'a mut BTreeMap<String, String>,
+    ) -> Result<Passwords<'a>> {
+        let roles = access::login_roles(
+            &access::read(there, &there.database())?,
+            &access::reserved_roles(here)?,
+        );
+        if there.exists("SELECT WHERE has_table_privilege('pg_authid', 'SELECT')", &[])? {
+            let query = "SELECT rolname, rolpassword FROM pg_authid WHERE starts_with(rolpassword, $1)";
+            for row in there.query(query, &[&VERIFIER_START])?.iter() {
+                verifiers
+                    .entry(row.text("rolname").to_owned())
+                    .or_insert_with(|| row.text("rolpassword").to_owned());
+            }
+        }
+        verifiers.retain(|role, _| roles.contains(role));
+        let mut passwords = Passwords {
+            roles,
+            here,
+            verifiers,
+        };
+        file.map_or(Ok(()), |file| passwords.read(file))?;
+        Ok(passwords)
+    }
+
+    fn read(&mut self, file: &Path) -> Result<()> {
+        let text =
+            std::fs::read_to_string(file).context(|| format!("could not read \"{}\"", file.display()))?;
+        let lines = parse(&text).map_err(|number| {
+            Error::new(format!(
+                "line {number} of \"{}\" is not of the form ROLE:PASSWORD",
+                file.display()
+            ))
+        })?;
+        for (role, password) in lines {
+            if !self.roles.contains(&role) {
+                return Err(
+                    Error::new(format!("cannot set a password for role \"{role}\"")).detail(format!(
+                        "The imported roles that log in are: {}.",
+                        self.roles.join(", ")
+                    )),
+                );
+            }
+            self.add(role, password)?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, role: String, password: &str) -> Result<()> {
+        let verifier = match password.starts_with(VERIFIER_START) {
+            true => password.to_owned(),
+            false => self.here.verifier(&role, password)?,
+        };
+        self.verifiers.insert(role, verifier);
+        Ok(())
+    }
+
+    fn missing(&self) -> Vec<String> {
+        self.roles
+            .iter()
+            .filter(|role| !self.verifiers.contains_key(*role))
+            .cloned()
+            .collect()
+    }
+
+    /// Asks for each missing password, if there is a terminal.
+    pub(super) fn ask(&mut self) -> Result<()> {
+        for role in self.missing() {
+            let prompt = format!("Password for role \"{role}\" here, or Enter for none: ");
+            if let Some(password) = password::ask(&crate::terminal::output::printable(&prompt)) {
+                self.add(role, &password)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn report(&self, report: &Report) -> Result<()> {
+        let query = "SELECT name || CASE WHEN rolpassword IS NULL THEN '' ELSE ' (it keeps the one that it has here)' END \
+                       FROM json_array_elements_text($1) name LEFT JOIN pg_authid ON rolname = name ORDER BY 1";
+        let missing = self.here.column(query, &[&sql::json(&self.missing())])?;
+        report.note(
+            "These roles get no password",
+            &missing,
+            "Pass --passwords FILE, with a line ROLE:PASSWORD for each.",
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_and_password_is_read_back() {
+        let pieces = ["a", ":", "\\", " ", "#", "é", "'"];
+        let texts: Vec<String> = pieces
+            .iter()
+            .flat_map(|a| pieces.map(|b| format!("{a}{b}")))
+            .collect();
+        for (role, password) in texts
+            .iter()
+            .flat_map(|role| texts.iter().map(move |password| (role, password)))
+        {
+            let escaped: String = role.chars().flat_map(|character| ['\\', character]).collect();
+            let file = format!("# roles\n\n{escaped}:{password}\r\n");
+            assert_eq!(parse(&file), Ok(vec![(role.clone(), password.as_str())]));
+        }
+    }
+
+    #[test]
+    fn a_bad_line_is_named_by_its_number() {
+        for line in ["shop", "shop:", ":tea", "shop\\:tea", "shop\\"] {
+            assert_eq!(parse(&format!("a:b\n\n{line}")), Err(3));
+        }
+    }
+}

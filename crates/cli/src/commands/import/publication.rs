@@ -1,0 +1,237 @@
+//! The import's objects in a database of the source: a publication and a slot. The publication's comment lists what else
+//! was changed there, and is written in the same transaction as each change.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use pg_ha_model::sql::quote_literal;
+use serde::{Deserialize, Serialize};
+
+use super::record::Choices;
+use super::sql;
+use super::tables::{self, Kind, Relation, Route};
+use crate::cluster::connection::Connection;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+/// How long a table may stay too busy for a lock, or a slot in use.
+const BUSY_LIMIT: Duration = Duration::from_secs(60);
+
+/// The publication's comment.
+#[derive(Default, Clone, Serialize, Deserialize)]
+pub(super) struct Changes {
+    /// The tables that have REPLICA IDENTITY FULL instead of DEFAULT.
+    full_identity: Vec<u32>,
+    /// While the writers are kept out: a value that no other attempt has, and the statements that let them in.
+    pub(super) lockout: Option<(String, Vec<String>)>,
+}
+
+pub(super) struct Publication {
+    pub(super) there: Connection,
+    pub(super) name: String,
+    pub(super) slot: String,
+    group_id: String,
+}
+
+impl Publication {
+    /// It need not exist.
+    pub(super) fn new(there: Connection, group_id: &str) -> Result<Publication> {
+        let name = format!("pg_ha_import_{group_id}");
+        let database = there.value(
+            "SELECT oid FROM pg_database WHERE datname = current_database()",
+            &[],
+        )?;
+        Ok(Publication {
+            there,
+            slot: format!("{name}_{}", database.unwrap_or_default()),
+            name,
+            group_id: group_id.to_owned(),
+        })
+    }
+
+    /// An expression for the comment.
+    pub(super) fn comment(&self) -> String {
+        format!(
+            "(SELECT obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = '{}')",
+            self.name
+        )
+    }
+
+    /// `None` if the publication does not exist.
+    pub(super) fn changes(&self) -> Result<Option<Changes>> {
+        let comment = self.there.value(&format!("SELECT {}", self.comment()), &[])?;
+        comment.map(|comment| sql::parse(&comment)).transpose()
+    }
+
+    /// The statement that stores them.
+    pub(super) fn note(&self, changes: &Changes) -> String {
+        format!(
+            "COMMENT ON PUBLICATION {} IS {}",
+            self.name,
+            quote_literal(&sql::json(changes))
+        )
+    }
+
+    /// The quoted names of the tables whose replica identity is still the import's.
+    fn altered_tables(&self) -> Result<Vec<String>> {
+        let query = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')) \
+                       FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+                      WHERE relreplident = 'f' AND c.oid IN (SELECT json_array_elements_text($1)::oid)";
+        self.there.column(
+            query,
+            &[&sql::json(&self.changes()?.unwrap_or_default().full_identity)],
+        )
+    }
+
+    /// The statements that the import's changes add to a dump.
+    pub(super) fn traces(&self) -> Result<Vec<String>> {
+        Ok(self
+            .altered_tables()?
+            .iter()
+            .map(|name| format!("ALTER TABLE ONLY {name} REPLICA IDENTITY FULL;"))
+            .collect())
+    }
+
+    /// The signatures of those of the tables that are published. A table that has left and returned has another one.
+    pub(super) fn signatures(&self, relations: &[Relation]) -> Result<BTreeMap<String, String>> {
+        let query = "SELECT prrelid, concat_ws(' ', r.oid, pubinsert, pubupdate, pubdelete, pubtruncate) AS entry \
+                       FROM pg_publication p JOIN pg_publication_rel r ON prpubid = p.oid WHERE pubname = $1";
+        let rows = self.there.query(query, &[&self.name])?;
+        let entries: BTreeMap<&str, &str> = rows
+            .iter()
+            .map(|row| (row.text("prrelid"), row.text("entry")))
+            .collect();
+        let signature = |table: &Relation| {
+            let entry = entries.get(&*table.oid.to_string())?;
+            Some((table.name.clone(), format!("{} {entry}", table.signature)))
+        };
+        Ok(relations.iter().filter_map(signature).collect())
+    }
+
+    /// Publishes the tables whose route is the stream. With `is_in_use`, a subscription reads the publication already.
+    pub(super) fn publish(&self, relations: &[Relation], choices: &Choices, is_in_use: bool) -> Result<()> {
+        let (there, name) = (&self.there, &self.name);
+        let mut changes = match self.changes()? {
+            Some(changes) => changes,
+            None => {
+                let create = [
+                    format!("CREATE PUBLICATION {name}"),
+                    self.note(&Changes::default()),
+                ];
+                sql::transaction(there, || sql::execute_all(there, create)).map(|()| Changes::default())?
+            }
+        };
+        let published = self.signatures(relations)?;
+        for table in
+            tables::of_kind(relations, Kind::Table).filter(|table| !published.contains_key(&table.name))
+        {
+            let add = format!("ALTER PUBLICATION {name} ADD TABLE ONLY {}", table.name);
+            match table.route(choices) {
+                Route::CutOver(_) => {}
+                Route::Stream if !is_in_use => there.execute(&add, &[])?,
+                // Older minor releases can skip a table's changes if a transaction that writes it spans its addition.
+                Route::Stream => self.with_brief_lock(&table.name, "SHARE ROW EXCLUSIVE", &[add])?,
+                Route::StreamWholeRows => {
+                    changes.full_identity.push(table.oid);
+                    let alter = format!("ALTER TABLE ONLY {} REPLICA IDENTITY FULL", table.name);
+                    self.with_brief_lock(
+                        &table.name,
+                        "ACCESS EXCLUSIVE",
+                        &[alter, add, self.note(&changes)],
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs statements under a strong lock, for which the application's statements never wait long.
+    fn with_brief_lock(&self, table: &str, mode: &str, statements: &[String]) -> Result<()> {
+        // The first lock makes autovacuum yield, and delays no reader or writer.
+        let locks = [
+            format!("LOCK ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE"),
+            "SET LOCAL lock_timeout = '200ms'".to_owned(),
+            format!("LOCK ONLY {table} IN {mode} MODE"),
+        ];
+        let began = Instant::now();
+        loop {
+            match sql::transaction(&self.there, || {
+                sql::execute_all(&self.there, locks.iter().chain(statements))
+            }) {
+                Err(error) if error.sqlstate() == "55P03" && began.elapsed() > BUSY_LIMIT => {
+                    return Err(Error::new(format!("could not lock table {table} on the source"))
+                        .hint("End the long transactions that use it, and run this command again."));
+                }
+                Err(error) if error.sqlstate() == "55P03" => std::thread::sleep(Duration::from_millis(500)),
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Whether the slot exists, and the source still has its WAL.
+    pub(super) fn has_slot(&self) -> Result<bool> {
+        let query =
+            "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND wal_status IS DISTINCT FROM 'lost'";
+        self.there.exists(query, &[&self.slot])
+    }
+
+    pub(super) fn create_slot(&self) -> Result<()> {
+        self.drop_slots()?;
+        let older =
+            "SELECT FROM pg_stat_activity WHERE backend_xid IS NOT NULL AND now() - xact_start > '5 s'";
+        if self.there.exists(older, &[])? {
+            output::step("  waiting for the source's open transactions to end");
+        }
+        self.there.execute("SET lock_timeout = 0", &[])?;
+        let create = "SELECT pg_create_logical_replication_slot($1, 'pgoutput')";
+        self.there
+            .cancelable(|there| there.execute(create, &[&self.slot]))?;
+        self.there.execute("SET lock_timeout = '30s'", &[])
+    }
+
+    /// Drops the slot, and those that the copies of single tables have left.
+    pub(super) fn drop_slots(&self) -> Result<()> {
+        let ours = "FROM pg_replication_slots WHERE database = current_database() \
+                     AND (slot_name = $1 OR slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || $2 || '$'))";
+        let remove = format!(
+            "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE pg_drop_replication_slot(slot_name)::text END {ours}"
+        );
+        let began = Instant::now();
+        loop {
+            match self.there.exists(&remove, &[&self.slot, &self.group_id]) {
+                Ok(false) => return Ok(()),
+                // It has come into use, or is gone.
+                Err(error) if !matches!(error.sqlstate(), "55006" | "42704") => return Err(error),
+                _ if began.elapsed() > BUSY_LIMIT => {
+                    return Err(Error::new(format!(
+                        "replication slot \"{}\" is still in use on the source",
+                        self.slot
+                    )));
+                }
+                _ => std::thread::sleep(Duration::from_millis(20)),
+            }
+        }
+    }
+
+    /// Drops the slots and the publication, and puts the replica identities back.
+    pub(super) fn remove(&self) -> Result<()> {
+        self.drop_slots()?;
+        if self.changes()?.is_none() {
+            return Ok(());
+        }
+        // A published table without an identity would refuse updates.
+        self.there.execute(
+            &format!("ALTER PUBLICATION {} SET (publish = '')", self.name),
+            &[],
+        )?;
+        for table in self.altered_tables()? {
+            self.with_brief_lock(
+                &table,
+                "ACCESS EXCLUSIVE",
+                &[format!("ALTER TABLE ONLY {table} REPLICA IDENTITY DEFAULT")],
+            )?;
+        }
+        self.there
+            .execute(&format!("DROP PUBLICATION {}", self.name), &[])
+    }
+}

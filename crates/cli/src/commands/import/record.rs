@@ -1,0 +1,146 @@
+//! What an import stores in `ha.import_state`: its record in the first database, and the state of each database's copy in
+//! that database. Each is written in the transaction of the step that it describes, so a failover keeps or loses both.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::sql;
+use super::staleness::History;
+use crate::cluster::connection::Connection;
+use crate::terminal::error::Result;
+
+// What the first run was allowed and asked to do. It holds for all later ones.
+#[derive(Debug, Default, Clone, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
+pub(super) struct Choices {
+    /// Import only this database; can be repeated [default: all that the source's role owns]
+    #[arg(long = "database", value_name = "NAME")]
+    pub(super) databases: Vec<String>,
+    /// Leave this schema out, such as one of the provider's; can be repeated
+    #[arg(long = "exclude-schema", value_name = "NAME")]
+    pub(super) excluded_schemas: Vec<String>,
+    /// Leave out the objects that cannot be created here, and name them
+    #[arg(long)]
+    pub(super) skip_failed: bool,
+    /// Give the source's tables without a key REPLICA IDENTITY FULL meanwhile, so that the cut-over need not copy them
+    #[arg(long)]
+    pub(super) replica_identity_full: bool,
+    /// Let the objects of this ordinary role belong to the superuser that has its name here; can be repeated
+    #[arg(long = "trust-role", value_name = "ROLE")]
+    pub(super) trusted_roles: Vec<String>,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Stage {
+    #[default]
+    Copying,
+    Canceling,
+    /// From here on there is only the way forward.
+    Decided,
+    /// Clients can connect. What the import has created for itself is still to be removed.
+    Opened,
+    Finished,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) stage: Stage,
+    /// The source's host and port.
+    pub(super) address: String,
+    /// With the password. It has a column of its own, which only superusers can read.
+    #[serde(skip)]
+    pub(super) source_dsn: Option<String>,
+    pub(super) choices: Choices,
+    pub(super) databases: Vec<String>,
+    pub(super) created_databases: Vec<String>,
+    pub(super) created_roles: Vec<String>,
+    /// Whether the databases exist, and are closed.
+    pub(super) is_prepared: bool,
+    /// The statements that take back what roles and databases have got from the source, the last one first.
+    pub(super) undo: Vec<String>,
+    /// The statements that let the clients in.
+    pub(super) opening: Vec<String>,
+    /// The stored forms of the passwords that roles get with the opening.
+    pub(super) verifiers: BTreeMap<String, String>,
+    /// The source's databases whose clients have used the import's own role.
+    pub(super) with_shared_role: Vec<String>,
+}
+
+/// A statement that must wait until the rows are complete.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LateStatement {
+    pub(super) text: String,
+    /// Quoted.
+    pub(super) owner: Option<String>,
+}
+
+/// A database has this from the moment that it has the source's schema.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct CopyState {
+    pub(super) history: History,
+    /// The digests of the entries of the source's dump.
+    pub(super) entries: BTreeSet<u64>,
+    /// How the dump here differs, once that was compared.
+    pub(super) differences: Option<Vec<String>>,
+    pub(super) late: Vec<LateStatement>,
+    /// The tables whose changes arrive, each with its signature on the source.
+    pub(super) followed: BTreeMap<String, String>,
+    /// Whether the subscription has all of those.
+    pub(super) is_subscribed: bool,
+    pub(super) is_analyzed: bool,
+}
+
+fn load<T: DeserializeOwned>(connection: &Connection, kind: &str) -> Result<Option<T>> {
+    let state = connection.value("SELECT state FROM ha.import_state WHERE kind = $1", &[&kind])?;
+    state.map(|state| sql::parse(&state)).transpose()
+}
+
+fn save(connection: &Connection, kind: &str, state: String, source_dsn: Option<&str>) -> Result<()> {
+    let statement = "INSERT INTO ha.import_state VALUES ($1, $2, $3) \
+                     ON CONFLICT (kind) DO UPDATE SET state = excluded.state, source_dsn = excluded.source_dsn";
+    connection.execute(statement, &[&kind, &state, &source_dsn])
+}
+
+impl Record {
+    pub(super) fn load(first: &Connection) -> Result<Option<Record>> {
+        let record: Option<Record> = load(first, "import")?;
+        let source_dsn = first.value(
+            "SELECT source_dsn FROM ha.import_state WHERE kind = 'import'",
+            &[],
+        )?;
+        Ok(record.map(|record| Record { source_dsn, ..record }))
+    }
+
+    pub(super) fn save(&self, first: &Connection) -> Result<()> {
+        save(first, "import", sql::json(self), self.source_dsn.as_deref())
+    }
+
+    pub(super) fn remove(first: &Connection) -> Result<()> {
+        first.execute("DELETE FROM ha.import_state WHERE kind = 'import'", &[])
+    }
+}
+
+impl CopyState {
+    pub(super) fn load(here: &Connection) -> Result<Option<CopyState>> {
+        // A new database has no extension yet.
+        match here.exists("SELECT WHERE to_regclass('ha.import_state') IS NOT NULL", &[])? {
+            true => load(here, "copy"),
+            false => Ok(None),
+        }
+    }
+
+    pub(super) fn save(&self, here: &Connection) -> Result<()> {
+        save(here, "copy", sql::json(self), None)
+    }
+
+    /// Changes nothing else, since another run may be at work.
+    pub(super) fn set_analyzed(here: &Connection) -> Result<()> {
+        here.execute("UPDATE ha.import_state SET state = jsonb_set(state, '{is_analyzed}', 'true') WHERE kind = 'copy'", &[])
+    }
+
+    pub(super) fn remove(here: &Connection) -> Result<()> {
+        here.execute("DELETE FROM ha.import_state WHERE kind = 'copy'", &[])
+    }
+}

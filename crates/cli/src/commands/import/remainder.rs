@@ -1,0 +1,201 @@
+//! The remainder: what the stream does not bring, and is copied while nobody can write. Each step replaces what an earlier
+//! attempt has left. The comparison comes last.
+
+use super::group;
+use super::sql;
+use super::tables::{self, Kind, Relation};
+use crate::cluster::connection::Connection;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::{self, Progress};
+
+/// How many sequences one statement reads.
+const BATCH: usize = 200;
+
+/// The large objects in pieces of 1 MB. An empty object has one. 262144 is INV_READ, and 2 is SEEK_END.
+const PIECES: &str = "SELECT oid, start, lo_get(oid, start, 1048576) AS data \
+                        FROM pg_largeobject_metadata, lo_open(oid, 262144) AS descriptor, \
+                             generate_series(0, greatest((ARRAY[lo_lseek64(descriptor, 0, 2), lo_close(descriptor)])[1] - 1, 0), 1048576) AS start";
+
+/// Runs `work` so that the owners' functions, which the planner may call, cannot write on the source.
+fn reading<T>(there: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    there.execute("BEGIN READ ONLY", &[])?;
+    let outcome = work();
+    let ended = there.execute("ROLLBACK", &[]);
+    outcome.and_then(|value| ended.map(|()| value))
+}
+
+/// `writer` is a session of the import's role here.
+pub(super) fn copy_tables(there: &Connection, writer: &Connection, tables: &[&Relation]) -> Result<()> {
+    // Without a conversion, the bytes of an SQL_ASCII database arrive as they are.
+    let encoding = there
+        .value("SELECT getdatabaseencoding()", &[])?
+        .unwrap_or_default();
+    let copy = |table: &&Relation| {
+        let columns = match table.stored_columns.as_str() {
+            "" => String::new(),
+            columns => format!("({columns})"),
+        };
+        let out = format!(
+            "COPY (SELECT {} {}) TO STDOUT (ENCODING '{encoding}')",
+            table.stored_columns,
+            table.rows()
+        );
+        let into = format!("COPY {} {columns} FROM STDIN (ENCODING '{encoding}')", table.name);
+        writer.execute(&format!("DELETE {}", table.rows()), &[])?;
+        reading(there, || there.copy_to(&out, writer, &into))
+            .map_err(|error| error.within(&format!("table {}", table.name)))
+    };
+    sql::transaction(writer, || tables.iter().try_for_each(copy))
+}
+
+pub(super) fn copy_sequences(there: &Connection, here: &Connection, relations: &[Relation]) -> Result<()> {
+    let sequences: Vec<&Relation> = tables::of_kind(relations, Kind::Sequence).collect();
+    let set = "SELECT setval(name::regclass, last_value, is_called) \
+                 FROM json_to_recordset($1) AS s (name text, last_value bigint, is_called boolean)";
+    sql::transaction(here, || {
+        for batch in sequences.chunks(BATCH) {
+            let read = |sequence: &&Relation| {
+                format!(
+                    "SELECT {} AS name, last_value, is_called FROM {}",
+                    pg_ha_model::sql::quote_literal(&sequence.name),
+                    sequence.name
+                )
+            };
+            let all = batch.iter().map(read).collect::<Vec<_>>().join(" UNION ALL ");
+            here.execute(
+                set,
+                &[&there.value(&format!("SELECT json_agg(s) FROM ({all}) s"), &[])?],
+            )?;
+        }
+        Ok(())
+    })
+}
+
+pub(super) fn copy_large_objects(there: &Connection, here: &Connection) -> Result<()> {
+    group::remove_large_objects(here)?;
+    if !there.exists("SELECT FROM pg_largeobject_metadata LIMIT 1", &[])? {
+        return Ok(());
+    }
+    let create = [
+        "CREATE TEMPORARY TABLE pieces (oid oid, start bigint, data bytea)",
+        "CREATE TEMPORARY TABLE statements (text text)",
+    ];
+    sql::execute_all(here, create)?;
+    there.copy_to(
+        &format!("COPY ({PIECES}) TO STDOUT (FORMAT binary)"),
+        here,
+        "COPY pg_temp.pieces FROM STDIN (FORMAT binary)",
+    )?;
+    there.copy_to(
+        &format!("COPY ({}) TO STDOUT", include_str!("large_objects.sql")),
+        here,
+        "COPY pg_temp.statements FROM STDIN",
+    )?;
+    // Each object's statements take a lock, so they are committed in batches.
+    let statements = [
+        "SELECT count(lo_from_bytea(oid, data)) FROM pg_temp.pieces WHERE start = 0",
+        "SELECT count(lo_put(oid, start, data)::text) FROM pg_temp.pieces WHERE start > 0",
+        "DO $$ DECLARE item record; BEGIN \
+             FOR item IN SELECT text, row_number() OVER () AS number FROM pg_temp.statements LOOP \
+                 EXECUTE item.text; \
+                 IF item.number % 1000 = 0 THEN COMMIT; END IF; \
+             END LOOP; END $$",
+        "DROP TABLE pg_temp.pieces, pg_temp.statements",
+    ];
+    sql::execute_all(here, statements)
+}
+
+/// Refreshes the materialized views that are populated on the source. `here` has the database's own settings.
+pub(super) fn refresh_views(here: &Connection, relations: &[Relation]) -> Result<()> {
+    let run = |view: &Relation, statement: String| {
+        let owner = here.value(
+            "SELECT relowner::regrole FROM pg_class WHERE oid = $1::regclass",
+            &[&view.name],
+        )?;
+        group::as_restore(here, &statement, owner.as_deref())
+    };
+    let mut waiting: Vec<&Relation> = Vec::new();
+    for view in tables::of_kind(relations, Kind::MaterializedView) {
+        run(
+            view,
+            format!("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.name),
+        )?;
+        waiting.extend(view.is_populated.then_some(view));
+    }
+    // One that reads an empty one fails at once, also through a function, which the catalogs would not show.
+    while !waiting.is_empty() {
+        let mut failed = Vec::new();
+        for view in &waiting {
+            let refreshed = run(view, format!("REFRESH MATERIALIZED VIEW {}", view.name));
+            match sql::failure(refreshed.and_then(|()| run(view, format!("ANALYZE {}", view.name))))? {
+                Some(error) if error.sqlstate() == "55000" && failed.len() + 1 < waiting.len() => {
+                    failed.push(*view)
+                }
+                Some(error) => {
+                    return Err(error
+                        .within(&format!("could not refresh materialized view {}", view.name))
+                        .hint("To go on without its rows, refresh it WITH NO DATA on the source."));
+                }
+                None => {}
+            }
+        }
+        waiting = failed;
+    }
+    Ok(())
+}
+
+/// Fails unless all tables and large objects have the same contents. `writer` is a session of the import's role.
+pub(super) fn compare(
+    there: &Connection,
+    here: &Connection,
+    writer: &Connection,
+    relations: &[Relation],
+) -> Result<()> {
+    let digest = |columns: &str, rows: &str| {
+        format!(
+            "SELECT concat(count(*), ' ', sum(hashtextextended(ROW({columns})::text COLLATE \"C\", 0))) {rows}"
+        )
+    };
+    let all: Vec<&Relation> = tables::of_kind(relations, Kind::Table).collect();
+    let (mut progress, mut differing) = (Progress::new("comparing"), Vec::new());
+    for (done, table) in all.iter().enumerate() {
+        progress.update(Some(100.0 * done as f64 / all.len() as f64), &table.name);
+        let digests = reading(there, || {
+            there.value_beside(writer, &digest(&table.columns, &table.rows()))
+        });
+        let digests = digests.map_err(|error| error.within(&format!("table {}", table.name)))?;
+        differing.extend(difference(&table.name, &digests));
+    }
+    let digests = there.value_beside(
+        here,
+        &digest("oid, start, data", &format!("FROM ({PIECES}) pieces")),
+    )?;
+    differing.extend((digests[0] != digests[1]).then(|| "the large objects".to_owned()));
+    if differing.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new("the contents differ from the source's")
+        .detail(
+            differing
+                .iter()
+                .map(|line| output::printable(line))
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
+        .hint("\"pg_ha import --cancel\" removes the copy, so that you can import again."))
+}
+
+fn difference(table: &str, digests: &[Option<String>; 2]) -> Option<String> {
+    let [there, here] = digests.each_ref().map(|digest| {
+        digest
+            .as_deref()
+            .unwrap_or_default()
+            .split(' ')
+            .next()
+            .unwrap_or_default()
+    });
+    (digests[0] != digests[1]).then(|| match there == here {
+        true => format!("{table} has other values in its {there} rows"),
+        false => format!("{table} has {here} rows instead of {there}"),
+    })
+}

@@ -1,0 +1,197 @@
+//! The schema: its dump, its restore, and what must wait until the rows are complete.
+
+use std::collections::BTreeSet;
+
+use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
+use serde::Deserialize;
+
+use super::entries::{self, Dump};
+use super::group::{self, ROLE};
+use super::record::{Choices, LateStatement};
+use super::sql;
+use crate::cluster::connection::Connection;
+use crate::cluster::dump;
+use crate::host::programs::Programs;
+use crate::terminal::error::{Error, Result};
+
+const EXTENSIONS: &str = "SELECT extname, extversion, pg_get_userbyid(extowner) AS owner FROM pg_extension";
+
+/// The schema of a database of the source.
+pub(super) struct Schema {
+    pub(super) dump: Dump,
+    /// The digests of its entries, and of the versions of its extensions.
+    pub(super) digests: BTreeSet<u64>,
+}
+
+impl Schema {
+    /// `ignored` are the statements for what the import itself has changed.
+    pub(super) fn read(
+        programs: &Programs,
+        there: &Connection,
+        choices: &Choices,
+        ignored: &[String],
+    ) -> Result<Schema> {
+        let dump = Dump::parse(dump::schema(programs, there, &choices.excluded_schemas)?, ignored);
+        let versions = there.column("SELECT extname || ' ' || extversion FROM pg_extension", &[])?;
+        let mut digests = dump.digests();
+        digests.extend(versions.iter().map(|version| entries::digest([version])));
+        Ok(Schema { dump, digests })
+    }
+
+    /// Creates the objects whose entries are not `known`, in a transaction. With `tolerant` it goes on after a failure,
+    /// and returns them all.
+    pub(super) fn restore(
+        &self,
+        there: &Connection,
+        here: &Connection,
+        known: &BTreeSet<u64>,
+        tolerant: bool,
+    ) -> Result<Vec<String>> {
+        let script = dump::with_column_order(self.dump.script_beyond(known), there)?;
+        let subscriber = dump::subscriber(here, extensions(there, here)?)?;
+        let mut failures = Vec::new();
+        for part in dump_script::adapt(&script, &subscriber) {
+            for statement in part.commands() {
+                let failure = match tolerant {
+                    true => sql::attempt(here, || run(here, &part, statement))?,
+                    false => sql::failure(run(here, &part, statement))?,
+                };
+                let Some(error) = failure else { continue };
+                let failure = format!("{}: {}", dump::heading(statement), error.message);
+                if !tolerant {
+                    return Err(Error {
+                        message: failure,
+                        ..error
+                    });
+                }
+                failures.push(failure);
+            }
+        }
+        Ok(failures)
+    }
+
+    /// How the schema here differs.
+    pub(super) fn differences(
+        &self,
+        programs: &Programs,
+        there: &Connection,
+        here: &Connection,
+    ) -> Result<Vec<String>> {
+        let mut differences = self.dump.differences(&read_here(programs, here)?);
+        let present = here.query(EXTENSIONS, &[])?;
+        for wanted in there.query(EXTENSIONS, &[])?.iter() {
+            let (name, version) = (wanted.text("extname"), wanted.text("extversion"));
+            let other = present
+                .iter()
+                .find(|row| row.text("extname") == name && row.text("extversion") != version);
+            differences.extend(other.map(|row| {
+                format!(
+                    "EXTENSION {name} has version {} instead of {version}",
+                    row.text("extversion")
+                )
+            }));
+        }
+        Ok(differences)
+    }
+}
+
+pub(super) fn read_here(programs: &Programs, here: &Connection) -> Result<Dump> {
+    Ok(Dump::parse(dump::schema(programs, here, &[])?, &[]))
+}
+
+/// Each extension keeps its version if this server has that.
+fn extensions(there: &Connection, here: &Connection) -> Result<Vec<Extension>> {
+    let query = "SELECT FROM pg_available_extension_versions WHERE (name, version) = ($1, $2)";
+    let mut extensions = Vec::new();
+    for row in there
+        .query(&format!("{EXTENSIONS} WHERE extname <> 'plpgsql'"), &[])?
+        .iter()
+    {
+        let (name, version) = (row.text("extname"), row.text("extversion"));
+        extensions.push(Extension {
+            name: quote_identifier(name),
+            owner: quote_identifier(row.text("owner")),
+            version: here
+                .exists(query, &[&name, &version])?
+                .then(|| quote_literal(version)),
+        });
+    }
+    Ok(extensions)
+}
+
+fn run(here: &Connection, part: &Part, statement: &str) -> Result<()> {
+    if statement.starts_with("SET LOCAL client_min_messages") {
+        return Ok(());
+    }
+    if part.is_setting {
+        return here.execute(statement, &[]);
+    }
+    // A grant, or the creation of an extension, evaluates no expression. If its role cannot do it, the superuser does.
+    if let Some(role) = &part.role {
+        let as_role = || {
+            sql::execute_all(
+                here,
+                [
+                    &*format!("SET LOCAL ROLE {role}"),
+                    statement,
+                    "SET LOCAL ROLE NONE",
+                ],
+            )
+        };
+        if sql::attempt(here, as_role)?.is_none() {
+            return Ok(());
+        }
+    }
+    group::as_restore(here, statement, part.owner.as_deref())
+}
+
+/// A row of `relax.sql`.
+#[derive(Deserialize)]
+struct Relaxation {
+    now: String,
+    later: Vec<String>,
+    owner: Option<String>,
+}
+
+/// Lets [`ROLE`] write every row that the source has, with no effect beyond that row. Returns the statements that make
+/// the schema whole again. In a transaction.
+pub(super) fn relax(here: &Connection) -> Result<Vec<LateStatement>> {
+    let mut late = Vec::new();
+    for Relaxation { now, later, owner } in sql::rows(here, include_str!("relax.sql"), &[&ROLE])? {
+        group::as_restore(here, &now, owner.as_deref())?;
+        // A constraint is then dumped with the same text as before.
+        let parts = later
+            .iter()
+            .flat_map(|text| dump_script::adapt(&format!("{text};"), &Subscriber::default()));
+        late.extend(parts.map(|part| LateStatement {
+            text: part.text,
+            owner: owner.clone(),
+        }));
+    }
+    Ok(late)
+}
+
+/// In a transaction.
+pub(super) fn run_late(here: &Connection, late: &[LateStatement]) -> Result<()> {
+    late.iter()
+        .try_for_each(|statement| group::as_restore(here, &statement.text, statement.owner.as_deref()))
+}
+
+/// Computes the statistics that the application's first queries need.
+pub(super) fn analyze(here: &Connection) -> Result<()> {
+    let query = "SELECT oid::regclass AS name, relowner::regrole AS owner FROM pg_class \
+                  WHERE oid >= 16384 AND relkind IN ('r', 'p') AND NOT relispartition AND relpersistence = 'p' \
+                    AND relnamespace <> 'ha'::regnamespace";
+    for row in here.query(query, &[])?.iter() {
+        let statement = format!("ANALYZE {}", row.text("name"));
+        if let Some(error) = sql::failure(group::as_restore(here, &statement, row.get("owner")))? {
+            crate::terminal::output::warn(&format!(
+                "could not analyze {}: {}",
+                row.text("name"),
+                error.message
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! The source: the foreign server, the login to it, and which of its databases are imported.
+
+use pg_ha_model::Conninfo;
+
+use super::record::{Choices, Record};
+use super::sql;
+use crate::cluster::connection::{self, Connection};
+use crate::cluster::{node, session};
+use crate::terminal::error::{Error, Result};
+
+/// libpq's variables that the members' own environment lacks.
+const VARIABLES: [(&str, &str); 5] = [
+    ("sslmode", "PGSSLMODE"),
+    ("sslrootcert", "PGSSLROOTCERT"),
+    ("sslcert", "PGSSLCERT"),
+    ("sslkey", "PGSSLKEY"),
+    ("channel_binding", "PGCHANNELBINDING"),
+];
+
+pub(super) struct Source {
+    /// Complete, with the password, so that any member can use them.
+    parameters: Conninfo,
+}
+
+/// The source's databases.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) imported: Vec<String>,
+    pub(super) left_out: Vec<String>,
+}
+
+impl Source {
+    /// Logs in as `--from` says.
+    pub(super) fn log_in(from: &str, choices: &Choices) -> Result<Source> {
+        let mut parameters = match connection::is_dsn(from) {
+            true => connection::parse(from)?,
+            false => connection::with(&Conninfo::default(), &[("host", from)])?,
+        };
+        if parameters.get("service").is_some()
+            || parameters.get("host").or(parameters.get("hostaddr")).is_none()
+        {
+            return Err(Error::new("--from must name a host, and no service")
+                .detail("Each member that becomes the primary connects to the source."));
+        }
+        if parameters.get("dbname").is_none() {
+            let database = choices.databases.first().map_or("postgres", String::as_str);
+            parameters = connection::with(&parameters, &[("dbname", database)])?;
+        }
+        for (keyword, variable) in VARIABLES {
+            if let (None, Ok(value)) = (parameters.get(keyword), std::env::var(variable)) {
+                parameters = connection::with(&parameters, &[(keyword, &value)])?;
+            }
+        }
+        let found = session::connect_or_ask(&mut parameters).map_err(unreachable)?;
+        parameters.remove("passfile");
+        let mut known = vec![("user", found.user())];
+        known.extend(parameters.get("port").is_none().then(|| ("port", found.port())));
+        known.extend(found.password().map(|password| ("password", password)));
+        let known: Vec<(&str, &str)> = known
+            .iter()
+            .map(|(keyword, value)| (*keyword, value.as_str()))
+            .collect();
+        Ok(Source {
+            parameters: connection::with(&parameters, &known)?,
+        })
+    }
+
+    /// The source of an import that is under way. With `from`, the record gets that login, such as a new password.
+    pub(super) fn of(record: &mut Record, from: Option<&str>) -> Result<Source> {
+        let Some(from) = from else {
+            return Ok(Source {
+                parameters: connection::parse(record.source_dsn.as_deref().unwrap_or_default())?,
+            });
+        };
+        let source = Source::log_in(from, &record.choices)?;
+        if source.address() != record.address {
+            return Err(
+                Error::new(format!("an import from {} is under way", record.address))
+                    .hint("End it with \"pg_ha import --finish\" or \"pg_ha import --cancel\"."),
+            );
+        }
+        record.source_dsn = Some(source.dsn());
+        Ok(source)
+    }
+
+    pub(super) fn dsn(&self) -> String {
+        self.parameters.to_conninfo()
+    }
+
+    pub(super) fn address(&self) -> String {
+        let get = |keyword| self.parameters.get(keyword);
+        node::address(
+            get("host").or(get("hostaddr")).unwrap_or_default(),
+            get("port").unwrap_or_default(),
+        )
+    }
+
+    /// The parameters for a database, of the command's sessions and of the subscription.
+    pub(super) fn parameters(&self, database: &str) -> Result<Conninfo> {
+        let options =
+            sql::options(self.parameters.get("options")) + " -c role=none -c search_path=pg_catalog,pg_temp";
+        let changes = [
+            ("dbname", database),
+            ("application_name", sql::APPLICATION),
+            ("options", &options),
+        ];
+        connection::with(&self.parameters, &changes)
+    }
+
+    pub(super) fn connect(&self, database: &str) -> Result<Connection> {
+        let there = Connection::open(&self.parameters(database)?).map_err(unreachable)?;
+        sql::execute_all(
+            &there,
+            [
+                "SET client_min_messages = error",
+                "SET lock_timeout = '30s'",
+                "SET jit = off",
+            ],
+        )?;
+        Ok(there)
+    }
+
+    /// A session in the database that the login has named.
+    pub(super) fn connect_first(&self) -> Result<Connection> {
+        self.connect(self.first_database())
+    }
+
+    fn first_database(&self) -> &str {
+        self.parameters.get("dbname").unwrap_or_default()
+    }
+
+    /// The `named` databases. Without any: those that the role owns, and that of the login.
+    pub(super) fn select(&self, named: &[String]) -> Result<Selection> {
+        let query = "SELECT datname, datallowconn AND NOT datistemplate AND has_database_privilege(oid, 'CONNECT') AS is_open, \
+                            pg_has_role(datdba, 'USAGE') AS is_owned \
+                       FROM pg_database WHERE datname NOT IN ('template0', 'template1') ORDER BY datname";
+        let mut selection = Selection::default();
+        for row in self.connect_first()?.query(query, &[])?.iter() {
+            let (name, is_open) = (row.text("datname").to_owned(), row.text("is_open") == "t");
+            let is_own = is_open
+                && (row.text("is_owned") == "t" || name == self.first_database() && name != "postgres");
+            if named.contains(&name) {
+                selection.imported.push(name);
+            } else if name == "postgres" && is_open && self.is_unused(&name) {
+                continue;
+            } else if named.is_empty() && is_own {
+                selection.imported.push(name);
+            } else {
+                selection.left_out.push(name);
+            }
+        }
+        if let Some(name) = named.iter().find(|name| !selection.imported.contains(name)) {
+            return Err(Error::new(format!(
+                "database \"{name}\" does not exist on the source"
+            )));
+        }
+        if selection.imported.is_empty() {
+            return Err(Error::new("the source has no database to import")
+                .detail("Its role owns none, neither itself nor as a member of the owner.")
+                .hint("Log in as the owner, or grant the owner's role to this one."));
+        }
+        Ok(selection)
+    }
+
+    fn is_unused(&self, database: &str) -> bool {
+        let query = "SELECT FROM (SELECT tableoid, oid FROM pg_class WHERE relkind IN ('r', 'p', 'm', 'S') AND relpersistence <> 't' \
+                                  UNION ALL SELECT tableoid, oid FROM pg_proc) object \
+                      WHERE oid >= 16384 AND NOT EXISTS (SELECT FROM pg_depend \
+                                                          WHERE (classid, objid, deptype) = (object.tableoid, object.oid, 'e'))";
+        self.connect(database)
+            .and_then(|there| there.exists(query, &[]))
+            .is_ok_and(|is_used| !is_used)
+    }
+}
+
+/// The usual hints are about members.
+fn unreachable(error: Error) -> Error {
+    error.within("could not connect to the source").hint(
+        "The source must admit this host and every member. Give the password in --from or in ~/.pgpass.",
+    )
+}

@@ -1,0 +1,142 @@
+//! Staleness: whether a database's copy can still become equal to the source.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// What the group's history says about lost commits.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct History {
+    /// It grows with each forced promotion.
+    pub(super) generation: i64,
+    /// It grows with each change of primary. One that began as a switchover may have ended as a failover.
+    pub(super) epoch: i64,
+    pub(super) is_async: bool,
+}
+
+impl History {
+    pub(super) const QUERY: &str = "\
+        SELECT coalesce(max(generation), 0) AS generation, \
+               coalesce(max(epoch), 0) AS epoch, \
+               EXISTS (SELECT FROM ha.config WHERE (option, value) = ('sync_policy', 'async')) AS is_async \
+          FROM ha.history";
+
+    fn may_have_lost_commits(self, now: History) -> bool {
+        let has_new_primary = now.epoch > self.epoch;
+        now.generation != self.generation || has_new_primary && (self.is_async || now.is_async)
+    }
+}
+
+/// The source and the group, as they were when the copy was made, or as they are.
+pub(super) struct Snapshot<'a> {
+    pub(super) history: History,
+    pub(super) entries: &'a BTreeSet<u64>,
+    /// The published tables and their signatures.
+    pub(super) tables: &'a BTreeMap<String, String>,
+    pub(super) has_slot: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Staleness {
+    LostCommits,
+    LostSlot,
+    ChangedSchema,
+    ReplacedTables(Vec<String>),
+    /// Only this one needs no new copy.
+    NewObjects,
+}
+
+pub(super) fn judge(then: &Snapshot<'_>, now: &Snapshot<'_>) -> Option<Staleness> {
+    let replaced = then
+        .tables
+        .iter()
+        .filter(|(name, signature)| now.tables.get(*name) != Some(*signature));
+    let replaced: Vec<String> = replaced.map(|(name, _)| name.clone()).collect();
+    if then.history.may_have_lost_commits(now.history) {
+        Some(Staleness::LostCommits)
+    } else if then.has_slot && !now.has_slot {
+        Some(Staleness::LostSlot)
+    } else if !then.entries.is_subset(now.entries) {
+        Some(Staleness::ChangedSchema)
+    } else if !replaced.is_empty() {
+        Some(Staleness::ReplacedTables(replaced))
+    } else {
+        (then.entries != now.entries).then_some(Staleness::NewObjects)
+    }
+}
+
+impl fmt::Display for Staleness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Staleness::LostCommits => f.write_str("a failover of the group may have lost copied rows"),
+            Staleness::LostSlot => f.write_str("the source has lost the replication slot"),
+            Staleness::ChangedSchema => f.write_str("the source's schema has changed"),
+            Staleness::NewObjects => f.write_str("the source's schema has changed: it has new objects"),
+            Staleness::ReplacedTables(names) => write!(
+                f,
+                "these tables were replaced, rewritten or taken out of the publication: {}",
+                names.join(", ")
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_forced_promotion_or_an_asynchronous_failover_loses_commits() {
+        let at = |generation, epoch, is_async| History {
+            generation,
+            epoch,
+            is_async,
+        };
+        for (then, now, is_lost) in [
+            (at(1, 1, false), at(1, 2, false), false),
+            (at(1, 1, true), at(1, 1, true), false),
+            (at(1, 1, true), at(1, 2, false), true),
+            (at(1, 1, false), at(1, 2, true), true),
+            (at(1, 1, false), at(2, 1, false), true),
+        ] {
+            assert_eq!(then.may_have_lost_commits(now), is_lost, "{then:?} {now:?}");
+        }
+    }
+
+    #[test]
+    fn new_objects_count_only_if_all_else_holds() {
+        let tables = |signature: &str| BTreeMap::from([("t".to_owned(), signature.to_owned())]);
+        let verdict = |entries: &[u64], now: BTreeMap<String, String>, has_slot| {
+            let (history, old) = (History::default(), BTreeSet::from([1, 2]));
+            let new: BTreeSet<u64> = entries.iter().copied().collect();
+            judge(
+                &Snapshot {
+                    history,
+                    entries: &old,
+                    tables: &tables("a"),
+                    has_slot: true,
+                },
+                &Snapshot {
+                    history,
+                    entries: &new,
+                    tables: &now,
+                    has_slot,
+                },
+            )
+        };
+        let replaced = || Some(Staleness::ReplacedTables(vec!["t".to_owned()]));
+        assert_eq!(verdict(&[1, 2], tables("a"), true), None);
+        assert_eq!(
+            verdict(&[1, 2, 3], tables("a"), true),
+            Some(Staleness::NewObjects)
+        );
+        assert_eq!(
+            verdict(&[1, 3], tables("a"), true),
+            Some(Staleness::ChangedSchema)
+        );
+        assert_eq!(verdict(&[1, 2, 3], tables("b"), true), replaced());
+        assert_eq!(verdict(&[1, 2], BTreeMap::new(), true), replaced());
+        assert_eq!(verdict(&[1, 2, 3], tables("a"), false), Some(Staleness::LostSlot));
+    }
+}

@@ -1,0 +1,258 @@
+//! The stream: a database's subscription, and the waits for it.
+
+use std::time::{Duration, Instant};
+
+use pg_ha_model::Conninfo;
+use pg_ha_model::sql::quote_literal;
+use serde::Deserialize;
+
+use super::group::ROLE;
+use super::publication::Publication;
+use super::sql;
+use crate::cluster::connection::Connection;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output::{self, Progress};
+use crate::terminal::stall::Stall;
+
+const NAME: &str = "pg_ha_import";
+const OWN: &str = "pg_subscription s WHERE subname = 'pg_ha_import' \
+                   AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+/// How often a worker may fail at the same point. It is started again every five seconds.
+const FAILURES: i64 = 3;
+/// How long the subscription may be without its worker.
+const START_LIMIT: Duration = Duration::from_secs(60);
+
+pub(super) fn exists(here: &Connection) -> Result<bool> {
+    here.exists(&format!("SELECT FROM {OWN}"), &[])
+}
+
+fn creation(here: &Connection, source: &Conninfo, publication: &str, options: &str) -> String {
+    // As the tables' owners, later versions would refuse a table with FORCE ROW LEVEL SECURITY.
+    let newer = if here.major() >= 16 {
+        ", run_as_owner, password_required = false"
+    } else {
+        ""
+    };
+    format!(
+        "CREATE SUBSCRIPTION {NAME} CONNECTION {} PUBLICATION {publication} \
+           WITH (create_slot = false, synchronous_commit = on, {options}{newer})",
+        quote_literal(&source.to_conninfo())
+    )
+}
+
+/// Why the primary could not subscribe to the source, if so.
+pub(super) fn objection(here: &Connection, source: &Conninfo) -> Result<Option<Error>> {
+    here.execute("BEGIN", &[])?;
+    let failure = here
+        .execute(&creation(here, source, NAME, "enabled = false"), &[])
+        .err();
+    here.execute("ROLLBACK", &[]).map(|()| failure)
+}
+
+/// Subscribes to all that is published.
+pub(super) fn subscribe(here: &Connection, publication: &Publication, source: &Conninfo) -> Result<()> {
+    if exists(here)? {
+        return here.execute(&format!("ALTER SUBSCRIPTION {NAME} REFRESH PUBLICATION"), &[]);
+    }
+    publication.create_slot()?;
+    // PostgreSQL 15 gives a subscription only to a superuser. No other transaction sees the role as one.
+    let statements = [
+        creation(
+            here,
+            source,
+            &publication.name,
+            &format!("slot_name = '{}'", publication.slot),
+        ),
+        format!("ALTER ROLE {ROLE} SUPERUSER"),
+        format!("ALTER SUBSCRIPTION {NAME} OWNER TO {ROLE}"),
+        format!("ALTER ROLE {ROLE} NOSUPERUSER"),
+    ];
+    sql::transaction(here, || sql::execute_all(here, statements))
+}
+
+/// Gives the subscription another login, such as a new password.
+pub(super) fn set_login(here: &Connection, source: &Conninfo) -> Result<()> {
+    let dsn = source.to_conninfo();
+    match here.exists(&format!("SELECT FROM {OWN} AND subconninfo <> $1"), &[&dsn])? {
+        true => here.execute(
+            &format!("ALTER SUBSCRIPTION {NAME} CONNECTION {}", quote_literal(&dsn)),
+            &[],
+        ),
+        false => Ok(()),
+    }
+}
+
+/// Drops the subscription, and leaves its slot. In a transaction.
+pub(super) fn unsubscribe(here: &Connection) -> Result<()> {
+    if !exists(here)? {
+        return Ok(());
+    }
+    let changes = ["DISABLE", "SET (slot_name = NONE)"];
+    sql::execute_all(
+        here,
+        changes.map(|change| format!("ALTER SUBSCRIPTION {NAME} {change}")),
+    )?;
+    here.execute(&format!("DROP SUBSCRIPTION {NAME}"), &[])
+}
+
+#[derive(Debug, Default, Clone, Deserialize)]
+pub(super) struct State {
+    pub(super) tables: i64,
+    /// The tables that are copied, and follow the stream.
+    pub(super) ready: i64,
+    /// Of the tables that are being copied.
+    copied_bytes: i64,
+    copy_errors: i64,
+    apply_errors: i64,
+    has_worker: bool,
+    /// The source's position up to which all is durable here.
+    #[serde(skip)]
+    confirmed: i64,
+    /// The bytes of WAL that the source has beyond it.
+    #[serde(skip)]
+    pub(super) lag: i64,
+}
+
+pub(super) fn state(here: &Connection, publication: &Publication) -> Result<State> {
+    let query = format!(
+        "SELECT (SELECT count(*) FROM pg_subscription_rel WHERE srsubid = s.oid) AS tables, \
+                (SELECT count(*) FROM pg_subscription_rel WHERE srsubid = s.oid AND srsubstate = 'r') AS ready, \
+                (SELECT coalesce(sum(bytes_processed), 0) FROM pg_stat_progress_copy JOIN pg_stat_subscription USING (pid) \
+                  WHERE subid = s.oid) AS copied_bytes, \
+                (SELECT sync_errors FROM pg_stat_subscription_stats t, to_jsonb(t) j, \
+                        CAST(coalesce(j ->> 'sync_error_count', j ->> 'sync_table_error_count') AS bigint) sync_errors \
+                  WHERE subid = s.oid) AS copy_errors, \
+                (SELECT apply_error_count FROM pg_stat_subscription_stats WHERE subid = s.oid) AS apply_errors, \
+                EXISTS (SELECT FROM pg_stat_subscription WHERE subid = s.oid AND received_lsn IS NOT NULL) AS has_worker \
+           FROM {OWN}"
+    );
+    let slot = "SELECT confirmed_flush_lsn - '0/0' AS confirmed, pg_current_wal_lsn() - confirmed_flush_lsn AS lag \
+                  FROM pg_replication_slots WHERE slot_name = $1";
+    let (state, slot) = (
+        sql::rows::<State>(here, &query, &[])?.pop(),
+        publication.there.query(slot, &[&publication.slot])?,
+    );
+    let (Some(state), Some(slot)) = (state, slot.iter().next()) else {
+        return Err(Error::new("the subscription or its slot is gone")
+            .hint("\"pg_ha import\" copies the database again."));
+    };
+    let [confirmed, lag] = ["confirmed", "lag"].map(|column| slot.text(column).parse().unwrap_or_default());
+    Ok(State {
+        confirmed,
+        lag,
+        ..state
+    })
+}
+
+/// The errors that a subscription had when it last advanced.
+struct Baseline(State);
+
+impl Baseline {
+    /// Whether it has failed too often since. The stream and the copies of tables advance independently.
+    fn is_failing(&mut self, now: &State) -> bool {
+        let then = &mut self.0;
+        if now.ready != then.ready {
+            (then.ready, then.copy_errors) = (now.ready, now.copy_errors);
+        }
+        if now.confirmed != then.confirmed {
+            (then.confirmed, then.apply_errors) = (now.confirmed, now.apply_errors);
+        }
+        now.copy_errors - then.copy_errors >= FAILURES || now.apply_errors - then.apply_errors >= FAILURES
+    }
+}
+
+/// The source's position after every commit so far.
+pub(super) fn mark(publication: &Publication) -> Result<i64> {
+    // This transaction's commit comes after the position, and makes the source flush up to there.
+    let query = "SELECT pg_current_wal_insert_lsn() - '0/0', pg_current_xact_id()";
+    let position = publication
+        .there
+        .value(query, &[])?
+        .and_then(|text| text.parse().ok());
+    position.ok_or_else(|| Error::new("could not read the source's WAL position"))
+}
+
+/// Waits until all tables are copied, and all changes up to a [`mark`] are durable here. With a `limit`, it gives up when
+/// nothing has advanced for that long.
+pub(super) fn await_mark(
+    here: &Connection,
+    publication: &Publication,
+    mark: i64,
+    limit: Option<Duration>,
+) -> Result<State> {
+    let mut now = state(here, publication)?;
+    let (mut baseline, mut stall) = (Baseline(now.clone()), Stall::default());
+    let mut progress = Progress::new(&output::printable(&here.database()));
+    let (began, mut advanced, mut seen) = (Instant::now(), Instant::now(), Instant::now());
+    while now.ready < now.tables || now.confirmed < mark {
+        std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_secs(1)));
+        let before = std::mem::replace(&mut now, state(here, publication)?);
+        if now.has_worker {
+            seen = Instant::now();
+        }
+        if now.confirmed != before.confirmed {
+            advanced = Instant::now();
+        }
+        let point = match now.ready < now.tables {
+            true => format!(
+                "{} of {} tables, and {} of the next",
+                now.ready,
+                now.tables,
+                output::bytes(now.copied_bytes)
+            ),
+            false => format!("{} of WAL to go", output::bytes((mark - now.confirmed).max(0))),
+        };
+        let is_late =
+            limit.is_some_and(|limit| advanced.elapsed() > limit) || stall.is_too_long(&point, false);
+        if baseline.is_failing(&now) || seen.elapsed() > START_LIMIT || is_late {
+            return Err(Error::new(format!("the subscription does not advance, at {point}"))
+                .detail(last_error(here).unwrap_or_default())
+                .hint("The primary's log has the reason, and the subscription keeps trying. Put that right, and run \"pg_ha import\" again."));
+        }
+        let percent = (now.ready < now.tables).then(|| 100.0 * now.ready as f64 / now.tables as f64);
+        progress.update(percent, &point);
+    }
+    Ok(now)
+}
+
+/// The last error in the primary's log, if that is in one of the usual places. No view has a subscription's.
+fn last_error(here: &Connection) -> Option<String> {
+    let query = "SELECT encode(pg_read_binary_file(file, greatest(size - 65536, 0), 65536), 'hex') \
+                   FROM unnest(ARRAY[pg_current_logfile('stderr'), current_setting('data_directory') || '.log', \
+                                     format('/var/log/postgresql/postgresql-%s.log', replace(current_setting('cluster_name'), '/', '-'))]) file, \
+                        pg_stat_file(file, true) \
+                  WHERE size > 0 LIMIT 1";
+    let log = here.bytes(query, &[]).ok()?;
+    let log = String::from_utf8_lossy(&log);
+    let (before, _) = log
+        .rsplit_once("logical replication worker\" (PID")
+        .or_else(|| log.rsplit_once("worker\" (PID"))?;
+    let (_, error) = before.rsplit_once("ERROR:  ")?;
+    Some(format!(
+        "The primary's log says: {}",
+        output::printable(error.lines().next()?)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_without_progress_count() {
+        let state = |ready, copy_errors, confirmed, apply_errors| State {
+            ready,
+            copy_errors,
+            confirmed,
+            apply_errors,
+            ..State::default()
+        };
+        let mut baseline = Baseline(state(0, 7, 0, 7));
+        assert!(!baseline.is_failing(&state(0, 9, 0, 9)));
+        assert!(!baseline.is_failing(&state(1, 12, 1, 12)));
+        // The stream of the other tables hides no failing copy, nor the other way round.
+        assert!(baseline.is_failing(&state(1, 15, 2, 12)));
+        assert!(baseline.is_failing(&state(2, 15, 2, 15)));
+    }
+}

@@ -1,0 +1,327 @@
+//! The survey: what in the source or in the group is in the way of an import, and what it leaves out. It changes nothing.
+
+use super::group::Group;
+use super::record::{Choices, Record};
+use super::report::Report;
+use super::source::Source;
+use super::tables::{self, Kind, Relation, Route};
+use super::{access, lockout, schema, sql, stream};
+use crate::cluster::connection::Connection;
+use crate::cluster::roles;
+use crate::host::programs::Programs;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+const OLDEST_SOURCE: u32 = 13;
+
+/// What is found, the advice, and a query that lists it.
+type Check = (&'static str, &'static str, &'static str);
+
+const SERVER_OBSTACLES: [Check; 2] = [
+    (
+        "The source's wal_level is not logical",
+        "Set wal_level = logical there, or your provider's parameter for logical replication, and restart it.",
+        "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
+    ),
+    (
+        "The source is a standby",
+        "Name its primary.",
+        "SELECT 'it is in recovery' WHERE pg_is_in_recovery()",
+    ),
+];
+
+const SERVER_NOTES: [Check; 3] = [
+    (
+        "These tablespaces are left out",
+        "Their tables and indexes go into the default one.",
+        "SELECT spcname FROM pg_tablespace WHERE spcname !~ '^pg_' ORDER BY 1",
+    ),
+    (
+        "The source limits the WAL that a slot retains",
+        "If the copy takes longer than that lasts, it begins again.",
+        "SELECT name || ' = ' || current_setting(name) FROM pg_settings WHERE name = 'max_slot_wal_keep_size' AND setting <> '-1'",
+    ),
+    (
+        "The source has timeouts",
+        "The import turns them off for itself. If they end a table's copy all the same, install the latest minor release of PostgreSQL here.",
+        "SELECT item FROM pg_db_role_setting, unnest(setconfig) item \
+          WHERE (setrole = 0 OR pg_get_userbyid(setrole) = session_user) \
+            AND item ~ '^(statement|lock|transaction|idle_in_transaction_session)_timeout=[^0]' GROUP BY 1",
+    ),
+];
+
+const DATABASE_OBSTACLES: [Check; 4] = [
+    (
+        "The import's role does not own the database",
+        "It must be the owner or a member of it, to publish tables and to keep the writers out.",
+        "SELECT 'its owner is ' || pg_get_userbyid(datdba) FROM pg_database \
+          WHERE datname = current_database() AND NOT (pg_has_role(datdba, 'USAGE') AND has_database_privilege(oid, 'CREATE'))",
+    ),
+    (
+        "These roles have CONNECT from another role than the owner",
+        "The cut-over could not give it back after a failure. Revoke it, and grant it as the owner.",
+        "SELECT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') FROM pg_database, aclexplode(datacl) \
+          WHERE datname = current_database() AND privilege_type = 'CONNECT' AND grantor <> datdba",
+    ),
+    (
+        "The source has pg_ha, or a schema of its name",
+        "Rename a schema of your own. A group of pg_ha moves with \"pg_ha standby\" or \"pg_ha upgrade\".",
+        "SELECT nspname FROM pg_namespace WHERE nspname = 'ha'",
+    ),
+    (
+        "The import's role cannot read the large objects of these owners",
+        "Grant it their roles.",
+        "SELECT DISTINCT lomowner::regrole FROM pg_largeobject_metadata \
+          WHERE NOT current_setting('is_superuser')::boolean \
+            AND NOT EXISTS (SELECT FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner))) \
+                             WHERE privilege_type = 'SELECT' AND (grantee = 0 OR pg_has_role(grantee, 'USAGE')))",
+    ),
+];
+
+const DATABASE_NOTES: [Check; 3] = [
+    (
+        "These are left out",
+        "Create those that you need after the cut-over.",
+        "SELECT 'EVENT TRIGGER ' || evtname FROM pg_event_trigger e \
+          WHERE NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (e.tableoid, e.oid, 'e')) \
+         UNION ALL SELECT 'PUBLICATION ' || pubname FROM pg_publication WHERE pubname !~ '^pg_ha_import_' \
+         UNION ALL SELECT 'SUBSCRIPTION ' || subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+                    WHERE datname = current_database() \
+         UNION ALL SELECT 'replication slot ' || slot_name FROM pg_replication_slots \
+                    WHERE database = current_database() AND slot_name !~ '^pg_(ha_import|[0-9]+_sync)_'",
+    ),
+    (
+        "These user mappings arrive without options, since the import's role sees none",
+        "Set their users and passwords again with ALTER USER MAPPING.",
+        "SELECT format('%s on server %s', usename, srvname) FROM pg_user_mappings WHERE umoptions IS NULL",
+    ),
+    (
+        "The cut-over copies the large objects",
+        "",
+        "SELECT count(*) || ' of them' FROM pg_largeobject_metadata HAVING count(*) > 0",
+    ),
+];
+
+/// The properties of a database that cannot be changed. Spellings of one locale, such as `utf8` and `UTF-8`, are equal.
+const PROPERTIES: &str = "SELECT lower(replace(concat_ws(' ', pg_encoding_to_char(encoding), datcollate, datctype, \
+                                                         j ->> 'datlocale', j ->> 'daticulocale'), '-', '')) \
+                            FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
+
+fn run(there: &Connection, obstacles: &[Check], notes: &[Check], report: &mut Report) -> Result<()> {
+    for (what, advice, query) in obstacles {
+        report.obstacle(what, &there.column(query, &[])?, advice);
+    }
+    for (what, advice, query) in notes {
+        report.note(what, &there.column(query, &[])?, advice);
+    }
+    Ok(())
+}
+
+/// All that must hold before an import begins.
+pub(super) fn before_start(
+    group: &Group<'_>,
+    source: &Source,
+    record: &Record,
+    programs: &Programs,
+    report: &mut Report,
+) -> Result<()> {
+    let there = source.connect_first()?;
+    let (major, own) = (there.major(), group.first.major());
+    if !(OLDEST_SOURCE..=own).contains(&major) {
+        return Err(
+            Error::new(format!("cannot import from PostgreSQL {major}")).detail(format!(
+                "This group runs PostgreSQL {own}, and imports from versions {OLDEST_SOURCE} to {own}."
+            )),
+        );
+    }
+    run(&there, &SERVER_OBSTACLES, &SERVER_NOTES, report)?;
+    if major >= 15 {
+        let granted = there.column("SELECT parname FROM pg_parameter_acl", &[])?;
+        report.note("The privileges on these settings are left out", &granted, "");
+    }
+    check_replication(group, source, record, report)?;
+    for name in &record.databases {
+        report.database = Some(name.clone());
+        let there = source.connect(name)?;
+        sql::in_database(name, database(group, &there, &record.choices, report))?;
+        let writers = lockout::unreachable_writers(&there)?;
+        report.note(
+            "These roles can write, and the import cannot end their sessions",
+            &writers,
+            lockout::SIGNAL_ADVICE,
+        );
+        if roles::has_database(&group.first, name)? {
+            sql::in_database(
+                name,
+                check_existing(programs, &there, &group.connect(name)?, report),
+            )?;
+        }
+    }
+    report.database = None;
+    Ok(())
+}
+
+fn check_replication(group: &Group<'_>, source: &Source, record: &Record, report: &mut Report) -> Result<()> {
+    // One for each database, and one for the copy of a table.
+    let needed = (record.databases.len() + 1).to_string();
+    let lacking = |counts: &str| {
+        format!(
+            "SELECT format('%s has room for %s, and %s are needed', name, free, $1::integer) \
+                                            FROM (VALUES {counts}) AS setting (name, used), \
+                                                 CAST(current_setting(name)::integer - used AS integer) AS free WHERE free < $1"
+        )
+    };
+    let there = source.connect(&record.databases[0])?;
+    let query = lacking(
+        "('max_replication_slots', (SELECT count(*) FROM pg_replication_slots)), \
+                         ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))",
+    );
+    let advice = "Raise the setting and restart the source, or import fewer databases with --database.";
+    report.obstacle(
+        "The source has too few free slots or senders",
+        &there.column(&query, &[&needed])?,
+        advice,
+    );
+    let query = lacking("('max_logical_replication_workers', (SELECT count(pid) FROM pg_stat_subscription))");
+    let advice = format!(
+        "Run SELECT ha.parameter_set('max_logical_replication_workers', '{}'); and \"pg_ha restart\".",
+        2 * record.databases.len() + 4
+    );
+    report.obstacle(
+        "The group has too few workers for subscriptions",
+        &group.first.column(&query, &[&needed])?,
+        &advice,
+    );
+    if let Err(error) = there.try_logical_replication() {
+        report.obstacle(
+            "The import's role may not replicate",
+            &[error.message],
+            "Give it the attribute REPLICATION, or your provider's role for that.",
+        );
+    } else if let Some(error) = stream::objection(&group.first, &source.parameters(&there.database())?)? {
+        let advice = "The source must admit every member, and each must have the files that the connection string names.";
+        report.obstacle(
+            "The group's primary cannot reach the source",
+            &[error.message],
+            advice,
+        );
+    }
+    Ok(())
+}
+
+/// What must hold for a database of the source, from the start to the cut-over.
+pub(super) fn database(
+    group: &Group<'_>,
+    there: &Connection,
+    choices: &Choices,
+    report: &mut Report,
+) -> Result<()> {
+    run(there, &DATABASE_OBSTACLES, &DATABASE_NOTES, report)?;
+    let mut reserved = access::reserved_roles(&group.first)?;
+    reserved.retain(|role| !choices.trusted_roles.contains(role));
+    let owners = "SELECT rolname FROM pg_roles r, pg_database d \
+                   WHERE datname = current_database() AND NOT rolsuper AND rolname IN (SELECT json_array_elements_text($1)) \
+                     AND (r.oid = datdba OR EXISTS (SELECT FROM pg_shdepend WHERE (dbid, refobjid, deptype) = (d.oid, r.oid, 'o')))";
+    report.obstacle(
+        "These ordinary roles own objects, and have the names of privileged roles here",
+        &there.column(owners, &[&sql::json(&reserved)])?,
+        "Their functions would gain those privileges. Move the objects with REASSIGN OWNED on the source, or pass --trust-role.",
+    );
+    let excluded = "SELECT nspname FROM pg_namespace WHERE nspname IN (SELECT json_array_elements_text($1))";
+    report.note(
+        "These schemas are left out",
+        &there.column(excluded, &[&sql::json(&choices.excluded_schemas)])?,
+        "",
+    );
+    check_relations(&tables::read(there, choices)?, choices, report);
+    Ok(())
+}
+
+fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
+    let names = |is_wanted: &dyn Fn(&Relation) -> bool| -> Vec<String> {
+        all.iter()
+            .filter(|relation| is_wanted(relation))
+            .map(|relation| relation.name.clone())
+            .collect()
+    };
+    report.obstacle(
+        "The import's role cannot read these",
+        &names(&|relation| !relation.is_readable && relation.kind != Kind::MaterializedView),
+        "Grant it their owners' roles, or leave a provider's schema out with --exclude-schema.",
+    );
+    report.obstacle(
+        "Row security hides rows of these tables from the import's role",
+        &names(&|relation| relation.has_hidden_rows),
+        "Give the role BYPASSRLS. Or make it a member of the owner, and use NO FORCE ROW LEVEL SECURITY until after the cut-over.",
+    );
+    report.note(
+        "These tables get REPLICA IDENTITY FULL on the source until the import ends",
+        &names(&|relation| relation.kind == Kind::Table && relation.route(choices) == Route::StreamWholeRows),
+        "Each needs an exclusive lock for a moment.",
+    );
+    let size = |relation: &Relation| output::bytes(relation.size.unwrap_or_default());
+    let late = tables::of_kind(all, Kind::Table).filter_map(|table| match table.route(choices) {
+        Route::CutOver(reason) => Some(format!("{} ({}; {reason})", table.name, size(table))),
+        _ => None,
+    });
+    let late: Vec<String> = late.collect();
+    let advice = match late.iter().any(|line| line.ends_with("no key)")) {
+        true => {
+            "To shorten the pause, give a large one a primary key, or begin the import with --replica-identity-full."
+        }
+        false => "",
+    };
+    report.note(
+        "The cut-over copies these tables while nobody can write",
+        &late,
+        advice,
+    );
+    let views = tables::of_kind(all, Kind::MaterializedView).filter(|view| view.is_populated);
+    let views: Vec<String> = views
+        .map(|view| format!("{} ({})", view.name, size(view)))
+        .collect();
+    report.note(
+        "The cut-over refreshes these materialized views, so they may get newer rows than the source's",
+        &views,
+        "",
+    );
+}
+
+/// A database that the group has already must be like a new one.
+fn check_existing(
+    programs: &Programs,
+    there: &Connection,
+    here: &Connection,
+    report: &mut Report,
+) -> Result<()> {
+    let mut objects = schema::read_here(programs, here)?.objects();
+    objects.truncate(10);
+    objects.extend(here.value("SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1", &[])?);
+    report.obstacle(
+        "The database is not empty here",
+        &objects,
+        "Drop these objects, or import other databases with --database.",
+    );
+    let [wanted, present] = there
+        .value_beside(here, PROPERTIES)?
+        .map(Option::unwrap_or_default);
+    let differing = (wanted != present).then(|| format!("{present} instead of {wanted}"));
+    let advice = "Drop the database here. If it is the group's first, run \"pg_ha init\" again without --dbname, or with the source's locale.";
+    report.obstacle(
+        "The database has another encoding or locale here",
+        differing.as_slice(),
+        advice,
+    );
+    if roles::is_node(here)? {
+        let state = here.column(
+            "SELECT state FROM ha.cluster_state() state WHERE state <> 'dormant'",
+            &[],
+        )?;
+        report.obstacle(
+            "Multi-master is not dormant in the database here",
+            &state,
+            "Run SELECT ha.cluster_dissolve(); in it.",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! The source's relations that have contents, and the way by which each table's rows arrive.
+
+use std::collections::BTreeSet;
+
+use serde::Deserialize;
+
+use super::record::Choices;
+use super::sql;
+use crate::cluster::connection::Connection;
+use crate::terminal::error::Result;
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub(super) enum Kind {
+    #[default]
+    #[serde(rename = "r")]
+    Table,
+    #[serde(rename = "S")]
+    Sequence,
+    #[serde(rename = "m")]
+    MaterializedView,
+}
+
+/// A row of `tables.sql`. Names are quoted as in a dump.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct Relation {
+    pub(super) name: String,
+    pub(super) oid: u32,
+    pub(super) kind: Kind,
+    /// `relreplident`.
+    identity: char,
+    pub(super) is_populated: bool,
+    is_unlogged: bool,
+    pub(super) size: Option<i64>,
+    is_owned: bool,
+    pub(super) is_readable: bool,
+    pub(super) is_lockable: bool,
+    pub(super) has_hidden_rows: bool,
+    /// For an extension's table, the WHERE clause of the rows that are the user's. It may be empty.
+    pub(super) condition: Option<String>,
+    has_key: bool,
+    pub(super) columns: String,
+    /// Without the generated ones.
+    pub(super) stored_columns: String,
+    types: Vec<String>,
+    has_generated_identity: bool,
+    pub(super) signature: String,
+    /// Whether it has no key, and a column whose type has no equality.
+    #[serde(skip)]
+    is_incomparable: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    Stream,
+    /// The stream, once the table has REPLICA IDENTITY FULL.
+    StreamWholeRows,
+    /// A copy while nobody can write, for this reason.
+    CutOver(&'static str),
+}
+
+impl Relation {
+    /// A table is published only if no statement on the source can fail for that, and each change finds its row here.
+    pub(super) fn route(&self, choices: &Choices) -> Route {
+        let reason = match self.identity {
+            _ if self.condition.is_some() => "of an extension",
+            _ if self.is_unlogged => "unlogged",
+            _ if !self.is_owned => "of another owner",
+            _ if self.stored_columns.is_empty() => "no stored column",
+            _ if self.has_key && self.has_generated_identity => "a generated key",
+            _ if self.has_key => return Route::Stream,
+            _ if self.has_generated_identity => "no key, and a generated column",
+            _ if self.is_incomparable => "no key, and a type without equality",
+            'f' => return Route::Stream,
+            'd' if choices.replica_identity_full => return Route::StreamWholeRows,
+            'd' => "no key",
+            _ => "no replica identity",
+        };
+        Route::CutOver(reason)
+    }
+
+    /// The rows that are copied, as the end of a query.
+    pub(super) fn rows(&self) -> String {
+        format!(
+            "FROM ONLY {} {}",
+            self.name,
+            self.condition.as_deref().unwrap_or_default()
+        )
+    }
+}
+
+/// Outside a transaction.
+pub(super) fn read(there: &Connection, choices: &Choices) -> Result<Vec<Relation>> {
+    let excluded = sql::json(&choices.excluded_schemas);
+    let mut all: Vec<Relation> = sql::rows(there, include_str!("tables.sql"), &[&excluded])?;
+    let mut keyless: Vec<&mut Relation> = all
+        .iter_mut()
+        .filter(|it| it.kind == Kind::Table && !it.has_key)
+        .collect();
+    let types: BTreeSet<String> = keyless.iter().flat_map(|table| table.types.clone()).collect();
+    for name in types {
+        // Only the parser runs.
+        let prepare = format!("PREPARE comparison ({name}) AS SELECT DISTINCT $1");
+        if sql::failure(sql::execute_all(there, [&*prepare, "DEALLOCATE comparison"]))?.is_some() {
+            for table in keyless.iter_mut().filter(|table| table.types.contains(&name)) {
+                table.is_incomparable = true;
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Those of the source's relations that exist here too. `--skip-failed` may have left some out.
+pub(super) fn read_common(there: &Connection, here: &Connection, choices: &Choices) -> Result<Vec<Relation>> {
+    let mut all = read(there, choices)?;
+    let names = sql::json(&all.iter().map(|relation| &relation.name).collect::<Vec<_>>());
+    let missing = here.column(
+        "SELECT name FROM json_array_elements_text($1) name WHERE to_regclass(name) IS NULL",
+        &[&names],
+    )?;
+    all.retain(|relation| !missing.contains(&relation.name));
+    Ok(all)
+}
+
+pub(super) fn of_kind(all: &[Relation], kind: Kind) -> impl Iterator<Item = &Relation> {
+    all.iter().filter(move |relation| relation.kind == kind)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_table_is_published_without_an_identity_that_both_servers_can_use() {
+        for flags in 0..128_u32 {
+            let is = |bit: u32| (flags >> bit) & 1 == 1;
+            for identity in ['d', 'f', 'n', 'i'] {
+                let table = Relation {
+                    identity,
+                    has_key: is(0) && "di".contains(identity),
+                    is_owned: is(1),
+                    is_unlogged: is(2),
+                    has_generated_identity: is(3),
+                    is_incomparable: is(4),
+                    condition: is(5).then(String::new),
+                    stored_columns: "a".to_owned(),
+                    ..Relation::default()
+                };
+                let is_plain = is(1) && !is(2) && !is(3) && !is(5);
+                let choices = Choices {
+                    replica_identity_full: is(6),
+                    ..Choices::default()
+                };
+                let route = table.route(&choices);
+                let (streams, is_altered) = (route == Route::Stream, route == Route::StreamWholeRows);
+                assert_eq!(
+                    streams,
+                    is_plain && (table.has_key || identity == 'f' && !is(4)),
+                    "{table:?}"
+                );
+                assert_eq!(
+                    is_altered,
+                    is_plain && is(6) && !is(4) && !table.has_key && identity == 'd',
+                    "{table:?}"
+                );
+            }
+        }
+    }
+}

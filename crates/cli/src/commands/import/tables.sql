@@ -1,0 +1,32 @@
+-- The tables, sequences and materialized views whose contents pg_dump would copy. $1 lists the excluded schemas.
+SELECT format('"%s"."%s"', replace(n.nspname, '"', '""'), replace(c.relname, '"', '""')) AS name,
+       c.oid::bigint, c.relkind AS kind, c.relreplident AS identity, c.relispopulated AS is_populated,
+       c.relpersistence = 'u' AS is_unlogged, pg_table_size(c.oid) AS size,
+       pg_has_role(c.relowner, 'USAGE') AS is_owned,
+       has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AS is_readable,
+       has_table_privilege(c.oid, 'UPDATE, DELETE, TRUNCATE') AS is_lockable,
+       row_security_active(c.oid) AS has_hidden_rows,
+       configuration.condition, key.indkey IS NOT NULL AS has_key,
+       a.columns, a.stored_columns, a.types, a.has_generated_identity,
+       -- A rewrite by ALTER COLUMN TYPE is not replicated, and need not show in a dump. It does write the column's row.
+       concat_ws(' ', c.oid, a.versions) AS signature
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+  LEFT JOIN (SELECT relation, coalesce(condition, '') AS condition
+               FROM pg_extension, unnest(extconfig, extcondition) AS listed (relation, condition)) configuration
+         ON configuration.relation = c.oid
+  LEFT JOIN pg_index key ON key.indrelid = c.oid AND key.indimmediate AND key.indisvalid
+        AND CASE c.relreplident WHEN 'd' THEN key.indisprimary WHEN 'i' THEN key.indisreplident END,
+       LATERAL (SELECT coalesce(string_agg(quoted, ', ' ORDER BY attnum), '') AS columns,
+                       coalesce(string_agg(quoted, ', ' ORDER BY attnum) FILTER (WHERE attgenerated = ''), '') AS stored_columns,
+                       coalesce(array_agg(DISTINCT atttypid::regtype::text), '{}') AS types,
+                       coalesce(bool_or(attgenerated <> '' AND coalesce(attnum = ANY (key.indkey), true)), false)
+                           AS has_generated_identity,
+                       md5(string_agg(concat(attnum, ':', pg_attribute.xmin), ' ' ORDER BY attnum)) AS versions
+                  FROM pg_attribute, format('"%s"', replace(attname, '"', '""')) AS quoted
+                 WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a
+ WHERE c.relkind IN ('r', 'S', 'm') AND c.relpersistence <> 't'
+   AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
+   AND n.nspname NOT IN (SELECT json_array_elements_text($1))
+   AND (configuration.relation IS NOT NULL
+        OR NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')))
+ ORDER BY n.nspname, c.relname

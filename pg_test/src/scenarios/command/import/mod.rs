@@ -1,0 +1,78 @@
+//! `pg_ha import`. Every scenario ends with the [oracle].
+
+mod guide;
+mod inputs;
+mod interruptions;
+mod oracle;
+mod real_schemas;
+mod servers;
+
+use crate::runner::scenario::{Need, Scenario};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "import_killed",
+        "an import that was killed at some step neither goes on nor cancels, or leaves the source closed",
+        interruptions::killed,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_regression_database",
+        "an object of PostgreSQL's regression suite arrives changed, and the command does not say so",
+        |stage| real_schemas::regression(stage, false),
+    )
+    .needs(&[Need::Suites, Need::Compiler])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_regression_database_from_13",
+        "an object of the regression suite arrives changed from PostgreSQL 13, and the command does not say so",
+        |stage| real_schemas::regression(stage, true),
+    )
+    .needs(&[Need::Suites, Need::Compiler, Need::OldServer])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_applications",
+        "the database of a real application arrives changed, or not at all",
+        real_schemas::applications,
+    )
+    .needs(&[Need::Python, Need::OldServer])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_failover",
+        "a failover of the group loses imported rows, or leaves the application locked out",
+        interruptions::failover,
+    )
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_guide",
+        "moving from a managed service by the guide loses rows or rights, or a database admits no remote client",
+        guide::run,
+    )
+    .needs(&[Need::Hosts, Need::OldServer])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_changes",
+        "an import loses hidden rows, a new partition, a replaced table, privileges or a late writer's rows",
+        |stage| inputs::changes(stage, false),
+    )
+    .full_only(),
+    Scenario::new(
+        "import_changes_from_13",
+        "an import from PostgreSQL 13 loses hidden rows, a new partition, privileges or a late writer's rows",
+        |stage| inputs::changes(stage, true),
+    )
+    .needs(&[Need::OldServer])
+    .full_only(),
+    Scenario::new(
+        "import_obstacles",
+        "an import begins or cuts over in spite of an obstacle, or its refusal changes something",
+        inputs::obstacles,
+    )
+    .full_only(),
+];
