@@ -24,6 +24,7 @@ mod group_cost;
 mod groups;
 mod idle;
 mod idle_cluster;
+mod import;
 mod instructions;
 mod kind;
 mod large;
@@ -79,7 +80,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 30] = [
+const STANDALONE: [(&str, Part); 31] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -104,6 +105,7 @@ const STANDALONE: [(&str, Part); 30] = [
     ("soak", |site, _| soak::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("cluster", |site, _| cluster::run(site)),
+    ("import", |site, _| import::run(site)),
     ("consistency", |site, _| consistency::run(site)),
     ("synchronous", |site, _| consistency::synchronous::run(site)),
     ("size", |site, _| size::run(site)),

@@ -1,0 +1,231 @@
+//! `pg_ha import` beside `pg_dump` with `pg_restore -j`, and beside pgcopydb: the time of the copy, and the pause.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use devkit::apt;
+use testkit::command::run as run_program;
+use testkit::instance::Instance;
+use testkit::writer::{self, Writer};
+
+use super::report::{Page, Section, median, strings};
+use super::site::Site;
+use super::{DATABASE, default_setup};
+
+const JOBS: &str = "2";
+/// pgbench's scales.
+const SCALES: [usize; 2] = [10, 100];
+/// From a server's port to its router's.
+const ROUTER_OFFSET: u16 = 1000;
+const STEP_LIMIT: Duration = Duration::from_secs(180);
+
+/// Moves the source's database into an empty group. Returns the seconds of the copy and of the pause.
+type Method = fn(&Site<'_>, &Instance, &Instance) -> Result<[f64; 2]>;
+
+const METHODS: [(&str, Method); 4] = [
+    ("pg_dump, pg_restore", dump_and_restore),
+    ("pgcopydb", pgcopydb),
+    ("pg_ha import", |site, source, group| {
+        import(site, source, group, &[])
+    }),
+    ("pg_ha import --no-compare", |site, source, group| {
+        import(site, source, group, &["--no-compare"])
+    }),
+];
+
+pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    apt::install(&["pgcopydb".to_owned()])?;
+    let mut rows = Vec::new();
+    for scale in SCALES.map(|scale| site.size(scale)) {
+        let source = source(site, scale)?;
+        let size = source.sql(
+            DATABASE,
+            "SELECT pg_size_pretty(pg_database_size(current_database()))",
+        )?;
+        let mut samples = METHODS.map(|_| Vec::new());
+        for round in 0..site.rounds {
+            for (number, (_, method)) in METHODS.iter().enumerate() {
+                let group = default_setup::member(site, &format!("group{scale}r{round}m{number}"))?;
+                samples[number].push(method(site, &source, &group)?);
+                let (data, count) = (group.paths.data.clone(), "SELECT count(*) FROM pgbench_accounts");
+                ensure!(
+                    group.sql(DATABASE, count)? == source.sql(DATABASE, count)?,
+                    "rows are missing"
+                );
+                drop(group);
+                std::fs::remove_dir_all(data).ok();
+                // An import leaves the source closed.
+                source.sql("postgres", &format!("ALTER DATABASE {DATABASE} RESET ALL"))?;
+                source.sql(
+                    "postgres",
+                    &format!("GRANT CONNECT ON DATABASE {DATABASE} TO PUBLIC"),
+                )?;
+            }
+        }
+        for ((name, _), samples) in METHODS.iter().zip(&samples) {
+            let figure = |place: usize| {
+                format!(
+                    "{:.2}",
+                    median(samples.iter().map(|sample: &[f64; 2]| sample[place]))
+                )
+            };
+            rows.push(vec![
+                size.trim().to_owned(),
+                (*name).to_owned(),
+                figure(0),
+                figure(1),
+            ]);
+        }
+    }
+    Ok(Section {
+        page: Page::Cluster,
+        name: "import".to_owned(),
+        title: "Moving a database in".to_owned(),
+        preface: format!(
+            "`cargo bench-peers --parts import`: pgbench's tables, from an idle server into a group of one. The peers run \
+             {JOBS} jobs and follow no changes, so their whole copy is the pause. With `pg_ha import`, a client \
+             writes 200 rows a second during the cut-over. Its pause lasts from its last commit on the source to its first \
+             through the group's router."
+        ),
+        header: strings(["size", "method", "copy s", "pause s"]),
+        rows,
+        names: 0,
+    })
+}
+
+/// A server whose database belongs to an ordinary role, as that of `pg_ha init` does.
+fn source(site: &Site<'_>, scale: usize) -> Result<Instance> {
+    let source = default_setup::plain(site, &format!("source{scale}"), "logical")?;
+    for statement in [
+        format!("CREATE ROLE {DATABASE} LOGIN; CREATE ROLE admin LOGIN REPLICATION IN ROLE {DATABASE}"),
+        format!("DROP DATABASE {DATABASE}"),
+        format!("CREATE DATABASE {DATABASE} OWNER {DATABASE} TEMPLATE template0 ENCODING UTF8 LOCALE 'C'"),
+    ] {
+        source.sql("postgres", &statement)?;
+    }
+    let owner = format!("{} user={DATABASE}", source.dsn(DATABASE));
+    run_program(
+        source
+            .client("pgbench")
+            .args(["-iq", "-s", &scale.to_string(), &owner]),
+    )?;
+    let keys = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY";
+    source.sql(
+        DATABASE,
+        &format!("SET ROLE {DATABASE}; {keys}; {}", writer::TABLE),
+    )?;
+    Ok(source)
+}
+
+fn seconds(commands: &mut [&mut Command]) -> Result<f64> {
+    let began = Instant::now();
+    for command in commands {
+        run_program(command)?;
+    }
+    Ok(began.elapsed().as_secs_f64())
+}
+
+/// The superuser's login through a member's Unix socket, which asks for no password.
+fn local(site: &Site<'_>, group: &Instance) -> String {
+    format!(
+        "postgresql://:{}/{DATABASE}?host={}",
+        group.port,
+        site.directory.display()
+    )
+}
+
+fn dump_and_restore(site: &Site<'_>, source: &Instance, group: &Instance) -> Result<[f64; 2]> {
+    let directory = site.directory.join("import.dump");
+    let (mut dump, mut restore) = (source.client("pg_dump"), group.client("pg_restore"));
+    dump.args(["-Fd", "-Z0", "-j", JOBS, "-d", &source.dsn(DATABASE), "-f"])
+        .arg(&directory);
+    restore
+        .args(["-j", JOBS, "-d", &local(site, group)])
+        .arg(&directory);
+    let copy = seconds(&mut [&mut dump, &mut restore])?;
+    std::fs::remove_dir_all(directory)?;
+    Ok([copy; 2])
+}
+
+fn pgcopydb(site: &Site<'_>, source: &Instance, group: &Instance) -> Result<[f64; 2]> {
+    let directory = site.directory.join("pgcopydb");
+    let from = format!("postgresql://postgres@127.0.0.1:{}/{DATABASE}", source.port);
+    let mut clone = site.user.command("pgcopydb");
+    clone
+        .env("HOME", site.directory)
+        .env("PATH", format!("{}:/usr/bin:/bin", site.prefix.bin.display()));
+    clone.args([
+        "clone",
+        "--table-jobs",
+        JOBS,
+        "--index-jobs",
+        JOBS,
+        "--source",
+        &from,
+    ]);
+    clone
+        .args(["--target", &local(site, group), "--dir"])
+        .arg(&directory);
+    let copy = seconds(&mut [&mut clone])?;
+    std::fs::remove_dir_all(directory)?;
+    Ok([copy; 2])
+}
+
+fn import(site: &Site<'_>, source: &Instance, group: &Instance, options: &[&str]) -> Result<[f64; 2]> {
+    let command = || {
+        let mut command = site.user.command(site.prefix.bin.join("pg_ha"));
+        command
+            .env("HOME", site.directory)
+            .args(["import", "-d", DATABASE, "-p", &group.port.to_string(), "-h"])
+            .arg(site.directory);
+        command
+    };
+    let login = |port: u16, role: &str| format!("host=127.0.0.1 port={port} dbname={DATABASE} user={role}");
+    let psql = || {
+        let (user, psql, home) = (
+            site.user.clone(),
+            site.prefix.bin.join("psql"),
+            site.directory.to_owned(),
+        );
+        move || {
+            let mut command = user.command(&psql);
+            command.env("HOME", &home);
+            command
+        }
+    };
+    source.sql(DATABASE, "TRUNCATE acknowledged")?;
+    let copy = seconds(&mut [command().args(["--from", &login(source.port, "admin")])])?;
+
+    // The application turns to the group's router when the source ends its session.
+    let before = Writer::start_patient(psql(), login(source.port, DATABASE));
+    wait("the source takes writes", || before.acknowledged() > 0)?;
+    let mut finish = command();
+    let finish = std::thread::spawn({
+        finish.arg("--finish").args(options);
+        move || run_program(&mut finish)
+    });
+    wait("the source is closed", || {
+        before.take_errors() > 0 || finish.is_finished()
+    })?;
+    let after = Writer::start(psql(), login(group.port + ROUTER_OFFSET, DATABASE), 1 << 32);
+    let opened = wait("the group takes writes", || after.acknowledged() > 0);
+    let pause = before.longest_gap().max(before.silent_for());
+    finish.join().ok().context("the cut-over has panicked")??;
+    opened?;
+    let rows = before.stop();
+    ensure!(
+        group.sql(DATABASE, &writer::count(&rows))? == rows.len().to_string(),
+        "acknowledged rows are missing"
+    );
+    Ok([copy, pause.as_secs_f64()])
+}
+
+fn wait(what: &str, is_done: impl Fn() -> bool) -> Result<()> {
+    let began = Instant::now();
+    while !is_done() {
+        ensure!(began.elapsed() < STEP_LIMIT, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
