@@ -1,6 +1,7 @@
 //! The `ProcessUtility` hook, and the ordered list of the features that it calls.
 
 mod database;
+mod import_role;
 mod log_old_value;
 mod own_triggers;
 mod restored_rows;
@@ -33,6 +34,7 @@ const FEATURES: &[Feature] = &[
     commit::before_utility,
     fence::before_utility,
     gate::before_utility,
+    import_role::before_utility,
     admission::before_utility,
     notify::before_utility,
     session::before_utility,

@@ -18,6 +18,12 @@ pub(crate) fn current_user() -> (String, bool) {
     }
 }
 
+/// Whether the current user has this name. In a transaction.
+pub(crate) fn is_current_user(name: &str) -> bool {
+    // SAFETY: a variable of this process.
+    role_name(unsafe { pg_sys::GetUserId() }) == name
+}
+
 /// A role's OID, and whether it is a superuser. In a transaction.
 pub(crate) fn find_role(name: &str) -> Option<(Oid, bool)> {
     let name = encoding::c_string(name).ok()?;

@@ -339,20 +339,29 @@ impl Connection {
         Ok([own?, others?].map(|rows| rows.values.into_iter().flatten().next().flatten()))
     }
 
+    /// Shows each row of a `COPY TO STDOUT` to `take`.
+    pub(crate) fn read_copy(&self, out: &str, mut take: impl FnMut(&[u8])) -> Result<()> {
+        self.execute(out, &[])?;
+        let mut row = ptr::null_mut();
+        // SAFETY: the connection is valid. Each row has the returned length, and is ours to free.
+        unsafe {
+            while let length @ 1.. = pq::PQgetCopyData(self.raw, &raw mut row, 0) {
+                take(std::slice::from_raw_parts(
+                    row.cast(),
+                    length.cast_unsigned() as usize,
+                ));
+                pq::PQfreemem(row.cast());
+            }
+        }
+        self.await_result().map(drop)
+    }
+
     /// Passes the output of a `COPY TO STDOUT` to a `COPY FROM STDIN` of `other`.
     pub(crate) fn copy_to(&self, out: &str, other: &Connection, into: &str) -> Result<()> {
         other.execute(into, &[])?;
-        let read = self.execute(out, &[]).and_then(|()| {
-            let mut row = ptr::null_mut();
-            // SAFETY: both connections are valid. Each row has the returned length, and is ours to free. If `other`
-            // fails to take one, its result says so.
-            unsafe {
-                while let length @ 1.. = pq::PQgetCopyData(self.raw, &raw mut row, 0) {
-                    pq::PQputCopyData(other.raw, row, length);
-                    pq::PQfreemem(row.cast());
-                }
-            }
-            self.await_result()
+        let read = self.read_copy(out, |row| {
+            // SAFETY: the connection is valid, and the row has that length. If it is not taken, the result says so.
+            unsafe { pq::PQputCopyData(other.raw, row.as_ptr().cast(), row.len() as c_int) };
         });
         let failure = if read.is_ok() {
             ptr::null()
@@ -362,7 +371,7 @@ impl Connection {
         // SAFETY: the connection is valid, and the argument is null or a C string.
         unsafe { pq::PQputCopyEnd(other.raw, failure) };
         let written = other.await_result();
-        read.and(written).map(drop)
+        read.and(written.map(drop))
     }
 
     /// The first column of all rows, without NULLs.

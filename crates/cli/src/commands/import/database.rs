@@ -142,6 +142,8 @@ impl<'a> Database<'a> {
             )?;
             match sql::failure(self.restore(&now.schema, &mut copy))? {
                 None => return Ok(Some(copy)),
+                // A refusal, or a deadlock with the subscription.
+                Some(error) if matches!(error.sqlstate(), "" | "40P01") => return Err(error),
                 Some(error) => reason = error.message,
             }
         }
@@ -157,9 +159,26 @@ impl<'a> Database<'a> {
             let failures = schema.restore(self.there(), &self.here, &known, self.choices.skip_failed)?;
             if let Some(differences) = &mut copy.differences {
                 differences.extend(failures);
+                // The subscription may be running, and must never see the new objects as they are.
+                self.relax(copy)?;
             }
             copy.save(&self.here)
         })
+    }
+
+    /// Makes the schema ready for the rows, unless an owner's code would gain by that. In a transaction.
+    fn relax(&self, copy: &mut CopyState) -> Result<()> {
+        copy.late.extend(schema::relax(&self.here)?);
+        let mut report = self.report();
+        schema::check_reach(self.there(), &self.here, &self.choices, &mut report)?;
+        report.require_none("import")
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            database: Some(self.name.clone()),
+            ..Report::default()
+        }
     }
 
     fn subscribe(&self, mut copy: CopyState) -> Result<()> {
@@ -170,11 +189,8 @@ impl<'a> Database<'a> {
                     .differences(self.programs, self.there(), here)?,
             );
             self.report_differences(&copy);
+            sql::transaction(here, || self.relax(&mut copy).and_then(|()| copy.save(here)))?;
         }
-        sql::transaction(here, || {
-            copy.late.extend(schema::relax(here)?);
-            copy.save(here)
-        })?;
         self.step("publish the tables");
         self.publication
             .publish(&self.relations()?, &self.choices, stream::exists(here)?)?;
@@ -190,11 +206,7 @@ impl<'a> Database<'a> {
     }
 
     pub(super) fn report_differences(&self, copy: &CopyState) {
-        let report = Report {
-            database: Some(self.name.clone()),
-            ..Report::default()
-        };
-        report.note(
+        self.report().note(
             rehearsal::SCHEMA_DIFFERENCES,
             copy.differences.as_deref().unwrap_or_default(),
             "",

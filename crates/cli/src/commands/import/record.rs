@@ -11,7 +11,7 @@ use super::staleness::History;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::Result;
 
-// What the first run was allowed and asked to do. It holds for all later ones.
+// What the first run was allowed and asked to do. It holds for all later ones, which can only trust more roles.
 #[derive(Debug, Default, Clone, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
 pub(super) struct Choices {
     /// Import only this database; can be repeated [default: all that the source's role owns]
@@ -26,7 +26,7 @@ pub(super) struct Choices {
     /// Give the source's tables without a key REPLICA IDENTITY FULL meanwhile, so that the cut-over need not copy them
     #[arg(long)]
     pub(super) replica_identity_full: bool,
-    /// Let the objects of this ordinary role belong to the superuser that has its name here; can be repeated
+    /// Run this role's code although it could reach other roles' data, or would be a superuser's here; can be repeated
     #[arg(long = "trust-role", value_name = "ROLE")]
     pub(super) trusted_roles: Vec<String>,
 }

@@ -103,7 +103,7 @@ fn copy_own_roles(group: &Connection, scratch: &Connection) -> Result<()> {
         let name = row.text("rolname").to_owned();
         let attributes = match row.text("rolsuper") {
             "t" => "SUPERUSER",
-            _ if reserved.contains(&name) => "IN ROLE ha_replication",
+            _ if name != ROLE && reserved.contains(&name) => "IN ROLE ha_replication",
             _ => "",
         };
         if !roles::exists(scratch, &name)? {
@@ -146,7 +146,8 @@ fn try_schema(
     if record.choices.skip_failed {
         report.note("These statements fail here, and are left out", &failures, "");
     } else {
-        let advice = "Install the missing extensions on every member's host, or change the objects on the source. --skip-failed leaves them out.";
+        let advice = "Install the missing extensions on every member's host, or change the objects on the source: a function that does \
+                      not find something may need ALTER FUNCTION ... SET search_path. --skip-failed leaves them out.";
         report.obstacle("These statements fail here", &failures, advice);
     }
     if lists_differences && (failures.is_empty() || record.choices.skip_failed) {
@@ -157,7 +158,11 @@ fn try_schema(
         );
     }
     // The late statements run after the decision, when nothing may fail any more.
-    let late = sql::transaction(here, || schema::run_late(here, &schema::relax(here)?));
+    let late = sql::transaction(here, || {
+        let late = schema::relax(here)?;
+        schema::check_reach(there, here, &record.choices, report)?;
+        schema::run_late(here, &late)
+    });
     let failure = sql::failure(late)?.map(|error| error.message);
     let advice = "Validate the checks that are NOT VALID on the source, or drop them.";
     report.obstacle(

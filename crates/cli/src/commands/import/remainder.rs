@@ -1,6 +1,10 @@
 //! The remainder: what the stream does not bring, and is copied while nobody can write. Each step replaces what an earlier
 //! attempt has left. The comparison comes last.
 
+use std::hash::{DefaultHasher, Hasher};
+
+use pg_ha_model::sql::quote_literal;
+
 use super::group;
 use super::sql;
 use super::tables::{self, Kind, Relation};
@@ -12,37 +16,29 @@ use crate::terminal::output::{self, Progress};
 const BATCH: usize = 200;
 
 /// The large objects in pieces of 1 MB. An empty object has one. 262144 is INV_READ, and 2 is SEEK_END.
-const PIECES: &str = "SELECT oid, start, lo_get(oid, start, 1048576) AS data \
-                        FROM pg_largeobject_metadata, lo_open(oid, 262144) AS descriptor, \
-                             generate_series(0, greatest((ARRAY[lo_lseek64(descriptor, 0, 2), lo_close(descriptor)])[1] - 1, 0), 1048576) AS start";
+///
+/// It has no join: every object gets the same descriptor, and the planner would cache the first size for that.
+const PIECES: &str = "\
+    SELECT oid, start, lo_get(oid, start, 1048576) AS data \
+      FROM (SELECT oid, generate_series(0, greatest(size - 1, 0), 1048576) AS start \
+              FROM (SELECT oid, (ARRAY[lo_lseek64(descriptor, 0, 2), lo_close(descriptor)])[1] AS size \
+                      FROM (SELECT oid, lo_open(oid, 262144) AS descriptor FROM pg_largeobject_metadata OFFSET 0) opened \
+                    OFFSET 0) sized) starts";
 
-/// Runs `work` so that the owners' functions, which the planner may call, cannot write on the source.
-fn reading<T>(there: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    there.execute("BEGIN READ ONLY", &[])?;
-    let outcome = work();
-    let ended = there.execute("ROLLBACK", &[]);
-    outcome.and_then(|value| ended.map(|()| value))
+/// The options of a COPY. Without a conversion, the bytes of an `SQL_ASCII` database arrive as they are.
+fn unconverted(there: &Connection) -> Result<String> {
+    let encoding = there.value("SELECT getdatabaseencoding()", &[])?;
+    Ok(format!("(ENCODING '{}')", encoding.unwrap_or_default()))
 }
 
 /// `writer` is a session of the import's role here.
 pub(super) fn copy_tables(there: &Connection, writer: &Connection, tables: &[&Relation]) -> Result<()> {
-    // Without a conversion, the bytes of an SQL_ASCII database arrive as they are.
-    let encoding = there
-        .value("SELECT getdatabaseencoding()", &[])?
-        .unwrap_or_default();
+    let options = unconverted(there)?;
     let copy = |table: &&Relation| {
-        let columns = match table.stored_columns.as_str() {
-            "" => String::new(),
-            columns => format!("({columns})"),
-        };
-        let out = format!(
-            "COPY (SELECT {} {}) TO STDOUT (ENCODING '{encoding}')",
-            table.stored_columns,
-            table.rows()
-        );
-        let into = format!("COPY {} {columns} FROM STDIN (ENCODING '{encoding}')", table.name);
-        writer.execute(&format!("DELETE {}", table.rows()), &[])?;
-        reading(there, || there.copy_to(&out, writer, &into))
+        let into = format!("COPY {} FROM STDIN {options}", table.copy_target());
+        writer
+            .execute(&format!("DELETE {}", table.rows()), &[])
+            .and_then(|()| there.copy_to(&table.copy_out(&options), writer, &into))
             .map_err(|error| error.within(&format!("table {}", table.name)))
     };
     sql::transaction(writer, || tables.iter().try_for_each(copy))
@@ -57,7 +53,7 @@ pub(super) fn copy_sequences(there: &Connection, here: &Connection, relations: &
             let read = |sequence: &&Relation| {
                 format!(
                     "SELECT {} AS name, last_value, is_called FROM {}",
-                    pg_ha_model::sql::quote_literal(&sequence.name),
+                    quote_literal(&sequence.name),
                     sequence.name
                 )
             };
@@ -107,12 +103,15 @@ pub(super) fn copy_large_objects(there: &Connection, here: &Connection) -> Resul
 
 /// Refreshes the materialized views that are populated on the source. `here` has the database's own settings.
 pub(super) fn refresh_views(here: &Connection, relations: &[Relation]) -> Result<()> {
+    // A restore has a time zone of its own.
+    let zone = quote_literal(&here.value("SHOW TimeZone", &[])?.unwrap_or_default());
     let run = |view: &Relation, statement: String| {
+        let block = quote_literal(&format!("BEGIN SET LOCAL TimeZone = {zone}; {statement}; END"));
         let owner = here.value(
             "SELECT relowner::regrole FROM pg_class WHERE oid = $1::regclass",
             &[&view.name],
         )?;
-        group::as_restore(here, &statement, owner.as_deref())
+        group::as_restore(here, &format!("DO {block}"), owner.as_deref())
     };
     let mut waiting: Vec<&Relation> = Vec::new();
     for view in tables::of_kind(relations, Kind::MaterializedView) {
@@ -160,9 +159,11 @@ pub(super) fn compare(
     let (mut progress, mut differing) = (Progress::new("comparing"), Vec::new());
     for (done, table) in all.iter().enumerate() {
         progress.update(Some(100.0 * done as f64 / all.len() as f64), &table.name);
-        let digests = reading(there, || {
-            there.value_beside(writer, &digest(&table.columns, &table.rows()))
-        });
+        // On the source, an owner's function would run as the import's role.
+        let digests = match table.has_planned_code {
+            true => unplanned_digests([there, writer], table),
+            false => there.value_beside(writer, &digest(&table.columns, &table.rows())),
+        };
         let digests = digests.map_err(|error| error.within(&format!("table {}", table.name)))?;
         differing.extend(difference(&table.name, &digests));
     }
@@ -183,6 +184,20 @@ pub(super) fn compare(
                 .join("\n"),
         )
         .hint("\"pg_ha import --cancel\" removes the copy, so that you can import again."))
+}
+
+/// The number of a table's rows and the sum of their hashes on each server, computed here.
+fn unplanned_digests(servers: [&Connection; 2], table: &Relation) -> Result<[Option<String>; 2]> {
+    let [there, here] = servers.map(|server| {
+        let (mut count, mut sum) = (0_u64, 0_u64);
+        server.read_copy(&table.copy_out(&unconverted(server)?), |row| {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(row);
+            (count, sum) = (count + 1, sum.wrapping_add(hasher.finish()));
+        })?;
+        Ok::<_, Error>(Some(format!("{count} {sum}")))
+    });
+    Ok([there?, here?])
 }
 
 fn difference(table: &str, digests: &[Option<String>; 2]) -> Option<String> {

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use super::entries::{self, Dump};
 use super::group::{self, ROLE};
 use super::record::{Choices, LateStatement};
+use super::report::Report;
 use super::sql;
 use crate::cluster::connection::Connection;
 use crate::cluster::dump;
@@ -170,6 +171,24 @@ pub(super) fn relax(here: &Connection) -> Result<Vec<LateStatement>> {
         }));
     }
     Ok(late)
+}
+
+/// Reports the roles whose code would gain a right by running as [`ROLE`]. In the transaction of [`relax`].
+pub(super) fn check_reach(
+    there: &Connection,
+    here: &Connection,
+    choices: &Choices,
+    report: &mut Report,
+) -> Result<()> {
+    let mut trusted = there.column("SELECT rolname FROM pg_roles WHERE rolsuper", &[])?;
+    trusted.extend(choices.trusted_roles.iter().cloned());
+    report.obstacle(
+        "The code of these roles could use what belongs to others in this database",
+        &here.column(include_str!("reach.sql"), &[&ROLE, &sql::json(&trusted)])?,
+        "One role writes all rows during the copy, and runs their checks and index functions. Pass --trust-role for each \
+         role whose functions you trust, or drop those objects on the source until after the cut-over.",
+    );
+    Ok(())
 }
 
 /// In a transaction.

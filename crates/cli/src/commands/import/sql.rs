@@ -10,9 +10,10 @@ use crate::terminal::error::{Cause, Context, Error, Result};
 pub(super) const APPLICATION: &str = "pg_ha import";
 
 /// With these, both servers write a value as the same text and read it back, and no long step is cut short. A row that a
-/// policy would hide is an error.
-pub(super) const SETTINGS: [(&str, &str); 13] = [
+/// policy would hide is an error, and the planner evaluates no check.
+pub(super) const SETTINGS: [(&str, &str); 14] = [
     ("row_security", "off"),
+    ("constraint_exclusion", "off"),
     ("TimeZone", "UTC"),
     ("extra_float_digits", "3"),
     ("bytea_output", "hex"),

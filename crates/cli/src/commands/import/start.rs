@@ -26,8 +26,12 @@ pub(super) fn no_import() -> Error {
 
 /// Fails unless the import is still copying, and these options are those that it began with.
 pub(super) fn require_copying(record: &Record, options: &ImportOptions) -> Result<()> {
+    let fixed = |choices: &Choices| Choices {
+        trusted_roles: Vec::new(),
+        ..choices.clone()
+    };
     match record.stage {
-        Stage::Copying if options.choices == Choices::default() || options.choices == record.choices => {
+        Stage::Copying if [Choices::default(), fixed(&record.choices)].contains(&fixed(&options.choices)) => {
             Ok(())
         }
         Stage::Copying => Err(Error::new("the import has begun with other options")
@@ -111,6 +115,9 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         Some(mut record) if record.stage != Stage::Finished => {
             require_copying(&record, options)?;
             group.require_plain()?;
+            let trusted = &mut record.choices.trusted_roles;
+            trusted.retain(|role| !options.choices.trusted_roles.contains(role));
+            trusted.extend(options.choices.trusted_roles.iter().cloned());
             let source = Source::of(&mut record, options.from.as_deref())?;
             Passwords::collect(
                 &source.connect_first()?,

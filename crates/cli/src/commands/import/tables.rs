@@ -35,6 +35,8 @@ pub(super) struct Relation {
     pub(super) is_readable: bool,
     pub(super) is_lockable: bool,
     pub(super) has_hidden_rows: bool,
+    /// Whether the planner may call a user's function for its indexes or statistics.
+    pub(super) has_planned_code: bool,
     /// For an extension's table, the WHERE clause of the rows that are the user's. It may be empty.
     pub(super) condition: Option<String>,
     has_key: bool,
@@ -76,6 +78,26 @@ impl Relation {
             _ => "no replica identity",
         };
         Route::CutOver(reason)
+    }
+
+    /// The table with its stored columns, as COPY names them. Such a COPY is not planned.
+    pub(super) fn copy_target(&self) -> String {
+        match self.stored_columns.as_str() {
+            "" => self.name.clone(),
+            columns => format!("{} ({columns})", self.name),
+        }
+    }
+
+    /// The COPY that reads its rows.
+    pub(super) fn copy_out(&self, options: &str) -> String {
+        match self.condition.as_deref().unwrap_or_default() {
+            "" => format!("COPY {} TO STDOUT {options}", self.copy_target()),
+            _ => format!(
+                "COPY (SELECT {} {}) TO STDOUT {options}",
+                self.stored_columns,
+                self.rows()
+            ),
+        }
     }
 
     /// The rows that are copied, as the end of a query.

@@ -12,18 +12,19 @@ use super::servers::{DATABASES, Ending, SHOP, Servers, await_writes, expect, fol
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
-/// Runs a command again and again. Each run is killed in the first step in which none was killed yet, and `after_kill` gets
-/// that step. Returns the output of the run that has succeeded.
+/// Runs a command again and again. Each run is killed in the first step in which none was killed yet, unless the step
+/// begins with one of `skipped`, and `after_kill` gets that step. Returns the output of the run that has succeeded.
 fn kill_in_each_step(
     stage: &Stage,
     command: impl Fn() -> Result<Command>,
+    skipped: &[&str],
     mut after_kill: impl FnMut(&str) -> Result<()>,
 ) -> Result<String> {
     let mut seen: Vec<String> = Vec::new();
     loop {
         let known = seen.len();
         let Ending { has_succeeded, text } = follow(&mut command()?, |step| {
-            if seen.iter().any(|other| other == step) {
+            if seen.iter().any(|other| other == step) || skipped.iter().any(|start| step.starts_with(start)) {
                 return Ok(false);
             }
             seen.push(step.to_owned());
@@ -62,15 +63,16 @@ pub(super) fn killed(stage: &Stage) -> Result<()> {
         servers.ensure_no_slots()
     };
 
-    kill_in_each_step(stage, start, |_| {
+    // Each of these runs rehearses, so the second database stands for both.
+    kill_in_each_step(stage, start, &["- shop: ", "- check"], |_| {
         expect(&mut servers.command(&["--cancel"])?, true, &[])?;
         ensure_as_found()
     })?;
-    kill_in_each_step(stage, || servers.command(&["--cancel"]), |_| Ok(()))?;
+    kill_in_each_step(stage, || servers.command(&["--cancel"]), &[], |_| Ok(()))?;
     ensure_as_found()?;
 
     let report = expect(start()?.arg("--dry-run"), true, &[])?;
-    kill_in_each_step(stage, start, |_| Ok(()))?;
+    kill_in_each_step(stage, start, &[], |_| Ok(()))?;
     ensure!(
         writer.take_errors() == 0,
         "the application has got an error before the cut-over"
@@ -84,6 +86,7 @@ pub(super) fn killed(stage: &Stage) -> Result<()> {
     kill_in_each_step(
         stage,
         || servers.command(&["--finish"]),
+        &[],
         |step| {
             if stage_of_import()? != "copying" {
                 ensure!(

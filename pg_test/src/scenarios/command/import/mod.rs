@@ -4,6 +4,7 @@ mod guide;
 mod inputs;
 mod interruptions;
 mod oracle;
+mod owners;
 mod real_schemas;
 mod servers;
 
@@ -68,6 +69,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         |stage| inputs::changes(stage, true),
     )
     .needs(&[Need::OldServer])
+    .full_only(),
+    Scenario::new(
+        "import_owners",
+        "an owner's function reaches another owner's table, or another database, during an import",
+        owners::run,
+    )
     .full_only(),
     Scenario::new(
         "import_obstacles",

@@ -100,6 +100,12 @@ impl Dumps {
         let named = named_differences(report);
         let is_named = |(entry, line): &&(String, String)| match entry.split_once(": ") {
             _ if OWN_NAMES.iter().any(|name| line.contains(name)) => true,
+            _ if named.iter().any(|item| {
+                item.starts_with("PUBLICATION ") && line.starts_with(&format!("ALTER {item} "))
+            }) =>
+            {
+                true
+            }
             Some(("", _)) => {
                 let role = line.trim_end_matches(';').split(' ').nth(2).unwrap_or_default();
                 named.iter().any(|item| {

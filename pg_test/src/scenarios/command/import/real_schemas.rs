@@ -45,8 +45,9 @@ fn import(servers: &Servers<'_>, databases: &[&str], options: &[&str]) -> Result
         .find(|line| line.contains("pause"))
         .unwrap_or_default();
     servers.stage.measured(format!(
-        "{}: {} objects differ. {pause}",
+        "{}: {} tables, {} objects differ. {pause}",
         servers.source,
+        schemas.tables(),
         named.count()
     ));
     servers.ensure_imported(&schemas, databases, &report)?;
@@ -73,11 +74,12 @@ pub(super) fn regression(stage: &Stage, is_old: bool) -> Result<()> {
            FROM pg_roles WHERE rolname ~ '^regress' \\gexec"
     );
     servers.load("regression", &ordinary)?;
-    import(
-        &servers,
-        &["regression"],
-        if is_old { &["--skip-failed"] } else { &[] },
-    )
+    // The suite's roles have functions in checks and indexes, beside the writer's table.
+    let roles = "SELECT rolname FROM pg_roles WHERE rolname ~ '^regress'";
+    let roles = user.sql(&servers.provider("regression")?, roles)?;
+    let trusted = roles.lines().flat_map(|role| ["--trust-role", role]);
+    let options: Vec<_> = trusted.chain(is_old.then_some("--skip-failed")).collect();
+    import(&servers, &["regression"], &options)
 }
 
 pub(super) fn applications(stage: &Stage) -> Result<()> {

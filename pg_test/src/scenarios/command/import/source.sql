@@ -47,15 +47,18 @@ CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO p
 CREATE TRIGGER audit AFTER INSERT ON states FOR EACH ROW EXECUTE FUNCTION audit();
 ALTER TABLE states ENABLE ALWAYS TRIGGER audit;
 
--- The owner's code fails if it ever runs as a superuser. It also relies on the search path.
+-- The owner's code fails if it ever runs as a superuser, or as the source's administrator.
 CREATE FUNCTION is_raised() RETURNS boolean LANGUAGE sql
-    AS 'SELECT bool_or(rolsuper) FROM pg_roles WHERE rolname IN (current_user, session_user)';
+    AS 'SELECT bool_or(rolsuper OR rolname = ''admin'') FROM pg_roles WHERE rolname IN (current_user, session_user)';
 CREATE FUNCTION probe(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
-    AS $$ BEGIN IF is_raised() THEN RAISE 'the owner''s code runs as a superuser'; END IF; RETURN n; END $$;
-REVOKE ALL ON FUNCTION probe, is_raised FROM PUBLIC;
-CREATE TABLE probed (id int PRIMARY KEY CHECK (probe(id) = id));
-CREATE UNLOGGED TABLE sessions (id int PRIMARY KEY CHECK (probe(id) = id));
-CREATE INDEX ON probed ((id + probe(1)));
+    AS $$ BEGIN IF public.is_raised() THEN RAISE 'the owner''s code runs with raised rights'; END IF; RETURN n; END $$;
+-- These rely on the search path.
+CREATE FUNCTION same(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN probe(n); END';
+CREATE FUNCTION one() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN probe(1); END';
+REVOKE ALL ON FUNCTION probe, is_raised, same FROM PUBLIC;
+CREATE TABLE probed (id int PRIMARY KEY CHECK (same(id) = id));
+CREATE UNLOGGED TABLE sessions (id int PRIMARY KEY CHECK (same(id) = id));
+CREATE INDEX ON probed ((same(id) + probe(1)));
 CREATE INDEX ON sessions ((id + probe(1)));
 INSERT INTO probed VALUES (1);
 INSERT INTO sessions VALUES (1);
@@ -65,7 +68,7 @@ CREATE TABLE totals AS SELECT count(*) AS orders FROM orders;
 CREATE TABLE documents AS SELECT '{"a":  1}'::json AS body;
 
 -- The first by name reads the second.
-CREATE MATERIALIZED VIEW summary AS SELECT count(*), probe(1), min(at)::text AS first FROM orders;
+CREATE MATERIALIZED VIEW summary AS SELECT count(*), one(), min(at)::text AS first FROM orders;
 CREATE MATERIALIZED VIEW digest AS TABLE summary;
 CREATE MATERIALIZED VIEW unfilled AS TABLE summary WITH NO DATA;
 
@@ -82,6 +85,7 @@ CREATE TABLE pages (id serial PRIMARY KEY, author name, picture oid);
 ALTER TABLE pages ENABLE ROW LEVEL SECURITY;
 CREATE POLICY own ON pages TO readers USING (author = current_user);
 INSERT INTO pages (author, picture)
-VALUES ('a', lo_from_bytea(70001, convert_to(repeat('picture', 400000), 'UTF8'))), ('b', lo_create(70002));
+VALUES ('a', lo_create(70000)), ('b', lo_from_bytea(70001, convert_to(repeat('picture', 400000), 'UTF8')));
+SELECT lo_from_bytea(70002, 'small');
 GRANT SELECT ON LARGE OBJECT 70001 TO readers;
 COMMENT ON LARGE OBJECT 70001 IS 'a picture';

@@ -1,0 +1,31 @@
+//! The role of `pg_ha import`, as which the owners' checks and index functions run while their rows arrive.
+
+use pgrx::PgSqlErrorCode;
+use pgrx::pg_sys::NodeTag;
+
+use crate::pg::error::Report;
+use crate::pg::session;
+use crate::pg::utility::{AfterStep, Statement};
+
+/// The command creates it under this name.
+const ROLE: &str = "ha_import";
+
+/// Refuses the utility statements of a function that runs as that role. Any role may change its own password and alter its
+/// subscriptions, which would take an owner's code into the other databases.
+pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
+    let is_harmless = statement.is_top_level()
+        || matches!(
+            statement.node_tag(),
+            NodeTag::T_VariableSetStmt | NodeTag::T_VariableShowStmt
+        );
+    if !is_harmless && session::is_current_user(ROLE) {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("cannot run {} in a function during an import", statement.tag()),
+        )
+        .detail(format!("The function runs as role \"{ROLE}\"."))
+        .hint("Change the function on the source, and run \"pg_ha import\" again.")
+        .raise();
+    }
+    None
+}
