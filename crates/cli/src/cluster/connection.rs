@@ -89,7 +89,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
-        let mut connection = match Connection::log_in(parameters, &session_settings::at_login(true)) {
+        let connection = match Connection::log_in(parameters, &session_settings::at_login(true)) {
             // PgBouncer takes no options.
             Err(error) if error.message.contains("unsupported startup parameter") => {
                 Connection::log_in(parameters, "")
@@ -99,19 +99,31 @@ impl Connection {
                 Connection::log_in(parameters, &session_settings::at_login(false))
             }
             other => other,
-        }?;
-        connection.overrides = connection.within(ANSWER_TIMEOUT, || {
-            if connection.major() >= 17 {
-                connection.execute("SET transaction_timeout = 0", &[])?;
+        };
+        connection?.with_own_settings()
+    }
+
+    /// Connects to a server whose warnings are of no interest, those of the login included.
+    pub(crate) fn open_quietly(parameters: &Conninfo) -> Result<Connection> {
+        let options = session_settings::at_login(true) + " -c client_min_messages=error";
+        let connection = Connection::log_in(parameters, &options)?.with_own_settings()?;
+        connection.execute("SET client_min_messages = error", &[])?;
+        Ok(connection)
+    }
+
+    fn with_own_settings(mut self) -> Result<Connection> {
+        self.overrides = self.within(ANSWER_TIMEOUT, || {
+            if self.major() >= 17 {
+                self.execute("SET transaction_timeout = 0", &[])?;
             }
             for statement in session_settings::FIXED {
-                connection.execute(statement, &[])?;
+                self.execute(statement, &[])?;
             }
-            let changed = connection.query(session_settings::OVERRIDE_ATTACHED, &[])?;
+            let changed = self.query(session_settings::OVERRIDE_ATTACHED, &[])?;
             let option = |row: Row<'_>| pg_ha_model::session::option(row.text("name"), row.text("value"));
             Ok(changed.iter().map(option).collect())
         })?;
-        Ok(connection)
+        Ok(self)
     }
 
     /// Fails unless the server accepts a physical replication connection, as a standby makes it.

@@ -30,9 +30,9 @@ const SETTINGS: [(&str, &str); 9] = [
     ("shared_buffers", "32MB"),
 ];
 
-/// These outrank the settings of roles and databases. The first silences the warnings of a login about those.
-const SESSION_OPTIONS: &str = "-c client_min_messages=error -c default_transaction_read_only=off -c role=none \
-                               -c default_tablespace= -c temp_tablespaces=";
+/// These outrank the settings of roles and databases.
+const SESSION_OPTIONS: &str =
+    "-c default_transaction_read_only=off -c role=none -c default_tablespace= -c temp_tablespaces=";
 
 /// Waits for the end of its input. The second attempt is for a program that was still writing.
 const CLEANER: &str = r#"read -r line; for attempt in 1 2; do "$1" stop -m immediate -D "$2/data"; rm -rf -- "$2" && break; sleep 1; done"#;
@@ -140,7 +140,7 @@ impl Scratch {
             ("channel_binding", "disable"),
             ("target_session_attrs", "any"),
         ];
-        Connection::open(&connection::with(&Conninfo::default(), &parameters)?)
+        Connection::open_quietly(&connection::with(&Conninfo::default(), &parameters)?)
     }
 }
 

@@ -167,8 +167,11 @@ impl Rehearsal {
         *kept = Some(owner);
         let error = failure(outcome)?.filter(|error| counts(error, !lines.is_empty()));
         Ok(error.map(|error| {
-            let advice =
-                search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
+            // The extension, through which a superuser's statement goes, explains a schema that it has left out.
+            let explained = error.detail.as_ref().zip(error.hint.as_ref());
+            let advice = search_path_advice(&error, self.major)
+                .filter(|_| trial.text("is_maintenance") == "t")
+                .or_else(|| explained.map(|(detail, hint)| format!("{detail} {hint}")));
             let advice = advice
                 .as_deref()
                 .unwrap_or("Change it so that it works on both versions, or drop it.");
