@@ -17,7 +17,7 @@ use self::check::ChangeCheck;
 use super::rejoin::journal::{read_json, write_json};
 use super::{entries, rejoin, restart};
 use crate::guc;
-use crate::node::state_dir;
+use crate::node::{output_plugin, state_dir};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
 use crate::shmem::mailbox::request::{self, MemberInfo};
@@ -152,6 +152,8 @@ fn local_names(text: &str) -> BTreeSet<String> {
 fn differences() -> (Changes, Changes) {
     let mut changes: Changes = written().into_iter().map(|name| (name, None)).collect();
     changes.extend(all().into_iter().map(|(name, value)| (name, Some(value))));
+    // It would keep all other changes from this member, which gets it after its minor upgrade.
+    changes.retain(|name, _| !output_plugin::is_unknown_list(name));
     if changes.is_empty() {
         return Default::default();
     }

@@ -12,6 +12,11 @@ use crate::pg::{config, server};
 
 const NAME: &CStr = c"output_plugin_libraries";
 
+/// Whether `name` is that setting, and this minor release lacks it. It then admits every plugin.
+pub(crate) fn is_unknown_list(name: &str) -> bool {
+    name.as_bytes() == NAME.to_bytes() && server::setting(name).is_none()
+}
+
 /// A finding if a reload, a restart or a minor upgrade would bring a list without pg_ha. `replicates`: this node exchanges
 /// changes with others.
 pub(crate) fn upcoming_list(replicates: bool) -> Option<Check> {

@@ -8,6 +8,7 @@ use pg_ha_model::{auto_conf, raw_text};
 
 use crate::error::Result;
 use crate::files::{self, Temporary};
+use crate::process;
 
 /// The subdirectory of the data directory with the copies. Those of TLS files are named after their settings.
 pub(crate) const SAVED: &str = pg_ha_backup_policy::config::SAVED_CONFIGURATION;
@@ -19,6 +20,8 @@ pub(crate) const MAIN: [(&str, &str); 3] = [
 ];
 /// Debian's file with the environment of a server.
 pub(crate) const ENVIRONMENT: &str = "environment";
+/// Begins a line that a restore has turned off.
+pub(crate) const DISABLED: &str = "# pg_ha restore: ";
 /// PostgreSQL's own limit for nested includes.
 pub(crate) const MAX_DEPTH: usize = 10;
 
@@ -181,6 +184,35 @@ pub(crate) fn save(data: &Path, settings: &[(String, String)]) -> Result<Tempora
 pub(crate) fn install(data: &Path) -> Result<()> {
     for (_, name) in MAIN {
         files::if_exists(fs::rename(data.join(SAVED).join(name), data.join(name)))?;
+    }
+    Ok(())
+}
+
+/// Comments out the list of output plugins if this minor release lacks that setting. It would not even read the others.
+pub(crate) fn disable_unknown(data: &Path) -> Result<()> {
+    const NAME: &str = "output_plugin_libraries";
+    let known = process::run(process::postgres("postgres").arg("--describe-config"))?;
+    if known.lines().any(|line| line.split('\t').next() == Some(NAME)) {
+        return Ok(());
+    }
+    let roots = ["postgresql.conf", "postgresql.auto.conf"].map(|name| data.join(name));
+    let flat = roots
+        .iter()
+        .filter_map(|path| Flat::read(path, "postgresql.conf"));
+    // A file elsewhere may be another server's.
+    for path in flat
+        .flat_map(|flat| flat.sources)
+        .filter(|path| is_inside(data, path))
+    {
+        let text = raw_text::decode(&fs::read(&path)?);
+        let mark = |line: &str| if setting(line).0 == NAME { DISABLED } else { "" };
+        let changed: String = text
+            .split_inclusive('\n')
+            .flat_map(|line| [mark(line), line])
+            .collect();
+        if changed != text {
+            files::write_durably(&path, &raw_text::encode(&changed))?;
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use pg_ha_model::auto_conf;
 use pg_ha_model::session::{self, SESSION};
 
+use crate::config_files;
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
 use crate::process::{self, Guard};
@@ -140,6 +141,7 @@ impl Server {
     ) -> Result<Server> {
         // An earlier start has set it aside.
         files::if_exists(fs::rename(data.join(SAVED_AUTO_CONF), data.join(AUTO_CONF)))?;
+        config_files::disable_unknown(data)?;
         let libraries = libraries(data);
         let library_path = configured(data, "dynamic_library_path").unwrap_or_else(|| "$libdir".to_owned());
         let has_citus = has_citus(&libraries);

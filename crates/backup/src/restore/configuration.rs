@@ -7,7 +7,7 @@ use fs_err as fs;
 use nix::unistd::{AccessFlags, access};
 use pg_ha_model::raw_text;
 
-use crate::config_files::{self, MAX_DEPTH, SAVED};
+use crate::config_files::{self, DISABLED, MAX_DEPTH, SAVED};
 use crate::error::Result;
 use crate::files;
 use crate::progress::Progress;
@@ -128,7 +128,7 @@ fn clean(path: &Path, depth: usize, replaced: &[&str], progress: &Progress) -> R
                 .chain(replaced)
                 .any(|prefix| name.starts_with(prefix)),
         };
-        cleaned.extend([if keep { "" } else { "# pg_ha restore: " }, line, "\n"]);
+        cleaned.extend([if keep { "" } else { DISABLED }, line, "\n"]);
     }
     files::write_durably(path, &raw_text::encode(&cleaned))
 }

@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "command_earlier_minor",
-        "a server whose minor release has no list of output plugins cannot be added, because of pg_ha's own line",
+        "a server whose minor release has no list of output plugins cannot be added or restored, because of pg_ha's own line",
         earlier_minor,
     )
     .weight(2)
@@ -121,14 +121,15 @@ fn earlier_minor(stage: &Stage) -> Result<()> {
         .bin
         .clone();
     remove_setting(&earlier.join("postgres"))?;
-    init(&user, &[])?;
-    let first = application(&user, "n1")?;
+    let backups = user.home.join("backups").to_string_lossy().into_owned();
+    init(&user, &["--backup-to", &backups])?;
+    let (first, admin) = (application(&user, "n1")?, user.superuser("n1", "shop")?);
     user.sql(&first, "CREATE TABLE orders (id int PRIMARY KEY)")?;
-    // A base backup brings this line along.
+    // This is also a line of postgresql.auto.conf, which a base backup brings along.
     if stage.install.has_setting(NAME) {
         user.sql(
-            &user.superuser("n1", "shop")?,
-            &format!("ALTER SYSTEM SET {NAME} = pgoutput, pg_ha"),
+            &admin,
+            &format!("SELECT ha.parameter_set('{NAME}', 'pgoutput, pg_ha')"),
         )?;
     }
     let report = user.run("n1", &["upgrade", "--bindir", &earlier.to_string_lossy()])?;
@@ -139,5 +140,41 @@ fn earlier_minor(stage: &Stage) -> Result<()> {
     let has_setting = format!("SELECT count(*) FROM pg_settings WHERE name = '{NAME}'");
     ensure!(user.sql(&user.superuser("m1", "shop")?, &has_setting)? == "0");
     user.sql(&application(&user, "m1")?, "INSERT INTO orders VALUES (1)")?;
-    user.wait_for_value(&user.superuser("n2", "shop")?, "TABLE orders", "1")
+    let standby = user.superuser("n2", "shop")?;
+    user.wait_for_value(&standby, "TABLE orders", "1")?;
+    user.sql(&admin, "SELECT ha.parameter_set('work_mem', '7MB')")?;
+    user.wait_for_value(&standby, "SHOW work_mem", "7MB")?;
+    let findings = "SELECT check_name FROM ha.doctor() WHERE NOT ok AND check_name ~ 'parameters'";
+    user.wait_for_value(&standby, findings, "")?;
+
+    user.run("n1", &["backup"])?;
+    let mut restore = user.program("pg_ha");
+    restore.args(["restore", "-D", "copy", "--from", &backups, "--port"]);
+    trimmed_output(
+        restore
+            .arg(user.port("copy")?.to_string())
+            .arg("--bindir")
+            .arg(&earlier),
+    )?;
+    let mut query = user.program("psql");
+    query.args([
+        "-XAt",
+        "shop",
+        "-p",
+        &user.port("copy")?.to_string(),
+        "-c",
+        &has_setting,
+    ]);
+    let found = trimmed_output(query.args(["-c", "TABLE orders", "-h"]).arg(&user.home))?;
+    ensure!(found == "0\n1", "the restored server answers {found:?}");
+
+    // After its minor upgrade, the standby takes the group's list.
+    if stage.install.has_setting(NAME) {
+        trimmed_output(user.program("pg_ha").args(["stop", "-D", "n2"]))?;
+        fs::remove_file(earlier.join("postgres"))?;
+        fs::copy(stage.install.bin.join("postgres"), earlier.join("postgres"))?;
+        trimmed_output(user.program("pg_ha").args(["start", "-D", "n2"]))?;
+        user.wait_for_value(&standby, &format!("SHOW {NAME}"), "pgoutput, pg_ha")?;
+    }
+    Ok(())
 }
