@@ -192,7 +192,7 @@ pub(crate) fn edit_file(
 /// Admits the cluster's networks to another database, on all members with data. A file without marked lines stays as it is.
 pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
     let mut connections = Vec::new();
-    for node in session.nodes.iter().filter(|node| !node.is_witness) {
+    for node in (session.nodes.iter()).filter(|node| !node.is_witness && node.name != session.name) {
         match session.login.connect(node) {
             Ok(connection) => connections.push(connection),
             Err(error) => output::warn(&format!(
@@ -201,10 +201,10 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
             )),
         }
     }
-    for connection in connections {
-        let text = read(&connection, "hba_file")?;
+    for connection in connections.iter().chain([&session.connection]) {
+        let text = read(connection, "hba_file")?;
         let style = cluster_style(session, &text);
-        add_lines(&connection, &hba::missing_lines(&text, database, &[], &style))?;
+        add_lines(connection, &hba::missing_lines(&text, database, &[], &style))?;
     }
     Ok(())
 }

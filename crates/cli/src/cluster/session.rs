@@ -243,10 +243,18 @@ impl Session {
     }
 
     pub(crate) fn move_to(&self, node: &Node) -> Result<Session> {
-        let mut session = Session::on(
-            self.login.connect(node)?,
-            self.login.parameters.with_address_of(&node.dsn),
-        )?;
+        let connection = match self.login.connect(node) {
+            // A restored host has no password file, and its Unix socket needs none.
+            Err(error) if error.cause == Cause::PasswordNeeded && node.name == self.name => {
+                return self
+                    .reopen()
+                    .ok()
+                    .filter(|same| same.name == node.name)
+                    .ok_or(error);
+            }
+            result => result?,
+        };
+        let mut session = Session::on(connection, self.login.parameters.with_address_of(&node.dsn))?;
         session.login.password = session.login.password.or(self.login.password.clone());
         Ok(session)
     }
