@@ -21,6 +21,8 @@ use crate::process;
 
 /// Between two rows.
 const PAUSE: Duration = Duration::from_millis(5);
+/// The same, for a writer that only accompanies a long procedure.
+const SLOW_PAUSE: Duration = Duration::from_millis(50);
 /// A connection that has not answered for so long is given up.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Between two attempts to connect, when the last one has ended, and when it hangs.
@@ -41,6 +43,7 @@ struct Shared {
     patient: bool,
     /// Statements that failed, and connections that were lost.
     errors: AtomicUsize,
+    is_slow: AtomicBool,
     stop: AtomicBool,
     next: AtomicI64,
     /// The connection that writes; 0: none does.
@@ -125,6 +128,13 @@ impl Writer {
             shared,
             thread: Some(thread),
         }
+    }
+
+    /// Writes a tenth of the rows from now on, which leaves the processors to the servers.
+    #[must_use]
+    pub fn slowed(self) -> Self {
+        self.shared.is_slow.store(true, Ordering::SeqCst);
+        self
     }
 
     pub fn acknowledged(&self) -> usize {
@@ -280,7 +290,8 @@ fn write_rows(shared: &Shared, child: &mut Child, number: usize, connecting: &mu
         seen.last = Some(now);
         seen.acknowledged.push(id);
         drop(seen);
-        next = (next + PAUSE).max(now);
+        let is_slow = shared.is_slow.load(Ordering::SeqCst);
+        next = (next + if is_slow { SLOW_PAUSE } else { PAUSE }).max(now);
         sleep(next.saturating_duration_since(Instant::now()));
     }
     Ok(())

@@ -53,7 +53,7 @@ impl Application {
             let host = Arc::clone(&application.host);
             application.clients.push(Client {
                 database: (*database).to_owned(),
-                writer: Writer::start_patient(move || host.command(POSTGRES, "psql"), login.clone()),
+                writer: Writer::start_patient(move || host.command(POSTGRES, "psql"), login.clone()).slowed(),
                 login,
             });
         }
