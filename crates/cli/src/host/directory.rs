@@ -271,6 +271,8 @@ pub(crate) fn write_file(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> 
             .mode(0o600)
             .open(&temporary)?;
         if let Ok(old) = fs::metadata(path) {
+            // Only root can give a file away, and it must not take one from its user.
+            _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
             file.set_permissions(old.permissions())?;
         }
         file.write_all(contents.as_ref())?;
