@@ -12,6 +12,7 @@ use pg_ha_router_api::standalone::GroupView;
 use pg_ha_router_api::topology::{Member, Role, Topology};
 
 pub use self::endpoint::{Endpoint, Seeds};
+use crate::balance::takes_reads;
 use crate::time::micros;
 use crate::wire::SqlError;
 
@@ -316,6 +317,7 @@ impl Discovery {
     /// names no address, so `named` has those that another group knows for its members.
     fn localize(&self, view: &GroupView, named: &[Member], now: u64) -> Topology {
         let mut topology = view.topology.clone();
+        let lacks_readers = topology.primary.is_none() && !topology.members.iter().any(takes_reads);
         for member in &mut topology.members {
             let server = server_id(view, member.id);
             let leads_there = |at: &&Endpoint| {
@@ -335,6 +337,8 @@ impl Discovery {
             let own = self.views.get(&server).filter(|seen| seen.is_within(FRESH, now));
             if let Some(own) = own.and_then(|seen| seen.view.topology.local_member()) {
                 member.drain = own.drain;
+                // Without a majority the read port goes on with the rows that are there, as a member's own does.
+                member.readable |= lacks_readers && own.role == Role::Standby && own.state == "isolated";
             } else if endpoint.as_ref().is_none_or(is_down) {
                 (member.reachable, member.readable) = (false, false);
             }

@@ -3,6 +3,7 @@
 
 use pg_ha_router_api::standalone::GroupView;
 use pg_ha_router_api::topology::{Member, Moved, Role, Topology};
+use pg_ha_routing::balance::{self, Demand};
 use pg_ha_routing::discovery::{Discovery, Endpoint, Fault, Seeds};
 use pg_ha_routing::wire::SqlError;
 
@@ -84,6 +85,22 @@ fn a_standby_that_misses_the_primary_has_the_router_ask_that() {
     assert!(primary(&discovery) == Some("a1") && !discovery.is_spared(&at("a1"), b"shop", 0));
     answer(&mut discovery, "a2", view("a", 2, (1, 1), None), 2 * SECOND);
     assert_eq!(primary(&discovery), None);
+}
+
+#[test]
+fn a_standby_that_is_left_alone_still_gets_reads() {
+    let mut discovery = given("a1,a2,a3");
+    answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
+    fail(&mut discovery, "a1", Fault::Down, 0);
+    for (state, wanted) in [("catching up", None), ("isolated", Some(3))] {
+        let mut alone = view("a", 3, (1, 1), None);
+        for member in &mut alone.topology.members {
+            (member.state, member.weight) = (state.to_owned(), 100);
+        }
+        answer(&mut discovery, "a3", alone, 2 * SECOND);
+        let chosen = balance::choose(discovery.topology(), Demand::default(), 0, |_| true);
+        assert_eq!(chosen.map(|member| member.id), wanted);
+    }
 }
 
 #[test]
