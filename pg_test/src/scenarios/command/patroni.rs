@@ -156,10 +156,15 @@ fn steps(stage: &Stage, hosts: &Hosts) -> Result<()> {
     ] {
         page.section(hosts, heading)?;
     }
-    // The permanent slot has stayed on each member.
-    on_all(
-        "psql -X -c \"SELECT pg_drop_replication_slot('archive')\"; pg_lsclusters | grep 'main *5432 online'",
-    )?;
+    // The permanent slot has stayed on each member, and now follows the primary's.
+    let permanent = "$(psql -XAtc \"SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'archive'\")";
+    on_all(&format!(
+        "test {permanent} = 1; pg_lsclusters | grep 'main *5432 online'"
+    ))?;
+    hosts.sql(1, "shop", "SELECT pg_drop_replication_slot('archive')")?;
+    for number in [2, 3] {
+        hosts.until(number, &format!("test {permanent} = 0"))?;
+    }
     page.section(hosts, "Clean up")?;
     page.finish()?;
 
