@@ -46,6 +46,11 @@ const ALLOWED: &[(&str, &str)] = &[
         "crates/cli/src/commands/upgrade/rehearsal/mod.rs",
         "ALTER FUNCTION",
     ),
+    ("crates/cli/src/commands/import/rehearsal.rs", "ALTER FUNCTION"),
+    // During an import a function has the path of its owner's sessions, followed by `pg_temp`.
+    ("crates/cli/src/commands/import/relax.sql", "= %s, pg_temp'"),
+    ("crates/cli/src/commands/import/relax.sql", "RESET"),
+    ("crates/cli/src/commands/import/relax.sql", "'search_path='"),
     // It looks up the name that the user has typed, in a new session and with a statement that qualifies all others.
     ("crates/cli/src/commands/compare.rs", "TO DEFAULT"),
     // An owner's own session.

@@ -35,7 +35,7 @@ SELECT format('ALTER TABLE ONLY %s ENABLE %s %I', name, kind, fired),
 UNION ALL
 -- A subscription has no search path, which the functions of checks, indexes and generated columns may rely on. A refresh
 -- would lack the schemas of other owners.
-SELECT format('ALTER FUNCTION %s SET search_path = %s', f.oid::regprocedure, path.elements),
+SELECT format('ALTER FUNCTION %s SET search_path = %s, pg_temp', f.oid::regprocedure, path.elements),
        ARRAY[format('ALTER FUNCTION %s RESET search_path', f.oid::regprocedure)], NULL
   FROM functions f,
        LATERAL (SELECT coalesce((SELECT substr(item, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) item
