@@ -8,9 +8,6 @@ use super::check::Checks;
 use super::node::{Environment, Node};
 use super::server::{Rec, Role};
 
-/// From the controller's signal until the server has read its configuration.
-const RELOAD_TIME: u64 = 15;
-
 impl Node {
     /// Carries orders out.
     pub(super) fn serve(&mut self, env: &mut Environment<'_>) {
@@ -67,7 +64,6 @@ impl Node {
             }
             Order::Follow(node) if standby => {
                 server.upstream = Upstream::Node(node);
-                server.reloaded_at = now + RELOAD_TIME;
                 server.connected = None;
             }
             Order::Promote { epoch, timeline } if server.role == Role::Standby => {
@@ -170,7 +166,7 @@ impl Node {
             replayed: self.replay_stands_at().unwrap_or(server.end().lsn),
             ends_in_shutdown: server.ends_in_shutdown() && self.replay_stands_at().is_none()
                 || env.broken == Breakage::AlwaysDrained,
-            upstream: server.upstream_in_force(env.now),
+            upstream: server.upstream,
             working: self.is_working(env.now),
             standbys,
             names: server.names.clone(),
