@@ -89,7 +89,7 @@ fn a_standby_that_misses_the_primary_has_the_router_ask_that() {
 
 #[test]
 fn a_standby_that_is_left_alone_still_gets_reads() {
-    let mut discovery = given("a1,a2,a3");
+    let mut discovery = given("a1");
     answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
     fail(&mut discovery, "a1", Fault::Down, 0);
     for (state, wanted) in [("catching up", None), ("isolated", Some(3))] {
