@@ -214,6 +214,22 @@ CREATE TABLE ha.import_state (
 ALTER TABLE ha.import_state ALTER state SET STATISTICS 0, ALTER source_dsn SET STATISTICS 0;
 COMMENT ON TABLE ha.import_state IS 'internal: how far the command pg_ha import has got';
 
+-- Upgrades in place -------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.retirement() RETURNS text
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'retirement_wrapper';
+COMMENT ON FUNCTION ha.retirement() IS 'internal: why the group is retired, or NULL';
+REVOKE ALL ON FUNCTION ha.retirement() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.retirement() TO ha_replication;
+
+CREATE FUNCTION ha.set_retirement(reason text) RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'set_retirement_wrapper';
+COMMENT ON FUNCTION ha.set_retirement(text) IS
+    'internal: retires the group in its log, for an upgrade in place; NULL ends the retirement';
+REVOKE ALL ON FUNCTION ha.set_retirement(text) FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

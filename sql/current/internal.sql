@@ -1367,6 +1367,13 @@ BEGIN
 END
 $function$;
 
+CREATE OR REPLACE FUNCTION ha.retirement()
+ RETURNS text
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$retirement_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.retirement() TO ha_replication;
+
 CREATE OR REPLACE FUNCTION ha.router_clients()
  RETURNS jsonb
  LANGUAGE c
@@ -1565,6 +1572,12 @@ UNION ALL
     1 AS set_id,
     true AS include_partitions
    FROM ha.due_tables;
+
+CREATE OR REPLACE FUNCTION ha.set_retirement(reason text)
+ RETURNS void
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$set_retirement_wrapper$function$;
 
 CREATE OR REPLACE FUNCTION ha.setval(sequence regclass, value bigint)
  RETURNS bigint

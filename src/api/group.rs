@@ -66,6 +66,18 @@ fn resume() -> bool {
 }
 
 #[pg_extern(sql = false)]
+fn retirement() -> Option<Text> {
+    crate::group::retirement::reason().map(Text)
+}
+
+#[pg_extern(sql = false)]
+fn set_retirement(reason: Option<Text>) {
+    or_raise(commands::set_retirement(
+        reason.map(|Text(reason)| reason).as_deref(),
+    ));
+}
+
+#[pg_extern(sql = false)]
 fn rejoin(node_name: Option<Name>) -> Text {
     Text(or_raise(commands::rejoin(optional(node_name))))
 }

@@ -22,6 +22,7 @@ mod regions;
 mod rejoin;
 mod replication;
 mod residency;
+mod retirement;
 mod router;
 mod runtime;
 mod schema;
@@ -134,6 +135,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
         ));
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
+    checks.extend(retirement::check());
     checks.extend(router::checks());
     if !is_witness {
         checks.extend(router::logins()?);

@@ -15,7 +15,7 @@ use crate::router::{agent, link};
 use crate::{guc, shmem};
 
 pub(super) fn checks() -> Vec<Check> {
-    if !guc::router_is_wanted() {
+    if !agent::is_wanted() {
         return Vec::new();
     }
     let ports = match link::query(&ToRouter::Ports) {

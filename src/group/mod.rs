@@ -14,6 +14,7 @@ pub(crate) mod parameters;
 pub(crate) mod recovery_settings;
 pub(crate) mod rejoin;
 pub(crate) mod restart;
+pub(crate) mod retirement;
 mod run_id;
 pub(crate) mod settings;
 pub(crate) mod sharded;

@@ -75,7 +75,7 @@ pub(crate) fn run() {
         agent.reap_keeper();
         let outcome = match Link::connect() {
             Ok(link) => agent.serve(link),
-            Err(_) if !guc::router_is_wanted() => {
+            Err(_) if !is_wanted() => {
                 let _absent = std::fs::remove_file(state_dir::directory().join(SOCKET_FILE));
                 Ok(())
             }
@@ -83,7 +83,7 @@ pub(crate) fn run() {
             Err(error) => Err(error),
         };
         area.router.set_ports([None; 2]);
-        if !guc::router_is_wanted() {
+        if !is_wanted() {
             bgworker::exit(0)
         }
         if let Err(error) = outcome {
@@ -91,6 +91,11 @@ pub(crate) fn run() {
         }
         latch::wait(CONNECT_INTERVAL);
     }
+}
+
+/// Whether the router must run. That of a retired group closes its ports, so that clients go on to another host.
+pub(crate) fn is_wanted() -> bool {
+    guc::router_is_wanted() && shmem::area().is_none_or(|area| !area.router.is_retired())
 }
 
 fn release(_: usize) {
@@ -160,7 +165,7 @@ impl Agent {
         let (mut sent_at, mut are_records_stale) = (Instant::now(), true);
         loop {
             bgworker::handle_interrupts(0);
-            if !guc::router_is_wanted() {
+            if !is_wanted() {
                 return link.send(&ToRouter::Stop);
             }
             if configured != Some(bgworker::reloads()) {

@@ -33,10 +33,12 @@ pub(crate) enum ClosedReason {
     TooFewStandbys,
     /// The site has restarted, and `isolated_start_delay` has not passed.
     AwaitsRegion,
+    /// The group is retired.
+    Retired,
 }
 
 impl ClosedReason {
-    const ALL: [ClosedReason; 9] = [
+    const ALL: [ClosedReason; 10] = [
         ClosedReason::Starting,
         ClosedReason::LeaseLapsed,
         ClosedReason::Deposed,
@@ -46,6 +48,7 @@ impl ClosedReason {
         ClosedReason::NotAMember,
         ClosedReason::TooFewStandbys,
         ClosedReason::AwaitsRegion,
+        ClosedReason::Retired,
     ];
 
     fn from_number(number: u32) -> ClosedReason {
@@ -86,6 +89,7 @@ impl ClosedReason {
             ClosedReason::AwaitsRegion => {
                 "Its site has restarted and waits for another region, which may have taken over (isolated_start_delay)."
             }
+            ClosedReason::Retired => "Its group was retired by \"pg_ha upgrade --in-place\".",
         }
     }
 

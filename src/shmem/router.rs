@@ -48,6 +48,8 @@ pub(crate) struct RouterState {
     handover_databases: [AtomicU32; MAX_FURTHER + 1],
     /// The databases whose clients were moved to another group, and then zeros. The controller writes them.
     moved_databases: [AtomicU32; MAX_FURTHER + 1],
+    /// The group is retired, so no router runs. The controller writes it.
+    is_retired: AtomicBool,
     pub(crate) listeners: SharedListeners,
     pub(crate) backends: RouterBackends,
     pub(crate) standalone: StandaloneRouters,
@@ -71,6 +73,16 @@ impl RouterState {
     pub(crate) fn wake_agent(&self) {
         self.news.store(true, Release);
         latch::wake(self.agent_pid.load(Acquire));
+    }
+
+    pub(crate) fn set_retired(&self, is_retired: bool) {
+        if self.is_retired.swap(is_retired, AcqRel) != is_retired {
+            self.wake_agent();
+        }
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Acquire)
     }
 
     pub(crate) fn agent_pid(&self) -> i32 {

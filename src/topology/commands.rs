@@ -9,7 +9,7 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::Value;
 
-use crate::group::membership;
+use crate::group::{membership, retirement};
 use crate::node::recover_identity;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server};
@@ -65,6 +65,7 @@ pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<Strin
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };
+    retirement::reject()?;
     if !force {
         reject_if_stale()?;
     }
@@ -83,6 +84,7 @@ pub(crate) fn explain_promotion() -> SqlResult<Vec<(String, String)>> {
 
 /// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+    retirement::reject()?;
     reject_if_stale()?;
     session::exempt_from_drain();
     text(request::call_controller(
@@ -92,6 +94,11 @@ pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZon
         },
         PRIMARY_CHANGE_TIMEOUT,
     )?)
+}
+
+/// Retires the group for this reason. Without one, ends its retirement.
+pub(crate) fn set_retirement(reason: Option<&str>) -> SqlResult<()> {
+    reason.map_or_else(retirement::end, retirement::begin)
 }
 
 /// Pauses or resumes automatic failover.

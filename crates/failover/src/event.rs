@@ -106,6 +106,8 @@ pub enum FenceReason {
     AwaitsRegion,
     /// The member has left the group, or belongs to a stale generation.
     Removed,
+    /// The group is [retired](crate::retirement).
+    Retired,
 }
 
 /// An action for the caller to perform.

@@ -13,6 +13,7 @@ use crate::outbox::Outbox;
 use crate::regions::Votes;
 use crate::regions::switch::{Widening, begin_switchover};
 use crate::restart::expects_primary;
+use crate::retirement::is_retired;
 use crate::state_table::Condition;
 use crate::switchover::{
     CHECKPOINT_TIMEOUT, SLOT_COPIES_TIMEOUT, SwitchoverStage, SwitchoverStart, check_start, shutdown_timeout,
@@ -40,7 +41,10 @@ pub(crate) struct Leader {
 
 impl Leader {
     pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
-        let Some(state) = &view.state else { return };
+        // A retired group renews no member either: the server at its address may be meant for the next group.
+        let Some(state) = view.state.as_ref().filter(|state| !is_retired(state)) else {
+            return;
+        };
         match &state.primary_state {
             PrimaryState::Confirmed { node, .. } => match state.switchover {
                 Some(switchover) => self.watch_switchover(view, state, *node, switchover, outbox),
@@ -427,6 +431,24 @@ pub(crate) mod tests {
             ),
             "{proposed:?}"
         );
+    }
+
+    #[test]
+    fn a_retired_group_keeps_a_dead_primary() {
+        let proposed = |reason: Option<&str>| {
+            let primary_state = PrimaryState::Confirmed {
+                node: node(1),
+                timeline: Timeline(1),
+            };
+            proposals(primary_state, |_, state| {
+                state
+                    .entries
+                    .replace(crate::retirement::KEY, None, reason)
+                    .unwrap();
+            })
+        };
+        assert!(matches!(proposed(None).as_slice(), [Command::Depose { .. }]));
+        assert_eq!(proposed(Some("it is being upgraded")), []);
     }
 
     #[test]

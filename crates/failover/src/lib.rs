@@ -11,9 +11,9 @@
 //!    promotions, and [`relay`] the streams into a remote region.
 //! 4. Their rules: [`state_table`], [`health`], [`candidate`], [`lease`], [`sync_set`], [`switchover`] and [`progress`].
 //!
-//! Beside these stand [`restart`] for planned restarts, [`rejoin`] and [`diverged_wal`] for a diverged server, [`slots`]
-//! and [`wal_space`] for replication slots, [`readiness`] for regions, [`recovery_commands`] for the archive, and
-//! [`profile`] for differences between members that clients would notice.
+//! Beside these stand [`restart`] for planned restarts, [`retirement`] for an upgrade in place, [`rejoin`] and
+//! [`diverged_wal`] for a diverged server, [`slots`] and [`wal_space`] for replication slots, [`readiness`] for regions,
+//! [`recovery_commands`] for the archive, and [`profile`] for differences between members that clients would notice.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
 //! `docs/internals/failover.md` describes the design and its assumptions.
@@ -56,6 +56,7 @@ mod renewal;
 pub mod replay;
 pub mod request;
 pub mod restart;
+pub mod retirement;
 pub mod returning;
 pub mod slots;
 pub mod stale_data;

@@ -13,6 +13,7 @@ use crate::message::{ServerRole, ServerStatus};
 use crate::outbox::Outbox;
 use crate::renewal::Leases;
 use crate::restart::expected_standbys;
+use crate::retirement::is_retired;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
 use crate::sync_set::{SyncStep, desired, is_strict, is_well_placed, step, strict_enough};
@@ -72,6 +73,8 @@ impl Primary {
     ) {
         match target {
             TargetAction::SeekConfirmation => self.seek_confirmation(view, outbox),
+            // Nothing is committed, so the rules go on saying which standbys have everything.
+            TargetAction::Lead if view.state.as_ref().is_some_and(is_retired) => {}
             // Standbys that are ahead of this server cannot stream from it. Until they have sent their positions, the
             // rules that cover their commits must stay.
             TargetAction::Lead if check == DataCheck::Passed => self.maintain_sync_set(view, outbox),
@@ -92,6 +95,7 @@ impl Primary {
             return Err(FenceReason::Starting);
         };
         match (target, view.assigned_role()) {
+            (TargetAction::Lead, _) if is_retired(state) => return Err(FenceReason::Retired),
             (TargetAction::Lead, _) => {}
             (_, AssignedRole::Removed) => return Err(FenceReason::Removed),
             (TargetAction::SeekConfirmation, _) => return Err(FenceReason::Unconfirmed),
@@ -530,6 +534,25 @@ mod tests {
             );
             assert_eq!(fence_under(false, SyncPolicy::Quorum), Ok(()));
             assert_eq!(fence_under(true, SyncPolicy::Async), Ok(()));
+        });
+    }
+
+    #[test]
+    fn the_primary_of_a_retired_group_is_fenced_until_the_retirement_ends() {
+        alone(|mut controller, _| {
+            let serving = controller.view.state.clone().unwrap();
+            let mut retired = serving.clone();
+            retired
+                .entries
+                .replace(crate::retirement::KEY, None, Some(""))
+                .unwrap();
+            let mut fence_in = |state: GroupState| {
+                let state = Box::new(state);
+                controller.step(Millis(6000), Input::Group { state, leading: true });
+                controller.view.fence_state().map(drop)
+            };
+            assert_eq!(fence_in(retired), Err(FenceReason::Retired));
+            assert_eq!(fence_in(serving), Ok(()));
         });
     }
 

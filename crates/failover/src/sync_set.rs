@@ -12,6 +12,8 @@ use pg_ha_model::group::{
 };
 use pg_ha_model::{Lsn, NodeId, text};
 
+use crate::retirement::is_retired;
+
 /// A primary's next step in changing its sync set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncStep {
@@ -88,7 +90,8 @@ pub(crate) fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
     })
 }
 
-/// Whether a rule keeps what `sync_strict` promises.
+/// Whether a rule keeps what `sync_strict` promises, and a retired
+/// group of one must start fenced too.
 pub fn strict_enough(state: &GroupState, rule: &SyncRule) -> bool {
     rule.is_async() || !state.settings.sync_strict || rule.required >= state.settings.sync_count
 }
@@ -133,7 +136,7 @@ pub(crate) fn is_strict(state: &GroupState) -> bool {
 /// Whether the group decides about this primary's commits. Otherwise it stands alone, and its administrator does. A
 /// forced promotion that leaves it without standbys does not end what `sync_strict` promises.
 pub fn governs_commits(state: &GroupState) -> bool {
-    state.members.len() > 1 || is_strict(state) && !state.detached.is_empty()
+    state.members.len() > 1 || is_strict(state) && !state.detached.is_empty() || is_retired(state)
 }
 
 /// A primary has fewer standbys than the settings ask for.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
 use pg_ha_failover::request::plan::check_entries_known;
+use pg_ha_failover::retirement::is_retired;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, DELAYED, Entries};
 
@@ -12,6 +13,7 @@ use super::Controller;
 use super::log_throttle::log_once;
 use crate::group::{clients, databases, entries};
 use crate::pg::wal;
+use crate::shmem;
 
 /// Between two proposals of the same change of an entry.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(400);
@@ -42,6 +44,9 @@ impl Controller {
         };
         let mirrored = entries::mirror(&state.entries).and(databases::publish(state.entries.iter()));
         clients::publish(&clients::of(&state.entries));
+        if let Some(area) = shmem::area() {
+            area.router.set_retired(is_retired(state));
+        }
         if let Err(error) = mirrored {
             log_once(error.to_string());
         }

@@ -151,6 +151,7 @@ impl Controller {
             FenceReason::TooFewStandbys => ClosedReason::TooFewStandbys,
             FenceReason::AwaitsRegion => ClosedReason::AwaitsRegion,
             FenceReason::Removed => ClosedReason::NotAMember,
+            FenceReason::Retired => ClosedReason::Retired,
         };
         fence::close(&area.fence, reason);
         if self.fence_reported == FenceReported::Open {

@@ -233,6 +233,7 @@ impl Controller {
         }
         if let Some(area) = shmem::area() {
             fence::open(&area.fence);
+            area.router.set_retired(false);
             area.group.write(|view| view.count = 0);
         }
     }

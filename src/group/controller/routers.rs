@@ -184,7 +184,7 @@ impl Routers {
     fn step(&mut self, view: &View, is_stopping: bool, drain_ignores: Vec<i32>) -> bool {
         let Some(area) = shmem::area() else { return false };
         if !area.router.has_agent() {
-            self.start_agent();
+            self.start_agent(area);
         }
         self.guests.retain(|(_, at)| at.elapsed() < GUEST_EXPIRY);
         let is_handing_over = area.router.is_handing_over();
@@ -268,11 +268,11 @@ impl Routers {
         (hasher.finish(), positions.finish())
     }
 
-    fn start_agent(&mut self) {
+    fn start_agent(&mut self, area: &Area) {
         // The agent also ends a router that was turned off during a restart.
         let survivor = !std::mem::replace(&mut self.looked_for_survivor, true)
             && state_dir::directory().join(SOCKET_FILE).exists();
-        if !(guc::router_is_wanted() || survivor)
+        if !(guc::router_is_wanted() && !area.router.is_retired() || survivor)
             || self.agent.as_ref().is_some_and(StandbyWorker::is_alive)
             || self.started_at.is_some_and(|at| at.elapsed() < START_INTERVAL)
         {

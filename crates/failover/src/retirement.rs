@@ -1,0 +1,14 @@
+//! Retirement: a group whose data go on in another cluster, after `pg_ha upgrade --in-place`, has no writable primary.
+//!
+//! It is an entry, so it holds on every member and after every restart. The primary's fence stays closed, and the leader
+//! neither deposes nor chooses. Leases go on, so that the primary can continue if the retirement ends.
+
+use pg_ha_model::group::GroupState;
+
+/// Its entry. The value is the reason, as a clause.
+pub const KEY: &str = "retired";
+
+/// Whether the group is retired.
+pub fn is_retired(state: &GroupState) -> bool {
+    state.entries.get(KEY).is_some()
+}
