@@ -241,7 +241,7 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Upgrade a group to a new major version of PostgreSQL without downtime; run it again after each step
+    /// Upgrade a group to a new major version of PostgreSQL, without downtime or in place; run it again after each step
     Upgrade {
         #[command(flatten)]
         options: upgrade::UpgradeOptions,

@@ -47,6 +47,11 @@ fn run(arguments: &Arguments) -> Result<bool> {
         {
             refuse_connection_options()
         }
+        Command::Client(ClientCommand::Upgrade { options, target })
+            if options.data_directory().is_some() && !(target.is_empty() && arguments.target.is_empty()) =>
+        {
+            refuse("an upgrade in place takes no connection options; it logs in to the server in DIR")
+        }
         Command::Client(command) => {
             let mut targets = command.targets();
             targets.push(&arguments.target);
@@ -68,7 +73,10 @@ fn run(arguments: &Arguments) -> Result<bool> {
 }
 
 fn refuse_connection_options() -> ! {
-    let message = "this subcommand takes no connection options before its name";
+    refuse("this subcommand takes no connection options before its name")
+}
+
+fn refuse(message: &str) -> ! {
     Arguments::command()
         .error(clap::error::ErrorKind::ArgumentConflict, message)
         .exit()
@@ -143,6 +151,9 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             return compare::repair(unsharded("repair tables", no_copies)?, parameters, options);
         }
         ClientCommand::Upgrade { options, .. } => {
+            if let Some(data) = options.data_directory() {
+                return upgrade::in_place::run(data, options);
+            }
             let hint = "Set up a new cluster with the new version, distribute its tables, and copy the rows with pg_dump.";
             return upgrade::run(&unsharded("upgrade by replication", hint)?, options);
         }

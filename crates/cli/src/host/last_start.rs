@@ -10,6 +10,8 @@ pub(crate) const FILE: &str = "postmaster.opts";
 
 #[derive(Default)]
 pub(crate) struct LastStart {
+    /// The directory of the server's program.
+    pub(crate) bindir: Option<PathBuf>,
     /// The argument of `-D`: the data directory, or a directory with the configuration files.
     directory: Option<PathBuf>,
     /// Those that are given by name.
@@ -30,9 +32,12 @@ impl LastStart {
 
     /// The server puts each argument between double quotes, and escapes nothing. A line without its end gives nothing.
     fn parse(text: &str) -> LastStart {
-        let arguments = text.split_once(" \"").map_or("", |(_program, rest)| rest);
+        let (program, arguments) = text.split_once(" \"").unwrap_or_default();
         let mut words = arguments.strip_suffix("\"\n").unwrap_or_default().split("\" \"");
-        let mut start = LastStart::default();
+        let mut start = LastStart {
+            bindir: Path::new(program).parent().map(Path::to_owned),
+            ..LastStart::default()
+        };
         while let Some(word) = words.next() {
             let Some((option @ ("-D" | "-c" | "--"), attached)) = word.split_at_checked(2) else {
                 continue;
@@ -78,6 +83,7 @@ mod tests {
     fn every_form_of_an_option_is_read() {
         let text = "/my bin/postgres \"-D\" \"/da ta\" \"--Config-File=/etc/a=b\" \"-p\" \"1\" \"-c\" \"hba_file=/h\" \"-cé=\"\n";
         let start = LastStart::parse(text);
+        assert_eq!(start.bindir.as_deref(), Some(Path::new("/my bin")));
         assert_eq!(start.directory.as_deref(), Some(Path::new("/da ta")));
         assert_eq!(
             start.settings.text(),

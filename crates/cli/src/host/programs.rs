@@ -35,7 +35,7 @@ const CLIENT_VARIABLES: [&str; 14] = [
 ];
 
 /// The major versions of PostgreSQL that pg_ha runs on.
-const SUPPORTED: RangeInclusive<u32> = 15..=19;
+pub(crate) const SUPPORTED: RangeInclusive<u32> = 15..=19;
 
 #[derive(Clone)]
 pub(crate) struct Programs {

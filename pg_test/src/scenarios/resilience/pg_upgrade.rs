@@ -1,5 +1,5 @@
-//! Failure story: pg_upgrade rejects a cluster with pg_ha, or the procedure in docs/guides/pg-upgrade.md leaves a
-//! group that cannot fail over, or that no longer replicates with its peer.
+//! Failure story: pg_upgrade rejects a cluster with pg_ha, or a group that is upgraded and created again in SQL
+//! cannot fail over, or no longer replicates with its peer.
 
 use std::fs;
 
@@ -28,7 +28,7 @@ const RESOLVER: &str = "
     CREATE FUNCTION keep(text, jsonb, timestamptz, name, jsonb, timestamptz, name) RETURNS text RETURN 'keep_local';
     SELECT ha.table_set_conflict('written', 'insert_exists', 'public.keep')";
 
-/// The step of the manual that gives the link role what pg_rewind needs.
+/// Gives the link role what pg_rewind needs, which pg_upgrade loses.
 const GRANT: &str =
     "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
     pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) TO ha_replication";

@@ -27,7 +27,10 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn open(session: &Session, name: &str) -> Result<Group> {
-        let primary = wait_for_primary(session, name)?;
+        Group::on(name, wait_for_primary(session, name)?)
+    }
+
+    pub(super) fn on(name: &str, primary: Connection) -> Result<Group> {
         if !primary.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])? {
             return Err(
                 Error::new(format!("role \"{}\" is not a superuser", primary.user()))

@@ -9,6 +9,7 @@ mod databases;
 mod first_step;
 mod functions;
 mod group;
+pub(crate) mod in_place;
 mod join_trial;
 mod privileges;
 mod problem;
@@ -16,7 +17,7 @@ mod rehearsal;
 mod settings;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 
 use self::group::{Group, call};
@@ -28,8 +29,9 @@ use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
 
 #[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("on_host").multiple(true).args(["in_place", "back", "finish"])))]
 pub(crate) struct UpgradeOptions {
-    /// Before the join: rehearse the upgrade with the new version's programs in this directory
+    /// The new version's programs: for --in-place, or for a rehearsal before the join
     #[arg(long, value_name = "DIR")]
     bindir: Option<PathBuf>,
     /// The new group [default: the one in the same region that has another major version]
@@ -56,9 +58,16 @@ pub(crate) struct UpgradeOptions {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    in_place: in_place::InPlaceOptions,
 }
 
 impl UpgradeOptions {
+    /// The data directory of an upgrade in place.
+    pub(crate) fn data_directory(&self) -> Option<&Path> {
+        self.in_place.data_directory.as_deref()
+    }
+
     fn overrides(&self, check: Check) -> bool {
         self.force
             .as_ref()

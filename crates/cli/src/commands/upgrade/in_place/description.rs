@@ -1,0 +1,175 @@
+//! The description of a group: what `pg_upgrade` does not bring along, because it is in the state directory.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use pg_ha_backup_policy::config::{self, Config, Driver, Repository};
+use pg_ha_consensus::{Consensus, Options, Record};
+use pg_ha_failover::retirement;
+use pg_ha_model::group::{GroupState, MemberId, MemberKind};
+use pg_ha_model::{NodeId, record};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::connection::Connection;
+use crate::terminal::error::{Error, Result};
+
+/// The key of a parameter's entry is this and its name.
+pub(super) const PARAMETER: &str = "parameter.";
+
+/// It has no `Debug`, since the connection string has a password.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) dsn: String,
+    pub(super) region: String,
+    pub(super) is_witness: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Description {
+    pub(super) members: Vec<Member>,
+    /// The rows of `ha.config` that differ from their defaults.
+    pub(super) settings: BTreeMap<String, String>,
+    pub(super) parameters: BTreeMap<String, String>,
+    pub(super) backups: Option<Config>,
+    pub(super) is_paused: bool,
+    /// Why it is retired. The text differs for each attempt.
+    pub(super) retirement: Option<String>,
+}
+
+/// What a member's Raft log has committed. Its server need not run, and a witness knows its members only from there.
+pub(super) fn read_log(state_directory: &Path) -> Result<GroupState> {
+    let path = state_directory.join("consensus");
+    let file = std::fs::read(&path).unwrap_or_default();
+    let payloads = record::decode_all(&file).0.into_iter();
+    let records = payloads
+        .map(Record::decode)
+        .collect::<std::result::Result<_, _>>();
+    // No member has this id, so the reader stands for no election.
+    let reader = MemberId {
+        node: NodeId::MIN,
+        incarnation: u32::MAX,
+    };
+    let started = records
+        .ok()
+        .and_then(|records| Consensus::start(reader, Options::default(), records).ok());
+    started
+        .and_then(|(consensus, _)| consensus.state().cloned())
+        .ok_or_else(|| {
+            Error::new(format!(
+                "could not read the group's state from \"{}\"",
+                path.display()
+            ))
+            .hint("The server must be a member of a group. See \"pg_ha doctor\".")
+        })
+}
+
+impl Description {
+    /// Everything but the settings.
+    pub(super) fn of(state: &GroupState) -> Description {
+        let members = state.members.values().map(|member| Member {
+            name: member.name.clone(),
+            dsn: member.dsn.clone(),
+            region: member.region.clone(),
+            is_witness: member.kind == MemberKind::Witness,
+        });
+        let parameter =
+            |(key, value): (&str, &str)| Some((key.strip_prefix(PARAMETER)?.into(), value.into()));
+        let backups = state.entries.get(config::ENTRY);
+        Description {
+            members: members.collect(),
+            settings: BTreeMap::new(),
+            parameters: state.entries.iter().filter_map(parameter).collect(),
+            backups: backups.and_then(|text| serde_json::from_str(text).ok()),
+            is_paused: state.paused,
+            retirement: state.entries.get(retirement::KEY).map(str::to_owned),
+        }
+    }
+
+    pub(super) fn read(state_directory: &Path, connection: &Connection) -> Result<Description> {
+        let sql = "SELECT option, value FROM ha.config WHERE value <> default_value";
+        let rows = connection.query(sql, &[])?;
+        let settings = rows
+            .iter()
+            .map(|row| (row.text("option").to_owned(), row.text("value").to_owned()));
+        Ok(Description {
+            settings: settings.collect(),
+            ..Description::of(&read_log(state_directory)?)
+        })
+    }
+
+    /// The other members with data.
+    pub(super) fn standbys<'a>(&'a self, own: &'a str) -> impl Iterator<Item = &'a Member> {
+        let members = self.members.iter();
+        members.filter(move |member| !member.is_witness && member.name != own)
+    }
+
+    /// Whether the new primary must not accept writes before it has standbys.
+    pub(super) fn is_strict(&self) -> bool {
+        let setting = |name: &str| self.settings.get(name).map(String::as_str);
+        setting("sync_strict").is_some() && setting("sync_policy") != Some("async")
+    }
+}
+
+/// Whether this `archive_command` is pg_ha's for the old group's backups.
+pub(super) fn feeds_backups(command: &str) -> bool {
+    config::is_own_command(command) && command != config::DISCARD_COMMAND
+}
+
+/// Whether a repository is a directory, and not a name that a tool's own configuration explains.
+pub(super) fn is_directory(Repository { driver, location, .. }: &Repository) -> bool {
+    let is_file = location.ends_with(".conf") || location.contains(".conf:");
+    *driver == Driver::Directory || *driver == Driver::Pgbackrest && location.starts_with('/') && !is_file
+}
+
+/// The default place for the new group's backups. It is within the old one, since only that is known to be shared by all
+/// members, unless an earlier upgrade has chosen the old one in this way.
+pub(super) fn backup_directory(old: &str, major: u32, exists: impl Fn(&str) -> bool) -> String {
+    let old = old.trim_end_matches('/');
+    let is_ours = |name: &str| {
+        let numbers = name.strip_prefix("postgresql_").unwrap_or("x");
+        numbers.chars().all(|c| c.is_ascii_digit() || c == '_')
+    };
+    let base = old.rsplit_once('/').filter(|(_, name)| is_ours(name));
+    let first = format!("{}/postgresql_{major}", base.map_or(old, |(base, _)| base));
+    let mut candidates =
+        std::iter::once(first.clone()).chain((2..).map(|number| format!("{first}_{number}")));
+    candidates.find(|path| !exists(path)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_upgrade_gets_a_new_directory_on_the_same_storage() {
+        let taken = |path: &str| path == "/b/shop/postgresql_18";
+        assert_eq!(backup_directory("/b/shop/", 17, taken), "/b/shop/postgresql_17");
+        assert_eq!(backup_directory("/b/shop", 18, taken), "/b/shop/postgresql_18_2");
+        assert_eq!(
+            backup_directory("/b/shop/postgresql_18_2", 19, taken),
+            "/b/shop/postgresql_19"
+        );
+    }
+
+    #[test]
+    fn a_stanza_and_a_program_are_no_directories() {
+        for (driver, location, expected) in [
+            (Driver::Directory, "/b/x.conf", true),
+            (Driver::Pgbackrest, "/b/shop", true),
+            (Driver::Pgbackrest, "shop", false),
+            (Driver::Pgbackrest, "/etc/shop.conf:main", false),
+            (Driver::Command, "/bin/barman.sh", false),
+        ] {
+            let location = location.to_owned();
+            assert_eq!(
+                is_directory(&Repository {
+                    driver,
+                    location,
+                    repo: None
+                }),
+                expected
+            );
+        }
+    }
+}
