@@ -16,6 +16,7 @@ mod guides;
 mod host_guides;
 mod hosts;
 mod import;
+mod in_place;
 mod load;
 mod machines;
 mod members;
@@ -45,6 +46,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     host_guides::SCENARIOS,
+    in_place::SCENARIOS,
     backup_repositories::SCENARIOS,
     dormant::SCENARIOS,
     failover_only::SCENARIOS,
