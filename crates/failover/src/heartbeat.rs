@@ -4,6 +4,7 @@ use pg_ha_model::group::{GroupState, WalEnd};
 use pg_ha_model::{Millis, NodeId};
 
 use crate::event::Action;
+use crate::health::PrimaryHealth;
 use crate::message::{Message, PositionReport, ServerRole, Status, Upstream};
 use crate::outbox::Outbox;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
@@ -79,7 +80,11 @@ impl Heartbeat {
             replayed: view.server.replayed,
             report,
             lease_left,
-            primary_health: view.primary_health(),
+            primary_health: match view.primary_health() {
+                // A chosen member does not write yet. The leader may see it confirmed before the next status arrives.
+                PrimaryHealth::Gone if state.confirmed().is_none() => PrimaryHealth::Unclear,
+                health => health,
+            },
             primary_end: view.primary_end,
             upstream: match view.server.upstream {
                 Upstream::Node(node) if view.server.role != ServerRole::Primary => Some(node),
@@ -137,4 +142,40 @@ fn newest(timelines: &[WalEnd]) -> Vec<WalEnd> {
 /// that no takeover has happened.
 fn sends_status_to(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
     !(view.removed && view.takes_over_by_region()) || state.region_of(node) == state.region_of(view.me)
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_ha_model::Timeline;
+    use pg_ha_model::group::{PrimaryState, SyncPolicy, SyncRule};
+
+    use super::*;
+    use crate::candidate::tests::{member, node, with_view};
+
+    #[test]
+    fn a_slow_promotion_is_not_reported_as_a_lost_primary() {
+        let reported = |primary_state| {
+            let group = [member(1, "", 100), member(2, "", 100), member(3, "", 100)];
+            with_view(&group, primary_state, &[], |group| {
+                let mut view = MemberView::new(node(2), Millis(0));
+                (view.state, view.now) = (Some(group.state.clone()), Millis(5000));
+                let outbox = &mut Outbox::default();
+                let status = Heartbeat::default().step(&view, TargetAction::Wait, Millis(0), outbox);
+                status.unwrap().primary_health
+            })
+        };
+        let (node, timeline, other) = (node(3), Timeline(2), node(2));
+        let chosen = PrimaryState::Chosen {
+            node,
+            timeline,
+            at_least: WalEnd::default(),
+            source: None,
+            rule: SyncRule::of(SyncPolicy::Quorum, node, &[other], 1),
+        };
+        assert_eq!(reported(chosen), PrimaryHealth::Unclear);
+        assert_eq!(
+            reported(PrimaryState::Confirmed { node, timeline }),
+            PrimaryHealth::Gone
+        );
+    }
 }
