@@ -550,7 +550,7 @@ impl World {
             return;
         };
         let Some(server) = &node.server else { return };
-        let wanted = match (server.lingering, server.upstream) {
+        let wanted = match (server.lingering, server.upstream_in_force(now)) {
             (Some((upstream, _)), _) => Some(upstream),
             (None, Upstream::Node(upstream)) => Some(upstream),
             _ => None,

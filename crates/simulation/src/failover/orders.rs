@@ -8,6 +8,9 @@ use super::check::Checks;
 use super::node::{Environment, Node};
 use super::server::{Rec, Role};
 
+/// From the controller's signal until the server has read its configuration.
+const RELOAD_TIME: u64 = 15;
+
 impl Node {
     /// Carries orders out.
     pub(super) fn serve(&mut self, env: &mut Environment<'_>) {
@@ -64,6 +67,7 @@ impl Node {
             }
             Order::Follow(node) if standby => {
                 server.upstream = Upstream::Node(node);
+                server.reloaded_at = now + RELOAD_TIME;
                 server.connected = None;
             }
             Order::Promote { epoch, timeline } if server.role == Role::Standby => {
@@ -166,7 +170,7 @@ impl Node {
             replayed: self.replay_stands_at().unwrap_or(server.end().lsn),
             ends_in_shutdown: server.ends_in_shutdown() && self.replay_stands_at().is_none()
                 || env.broken == Breakage::AlwaysDrained,
-            upstream: server.upstream,
+            upstream: server.upstream_in_force(env.now),
             working: self.is_working(env.now),
             standbys,
             names: server.names.clone(),

@@ -52,6 +52,8 @@ pub(super) struct Server {
     /// So many records are durable.
     pub(super) flushed: usize,
     pub(super) upstream: Upstream,
+    /// When the server has read the configuration with that upstream. Until then the controller cannot tell which it has.
+    pub(super) reloaded_at: u64,
     /// The upstream that a walreceiver is connected to.
     pub(super) connected: Option<NodeId>,
     /// A walreceiver that was not ended when it should have been.
@@ -89,6 +91,7 @@ impl Server {
             flushed: wal.len(),
             wal,
             upstream: Upstream::Detached,
+            reloaded_at: 0,
             connected: None,
             lingering: None,
             effective: SyncRule::alone(SyncPolicy::Quorum, me),
@@ -104,6 +107,13 @@ impl Server {
             orders: VecDeque::new(),
             current: None,
             done: 0,
+        }
+    }
+
+    pub(super) fn upstream_in_force(&self, now: u64) -> Upstream {
+        match now < self.reloaded_at {
+            true => Upstream::Unknown,
+            false => self.upstream,
         }
     }
 

@@ -17,6 +17,7 @@ use pg_ha_model::NodeId;
 use pg_ha_model::group::{Generation, GroupState};
 
 use super::node::Node;
+use super::server::Role;
 use super::sessions::Call;
 use super::sites::Sites;
 use super::steps::Strike;
@@ -30,9 +31,11 @@ const HEAL_AT: u64 = CUT_AT + 22_000;
 const LAST_STRIKE_AT: u64 = CUT_AT + 9_000;
 /// A site that was cut off has stopped this long after the link has healed.
 const STOPS_WITHIN: u64 = 3_000;
-/// When the waiting members are checked and ordered back, and when the group must be whole.
+/// When the waiting members are checked and ordered back at the earliest, and when the group must be whole.
 const REJOIN_AT: u64 = HEAL_AT + 8_000;
 const END: u64 = REJOIN_AT + 60_000;
+/// A stale member has examined its WAL this long after its server has started.
+const EXAMINED_WITHIN: u64 = 3_000;
 
 /// A rule to break, to prove that it is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,6 +92,8 @@ struct History {
     isolated: Option<(NodeId, u64)>,
     /// From when on the first generation must acknowledge nothing.
     silent_from: u64,
+    /// When the waiting members are checked and ordered back.
+    rejoin_at: u64,
 }
 
 /// Runs the history of a seed, and returns the number of forced promotions and the trace. An error describes the violation.
@@ -196,6 +201,7 @@ impl History {
             has_struck: false,
             isolated: None,
             silent_from: HEAL_AT + STOPS_WITHIN,
+            rejoin_at: REJOIN_AT,
             random,
         }
     }
@@ -231,17 +237,20 @@ impl History {
             if (CUT_AT..HEAL_AT - 6_000).contains(&self.now) {
                 self.operate()?;
             }
-            if self.now > REJOIN_AT && self.now.is_multiple_of(1_000) {
+            if self.now <= self.rejoin_at && self.has_stale_rejoin() {
+                self.rejoin_at = self.rejoin_at.max(self.now + EXAMINED_WITHIN);
+            }
+            if self.now > self.rejoin_at && self.now.is_multiple_of(1_000) {
                 self.order_back();
             }
-            if self.now == REJOIN_AT {
+            if self.now == self.rejoin_at {
                 self.check_commits()?;
             }
             let whole = self
                 .worlds
                 .iter()
                 .find(|world| world.nodes.len() == self.east.len() + self.west.len());
-            if self.now > REJOIN_AT && whole.is_some_and(|world| world.has_recovered(REJOIN_AT)) {
+            if self.now > self.rejoin_at && whole.is_some_and(|world| world.has_recovered(self.rejoin_at)) {
                 return Ok(());
             }
         }
@@ -414,6 +423,14 @@ impl History {
         }
     }
 
+    /// Whether a member was rejoining a generation that another has superseded. Its server is down until it has given up
+    /// waiting for that generation's primary, so it cannot examine its WAL yet.
+    fn has_stale_rejoin(&self) -> bool {
+        let nodes = self.worlds.iter().flat_map(|world| world.nodes.values());
+        let mut servers = nodes.filter_map(|node| node.stale.as_ref().and(node.server.as_ref()));
+        servers.any(|server| matches!(server.role, Role::Rejoining { .. }))
+    }
+
     fn is_stale(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|node| node.stale.is_some())
     }
@@ -487,8 +504,10 @@ impl History {
                 .and_then(Node::lost_commits)
                 .filter(|lost| !lost.is_empty());
             listed.extend(lost.ok_or(format!("{id} waits without lost commits"))?);
+            // A member that a rejoin has left diverged announces no position, so it keeps its WAL on its own.
             let covers = |other: &NodeId| {
                 let both = server(id).zip(server(*other));
+                let both = both.filter(|(own, other)| own.comparable && other.comparable);
                 *other != id
                     && self.place(*other) == self.place(id)
                     && both.is_some_and(|(own, other)| own.is_prefix_of(other))
