@@ -2,7 +2,7 @@
 
 use pg_ha_model::Conninfo;
 use pg_ha_router_api::message::{FromRouter, ToRouter};
-use pg_ha_router_api::topology::Topology;
+use pg_ha_router_api::topology::{Guest, Topology};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -33,13 +33,21 @@ pub(crate) fn rows(question: &ToRouter) -> SqlResult<Value> {
 
 /// The topology, for the router of a member whose own server is down.
 pub(crate) fn topology() -> SqlResult<Value> {
-    with_own_address(poll(&Request::GroupStatus)?["topology"].clone())
+    with_own_address(controllers_topology(None)?)
+}
+
+/// The topology as the controller has it, which notes the report of a `guest`. It needs no transaction.
+pub(crate) fn controllers_topology(guest: Option<Guest>) -> SqlResult<Value> {
+    match guest {
+        Some(guest) => poll(&Request::Guest(guest)),
+        None => Ok(poll(&Request::GroupStatus)?["topology"].clone()),
+    }
 }
 
 /// The topology, for the router of a group that has moved its clients to this one.
 pub(crate) fn guest(report: Value) -> SqlResult<Value> {
     let guest = serde_json::from_value(report).map_err(|_| invalid("report"))?;
-    with_own_address(poll(&Request::Guest(guest))?)
+    with_own_address(controllers_topology(Some(guest))?)
 }
 
 /// A group of one has no DSN in its state, and a router on another host would take a member without a host for its own.

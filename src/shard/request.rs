@@ -157,10 +157,7 @@ pub(super) fn confirm() -> SqlResult<u64> {
 
 /// This server's report on its group.
 pub(super) fn report(own: WorkerReport, guest: Option<Guest>) -> SqlResult<GroupReport> {
-    let topology = match guest {
-        Some(guest) => reports::guest(json!(guest))?,
-        None => reports::topology()?,
-    };
+    let topology = reports::controllers_topology(guest)?;
     let topology: Topology = serde_json::from_value(topology).map_err(unreadable)?;
     // The controller of a new node describes it as a server without a group for a moment.
     let (Some(local), Some(state), 1..) = (topology.local_member(), shmem::shard::state(), topology.epoch.1)
