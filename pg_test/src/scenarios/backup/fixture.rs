@@ -338,14 +338,16 @@ impl Backed {
         Ok(())
     }
 
-    /// A restore must fail with these words, and leave no data directory.
+    /// A restore must fail with these words, and leave no data directory. `|` separates alternatives.
     pub(super) fn expect_refusal(&self, options: &[&str], words: &str) -> Result<()> {
         let data = self.new_directory();
         let _server = cleanup::guard(Resource::Server(data.clone()));
         let output = self.restore_command(&data, free_port()?, options).output()?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(
-            output.status.code() == Some(1) && said.contains(words) && !data.exists(),
+            output.status.code() == Some(1)
+                && words.split('|').any(|words| said.contains(words))
+                && !data.exists(),
             "the restore with {options:?} did not fail cleanly with {words:?}: {}\n{said}",
             output.status
         );

@@ -237,7 +237,8 @@ fn damage(stage: &Stage, driver: &'static str) -> Result<()> {
         if driver == DIRECTORY {
             "is damaged"
         } else {
-            "pgbackrest failed"
+            // It depends on the key's salt whether the damaged data can still be decompressed.
+            "pgbackrest failed|is damaged"
         },
     )?;
     flip(&segment)?;

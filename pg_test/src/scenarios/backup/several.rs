@@ -121,6 +121,11 @@ fn two(stage: &Stage) -> Result<()> {
     set_available(&test, 1, false)?;
     test.write(2)?;
     expect_finding(&test, "^repo1: (?!.*repo2)")?;
+    // Once the group knows that it cannot be read, the other's backup comes first.
+    test.expect(
+        "SELECT repositories->'repo1'->>'error' IS NOT NULL FROM ha.status_archive",
+        "t",
+    )?;
     expect_error(test.backup(), "Backup 4 in repo2 is not affected")?;
     test.verify("4")?;
     let time = write_to(&test, 2)?;
