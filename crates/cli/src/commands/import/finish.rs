@@ -107,7 +107,14 @@ fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Option<Attempt
         start::programs(group, options)?,
     );
     let claim = |name: &String| Database::claim(group, &source, name, &programs, &record.choices);
-    let databases = record.databases.iter().map(claim).collect::<Result<Vec<_>>>()?;
+    let databases = record.databases.iter().map(claim).collect::<Result<Vec<_>>>();
+    let databases = databases.map_err(|error| match options.force {
+        true => error.hint(
+            "--force does without the source only after the decision. The copies still lack its sequences and its last \
+             changes. Make it available again, or give up with \"pg_ha import --cancel --force\".",
+        ),
+        false => error,
+    })?;
     let moves = prepare(group, &source, &mut record, &databases, options)?;
     let mut lockouts = lock_out(&source, &programs, &databases)?;
 

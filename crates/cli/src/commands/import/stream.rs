@@ -208,7 +208,8 @@ pub(super) fn await_mark(
         if baseline.is_failing(&now) || seen.elapsed() > START_LIMIT || is_late {
             return Err(Error::new(format!("the subscription does not advance, at {point}"))
                 .detail(last_error(here).unwrap_or_default())
-                .hint("The primary's log has the reason, and the subscription keeps trying. Put that right, and run \"pg_ha import\" again."));
+                .hint("The primary's log has the reason, and the subscription keeps trying. Put that right, and run \"pg_ha import\" again. \
+                       If it is a TRUNCATE that cannot be applied, run \"pg_ha import --cancel\", and import again."));
         }
         let percent = (now.ready < now.tables).then(|| 100.0 * now.ready as f64 / now.tables as f64);
         progress.update(percent, &point);
