@@ -37,9 +37,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "import_applications",
         "the database of a real application arrives changed, or not at all",
-        real_schemas::applications,
+        real_schemas::python_applications,
     )
     .needs(&[Need::Python, Need::OldServer])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
+        "import_applications_web",
+        "the same for Redmine, MediaWiki, Graphile Worker and pg-boss",
+        real_schemas::other_applications,
+    )
+    .needs(&[Need::WebApplications, Need::NodeJs, Need::OldServer])
     .weight(2)
     .full_only(),
     Scenario::new(

@@ -12,11 +12,12 @@ use super::super::operator::Operator;
 use super::super::suites;
 use super::servers::{Servers, expect};
 use crate::runner::scenario::Stage;
+use crate::scenarios::replication::web_applications::{OWNER, PASSWORD, mediawiki::Wiki, redmine};
 
+/// The applications' role is [`OWNER`], with [`PASSWORD`].
 const ROLES: &str = "CREATE ROLE admin LOGIN REPLICATION BYPASSRLS PASSWORD 'a long secret'; \
-                     CREATE ROLE app LOGIN PASSWORD 'app' ROLE admin;";
-const APP: &str = "user=app password=app";
-const APPLICATIONS: [&str; 5] = ["wagtail", "ihatemoney", "procrastinate", "pgqueuer", "synapse"];
+                     CREATE ROLE app LOGIN PASSWORD 'only-for-these-tests' ROLE admin;";
+const APP: &str = "user=app password=only-for-these-tests";
 
 /// Imports databases into a new group, beside a writer in each.
 fn import(servers: &Servers<'_>, databases: &[&str], options: &[&str]) -> Result<()> {
@@ -82,13 +83,27 @@ pub(super) fn regression(stage: &Stage, is_old: bool) -> Result<()> {
     import(&servers, &["regression"], &options)
 }
 
-pub(super) fn applications(stage: &Stage) -> Result<()> {
+pub(super) fn python_applications(stage: &Stage) -> Result<()> {
+    let names = ["wagtail", "ihatemoney", "procrastinate", "pgqueuer", "synapse"];
+    applications(stage, &names, install_from_pypi)
+}
+
+pub(super) fn other_applications(stage: &Stage) -> Result<()> {
+    applications(
+        stage,
+        &["redmine", "mediawiki", "graphile", "boss"],
+        install_others,
+    )
+}
+
+/// `install` lets each application create its schema on the source, in the database of its name.
+fn applications(stage: &Stage, names: &[&str], install: fn(&Servers<'_>) -> Result<()>) -> Result<()> {
     let user = Operator::new(stage)?;
     let [new, old] = [
         Servers::start(stage, &user, false)?,
         Servers::start(stage, &user, true)?,
     ];
-    let databases: String = APPLICATIONS
+    let databases: String = names
         .iter()
         .map(|name| format!("CREATE DATABASE {name} OWNER app;"))
         .collect();
@@ -97,19 +112,49 @@ pub(super) fn applications(stage: &Stage) -> Result<()> {
     }
     install(&new)?;
     // Some of them refuse to run on PostgreSQL 13.
-    for name in APPLICATIONS {
+    for name in names {
         old.load(
             name,
             &trimmed_output(user.program("pg_dump").arg(new.provider(name)?))?
                 .replace("SET transaction_timeout = 0;", ""),
         )?;
     }
-    import(&new, &APPLICATIONS, &["--replica-identity-full"])?;
-    import(&old, &APPLICATIONS, &[])
+    import(&new, names, &["--replica-identity-full"])?;
+    import(&old, names, &[])
 }
 
-/// Lets each application create its schema on the source.
-fn install(servers: &Servers<'_>) -> Result<()> {
+/// Points a program at a database of the source, through libpq's variables.
+fn connected(mut command: Command, servers: &Servers<'_>, database: &str) -> Result<Command> {
+    command.envs([
+        ("PGHOST", "127.0.0.1"),
+        ("PGPORT", &servers.user.port(servers.source)?.to_string()),
+        ("PGUSER", OWNER),
+        ("PGPASSWORD", PASSWORD),
+        ("PGDATABASE", database),
+    ]);
+    command.current_dir(&servers.user.home);
+    Ok(command)
+}
+
+fn install_others(servers: &Servers<'_>) -> Result<()> {
+    let (home, port) = (&servers.user.home, servers.user.port(servers.source)?);
+    redmine::install_on(home, &[port], "redmine")?;
+    Wiki::new(home, port)?.install("mediawiki")?;
+    application::install_node_packages(home)?;
+    let create_queue = "import { PgBoss } from 'pg-boss'; const boss = await new PgBoss({ database: 'boss' }).start(); \
+                        await boss.createQueue('report', { partition: true }); await boss.stop();";
+    for (database, arguments) in [
+        ("graphile", &["graphile_worker.mjs", "install"][..]),
+        ("graphile", &["graphile_worker.mjs", "enqueue", "1", "2"]),
+        ("boss", &["--input-type=module", "--eval", create_queue]),
+        ("boss", &["pg_boss.mjs", "enqueue", "1", "2"]),
+    ] {
+        trimmed_output(connected(application::node_program("node"), servers, database)?.args(arguments))?;
+    }
+    Ok(())
+}
+
+fn install_from_pypi(servers: &Servers<'_>) -> Result<()> {
     let (home, port) = (&servers.user.home, servers.user.port(servers.source)?);
     Application::wagtail(&home.join("site"))?.migrate(&servers.on_source(APP, "wagtail")?)?;
     Application::ihatemoney(&home.join("money"))?.migrate(&servers.on_source(APP, "ihatemoney")?)?;
@@ -117,18 +162,10 @@ fn install(servers: &Servers<'_>) -> Result<()> {
         ("procrastinate", application::procrastinate(home)?),
         ("pgqueuer", application::pgqueuer(home)?),
     ] {
-        let mut command = Command::new(python);
-        command.envs([
-            ("PGHOST", "127.0.0.1"),
-            ("PGUSER", "app"),
-            ("PGPASSWORD", "app"),
-            ("PGDATABASE", name),
-        ]);
-        command.env("PGPORT", port.to_string()).current_dir(home);
+        let mut command = connected(Command::new(python), servers, name)?;
         trimmed_output(command.args(["-c", &format!("import {name}_queue"), "install"]))?;
     }
-    let login =
-        json!({ "host": "127.0.0.1", "port": port, "dbname": "synapse", "user": "app", "password": "app" });
+    let login = json!({ "host": "127.0.0.1", "port": port, "dbname": "synapse", "user": OWNER, "password": PASSWORD });
     let configuration = json!({
         "server_name": "example.test",
         "report_stats": false,

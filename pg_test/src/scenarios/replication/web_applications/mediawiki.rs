@@ -38,9 +38,13 @@ pub(crate) struct Wiki {
 
 impl Wiki {
     pub(crate) fn on(site: &Site, number: usize) -> Result<Wiki> {
+        Wiki::new(&site.directory, site.port(number)?)
+    }
+
+    pub(crate) fn new(directory: &Path, database_port: u16) -> Result<Wiki> {
         Ok(Wiki {
-            directory: site.directory.clone(),
-            database_port: site.port(number)?,
+            directory: directory.to_owned(),
+            database_port,
             port: ports::free_port()?,
         })
     }

@@ -15,15 +15,15 @@ use super::{OWNER, PASSWORD, Site};
 use crate::harness::ports;
 use crate::runner::scenario::Stage;
 
-/// Copies Debian's files, which keep their instances in system directories, and adds an instance for each node.
-fn configure(site: &Site) -> Result<PathBuf> {
-    let root = site.directory.join("redmine");
+/// Copies Debian's files, which keep their instances in system directories, and adds an instance for each server.
+fn configure(directory: &Path, ports: &[u16], database: &str) -> Result<PathBuf> {
+    let root = directory.join("redmine");
     command::run(Command::new("cp").arg("-R").arg(application::REDMINE).arg(&root))?;
     for link in ["instances", "Gemfile.lock", "config/database.yml"] {
         fs::remove_file(root.join(link))?;
     }
     fs::write(root.join("Gemfile.local"), "gem 'pg'\ngem 'webrick'\n")?;
-    for number in [1, 2] {
+    for (number, port) in (1..).zip(ports) {
         let instance = root.join("instances").join(format!("n{number}"));
         for name in ["config", "files", "log", "public", "tmp"] {
             fs::create_dir_all(instance.join(name))?;
@@ -31,8 +31,8 @@ fn configure(site: &Site) -> Result<PathBuf> {
         let database = json!({ "production": {
             "adapter": "postgresql",
             "host": "127.0.0.1",
-            "port": site.port(number)?,
-            "database": site.cluster.database,
+            "port": port,
+            "database": database,
             "username": OWNER,
             "password": PASSWORD,
         } });
@@ -54,7 +54,16 @@ fn ruby(root: &Path, instance: &str, program: &str) -> Command {
 
 /// Runs the migrations on node 1. Returns the application's directory.
 pub(crate) fn install(site: &Site) -> Result<PathBuf> {
-    let root = configure(site)?;
+    install_on(
+        &site.directory,
+        &[site.port(1)?, site.port(2)?],
+        &site.cluster.database,
+    )
+}
+
+/// The same on the first of the servers with these ports.
+pub(crate) fn install_on(directory: &Path, ports: &[u16], database: &str) -> Result<PathBuf> {
+    let root = configure(directory, ports, database)?;
     for task in ["db:migrate", "redmine:load_default_data"] {
         command::run(ruby(&root, "n1", "rake").arg(task))?;
     }
