@@ -196,17 +196,20 @@ pub(crate) fn show(server: &Server, connection: Connection) -> Result<()> {
 
 pub(crate) fn show_session(server: &Server, session: &Session) -> Result<()> {
     say!("\n{}", status::nodes_table(session)?);
-    if machine::runs_systemd() {
-        let path = shell_word(&server.data_directory.display().to_string());
-        let unit = match &server.debian {
-            Some(cluster) => format!("postgresql@{}-{}", cluster.major, cluster.name),
-            None => format!("\"$(systemd-escape --template=pg_ha@.service --path {path})\""),
-        };
-        say!(
-            "\nIf systemd does not run this server yet, hand it over:\n  pg_ha stop -D {path}\n  sudo systemctl enable --now {unit}"
-        );
+    if let Some(commands) = handover_to_systemd(server) {
+        say!("\nIf systemd does not run this server yet, hand it over:\n{commands}");
     }
     Ok(())
+}
+
+/// The commands that put a server into its unit, if this host has systemd. They need root.
+pub(crate) fn handover_to_systemd(server: &Server) -> Option<String> {
+    let path = shell_word(&server.data_directory.display().to_string());
+    let unit = match &server.debian {
+        Some(cluster) => format!("postgresql@{}-{}", cluster.major, cluster.name),
+        None => format!("\"$(systemd-escape --template=pg_ha@.service --path {path})\""),
+    };
+    machine::runs_systemd().then(|| format!("  pg_ha stop -D {path}\n  sudo systemctl enable --now {unit}"))
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");
+const HANDOVER: &str = "Hand the servers to systemd";
 const NEW_BIN: &str = "/usr/lib/postgresql/18/bin";
 const NEW_DATA: &str = "/var/lib/postgresql/18/main";
 
@@ -112,8 +113,8 @@ fn description(hosts: &Hosts, primary: usize) -> Result<String> {
          ORDER BY 1; \
         SELECT md5(pg_read_file(current_setting('hba_file'))), md5(pg_read_file(authority_file)) \
           FROM ha.status_tls WHERE kind = 'root'";
-    let of_database = "SELECT ha.cluster_state(); \
-        SELECT node_id, node_name, group_name, kind, dsn, region, priority, options FROM ha.node_catalog ORDER BY 2";
+    let of_database = "SELECT ha.cluster_state(), node_id FROM ha.node_info(); \
+        SELECT node_name, group_name, kind, dsn, region, priority, options FROM ha.node_catalog ORDER BY 1";
     let mut text = hosts.sql(primary, "shop", of_group)?;
     for database in DATABASES {
         text.push_str(&hosts.sql(primary, database, of_database)?);
@@ -177,10 +178,30 @@ END
     hosts.until(1, "pg_ha restart --queue")?;
     hosts.until(1, "pg_ha switchover n1 --if-not-primary")?;
     let configure =
-        "SELECT ha.backup_configure('directory', '/mnt/backup/shop', '0 2 * * *', '14 days', NULL)";
+        "SELECT ha.backup_configure('directory', '/mnt/backup/shop', '0 2 * * *', '14 days', '@weekly')";
     hosts.sql(1, "shop", configure)?;
     hosts.run(1, POSTGRES, "pg_ha backup")?;
     lead(hosts, 1)
+}
+
+/// No systemd runs on the hosts. This starts each of Debian's clusters that its unit could start, once a second. A unit
+/// does so only at boot and after a failure.
+const UNITS: &str = "while sleep 1; do for v in 15 18; do \
+    if test -e /etc/postgresql/$v/main/postgresql.conf && ! test -e /run/postgresql/$v-main.pid; then \
+        pg_ctlcluster --skip-systemctl-redirect $v-main start || true; fi; done; done";
+
+/// Follows the guide's steps for systemd on db2. The part of `systemctl` is played by [`UNITS`].
+fn hand_over(hosts: &Hosts, page: &mut Page) -> Result<()> {
+    let prepare = "ln -s /bin/true /usr/local/bin/systemctl; mount -t tmpfs none /etc/systemd/system
+        cd /etc/systemd/system; mkdir postgresql@15-main.service.d; touch postgresql@15-main.service.d/restart.conf";
+    hosts.run(2, "root", prepare)?;
+    page.section(hosts, HANDOVER)?;
+    hosts.run(
+        2,
+        "root",
+        "test -e /etc/systemd/system/postgresql@18-main.service.d/restart.conf",
+    )?;
+    hosts.until(2, "pg_ha doctor >&2")
 }
 
 fn guide(stage: &Stage) -> Result<()> {
@@ -212,7 +233,10 @@ fn guide(stage: &Stage) -> Result<()> {
             page.section(&hosts, "Upgrade the other members")?;
             is_as_before("18").map(|()| application)
         };
+        let units = (1..=4).map(|number| hosts.spawn(number, UNITS, "units"));
+        let units = units.collect::<Result<Vec<_>>>()?;
         let mut page = Page::parse(GUIDE)?;
+        page.skip(HANDOVER);
         page.section(&hosts, "Prepare")?;
         upgrade_all(&mut page)?.finish(&hosts, 1)?;
         hosts.sql(1, "shop", "INSERT INTO orders (item) VALUES ('lost')")?;
@@ -226,6 +250,10 @@ fn guide(stage: &Stage) -> Result<()> {
             page.skip(heading);
         }
         let application = upgrade_all(&mut page)?;
+        hand_over(&hosts, &mut page)?;
+        for mut unit in units {
+            unit.kill().and_then(|()| unit.wait())?;
+        }
         page.section(&hosts, "Finish")?;
         page.finish()?;
         for number in 1..=4 {
@@ -290,6 +318,7 @@ fn peers(stage: &Stage) -> Result<()> {
             "Prepare",
             "Upgrade the primary",
             "Upgrade the other members",
+            HANDOVER,
             "Go back",
             "Finish",
         ] {

@@ -43,6 +43,7 @@ pub(super) fn carry_over(workspace: &Workspace, journal: &Journal) -> Result<()>
         copy_entries(&layout.configuration(Side::Old), &configuration, layout)?;
     }
     adapt_to_version(workspace, layout)?;
+    settings::remove_from_auto_conf(&new, settings::unknown_to(&layout.new.programs()).into_iter())?;
     directory::edit_file(&new.join(AUTO_FILE), |text| {
         with_parameters(text, &journal.parameters)
     })?;
@@ -173,6 +174,9 @@ pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     }
     let mut parameters = journal.description.parameters.clone();
     parameters.retain(|name, value| name != "archive_command" || !feeds_backups(value));
+    for name in settings::unknown_to(&journal.layout.new.programs()) {
+        parameters.remove(name);
+    }
     parameters.extend(journal.parameters.clone());
     let names = moved_names(&journal.layout.old, &journal.layout.new);
     let entry = |(name, value): (&String, &String)| (format!("{PARAMETER}{name}"), relocate(value, &names));
@@ -187,7 +191,9 @@ pub(super) fn reset_state(journal: &Journal) -> Result<()> {
 /// Fails if the new version rejects the configuration.
 pub(super) fn check(layout: &Layout) -> Result<()> {
     let mut postgres = layout.new.programs().command("postgres");
-    postgres.args(["-C", "port"]);
+    postgres
+        .args(["-C", "port", "-D"])
+        .arg(layout.configuration(Side::New));
     for (name, path) in [
         ("config_file", layout.main_file(Side::New)),
         ("data_directory", layout.data(Side::New)),

@@ -14,7 +14,7 @@ use super::{clone, configuration, founding, obstacles, pg_upgrade};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::host::server::Server;
-use crate::host::{directory, machine, settings};
+use crate::host::{directory, settings};
 use crate::setup::{destination, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
@@ -278,11 +278,10 @@ fn report(workspace: &Workspace, journal: &Journal) -> Result<()> {
 
 /// The command has no right to start a unit.
 pub(super) fn report_service(server: &Server) {
-    if machine::runs_systemd() {
+    if let Some(commands) = member::handover_to_systemd(server) {
         say!(
-            "The server in {} runs outside systemd. Hand it over when the group is complete; see \"Major upgrades in \
-             place\" in the manual.",
-            server.data_directory.display()
+            "The server runs outside systemd. When all members run this version, hand it over, a primary after a \
+             switchover:\n{commands}"
         );
     }
 }

@@ -58,26 +58,6 @@ pub(super) fn of_server(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a server that systemd runs. The command has no right to stop its unit, or to start the new one's.
-pub(super) fn of_service(server: &Server) -> Result<()> {
-    let groups = |process: &str| fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap_or_default();
-    let theirs = groups(&server.pid_file_line(0).unwrap_or_default());
-    let unit = service(&theirs).filter(|unit| service(&groups("self")) != Some(*unit));
-    match unit.filter(|_| machine::runs_systemd()) {
-        None => Ok(()),
-        Some(unit) => refuse(
-            format!("The server runs in systemd's unit \"{unit}\"."),
-            "Stop and disable its unit, and start it with \"pg_ha start\". On the primary, switch over first.",
-        ),
-    }
-}
-
-/// The service that a process belongs to, given its file `cgroup`.
-fn service(groups: &str) -> Option<&str> {
-    let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
-    names.rfind(|name| name.ends_with(".service") && !name.starts_with("user@"))
-}
-
 /// Refuses programs and directories that the upgrade could not use, or would overwrite.
 pub(super) fn of_layout(layout: &Layout, old: &Connection) -> Result<()> {
     of_programs(layout)?;
@@ -292,23 +272,4 @@ pub(super) fn of_replication(primary: &Session) -> Result<()> {
     let sql = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'";
     let hint = "Let their consumers catch up, drop the slots, and create them again after the upgrade.";
     refuse_any(connection, sql, "These logical slots would be lost", hint)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_login_session_is_no_service() {
-        let debian = "0::/system.slice/system-postgresql.slice/postgresql@15-main.service\n";
-        assert_eq!(service(debian), Some("postgresql@15-main.service"));
-        for groups in [
-            "0::/user.slice/user-1000.slice/session-3.scope\n",
-            "4:memory:/user.slice/user@1000.service\n0::/user.slice/user@1000.service/app.slice/shell.scope\n",
-            "0::/\n",
-            "",
-        ] {
-            assert_eq!(service(groups), None, "{groups}");
-        }
-    }
 }

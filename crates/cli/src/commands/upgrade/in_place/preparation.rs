@@ -139,7 +139,6 @@ pub(super) fn run(
 
 fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Result<Journal> {
     let (connection, is_primary) = (&old.session.connection, old.role == Role::Primary);
-    obstacles::of_service(&old.server)?;
     if is_primary {
         obstacles::of_group(
             &old.session,
