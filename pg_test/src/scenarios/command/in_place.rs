@@ -129,7 +129,8 @@ fn dumps(hosts: &Hosts, number: usize) -> Result<String> {
     );
     let text = hosts
         .run(number, POSTGRES, &script)?
-        .replace(" WITH INHERIT TRUE", "");
+        .replace(" WITH INHERIT TRUE", "")
+        .replace(" GRANTED BY postgres", "");
     let is_noise =
         |line: &&str| line.is_empty() || line.starts_with(['-', '\\']) || line.contains("pg_attver");
     Ok(Vec::from_iter(text.lines().filter(|line| !is_noise(line))).join("\n"))
