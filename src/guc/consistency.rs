@@ -10,7 +10,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use pgrx::{pg_guard, pg_sys};
 
 use super::milliseconds;
-use crate::pg::{bgworker, compat, redirect};
+use crate::pg::{bgworker, compat, config, redirect};
 
 static ADVISORY_LOCKS: GucSetting<LockScope> = GucSetting::<LockScope>::new(LockScope::local);
 static REPLICATE_NOTIFY: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -108,14 +108,14 @@ pub(super) fn define() {
 // Calls are redirected when a statement is planned.
 #[pg_guard]
 unsafe extern "C-unwind" fn assign_advisory_locks(value: c_int, _extra: *mut c_void) {
-    if value != ADVISORY_LOCKS.get() as c_int {
+    if value != config::value(&ADVISORY_LOCKS) as c_int {
         redirect::reset_plans();
     }
 }
 
 #[pg_guard]
 unsafe extern "C-unwind" fn assign_replicate_notify(value: bool, _extra: *mut c_void) {
-    if value != REPLICATE_NOTIFY.get() {
+    if value != config::value(&REPLICATE_NOTIFY) {
         redirect::reset_plans();
     }
 }
@@ -157,15 +157,15 @@ fn is_on_by_default(name: &CStr, level: &OnceLock<fn() -> bool>) -> bool {
 
 /// Whether `ha.advisory_locks` or `ha.replicate_notify` has been turned on. Raises nothing.
 pub(crate) fn asks_for_redirection() -> bool {
-    ADVISORY_LOCKS.get() == LockScope::cluster || REPLICATE_NOTIFY.get()
+    config::value(&ADVISORY_LOCKS) == LockScope::cluster || config::value(&REPLICATE_NOTIFY)
 }
 
 pub(crate) fn has_cluster_locks() -> bool {
-    ADVISORY_LOCKS.get() == LockScope::cluster || is_on_by_default(c"ha.advisory_locks", &IS_STRICT)
+    config::value(&ADVISORY_LOCKS) == LockScope::cluster || is_on_by_default(c"ha.advisory_locks", &IS_STRICT)
 }
 
 pub(crate) fn replicates_notify() -> bool {
-    REPLICATE_NOTIFY.get() || is_on_by_default(c"ha.replicate_notify", &IS_STRICT)
+    config::value(&REPLICATE_NOTIFY) || is_on_by_default(c"ha.replicate_notify", &IS_STRICT)
 }
 
 pub(crate) fn commit_groups() -> CommitGroups {
@@ -177,7 +177,7 @@ pub(crate) fn commit_groups() -> CommitGroups {
 
 /// The value of `ha.commit_groups`, without the default of the database's level. Raises nothing.
 pub(crate) fn chosen_commit_groups() -> CommitGroups {
-    match COMMIT_GROUPS.get() {
+    match config::value(&COMMIT_GROUPS) {
         Groups::local => CommitGroups::Local,
         Groups::one => CommitGroups::One,
         Groups::majority => CommitGroups::Majority,
@@ -188,7 +188,7 @@ pub(crate) fn chosen_commit_groups() -> CommitGroups {
 
 /// Whether `ha.stale_reads` is `error`. Raises nothing.
 pub(crate) fn refuses_stale_reads() -> bool {
-    STALE_READS.get() == StaleReads::error
+    config::value(&STALE_READS) == StaleReads::error
 }
 
 pub(crate) fn token_timeout() -> Option<Duration> {

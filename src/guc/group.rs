@@ -7,6 +7,7 @@ use pg_ha_model::Millis;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
 use super::{milliseconds, text};
+use crate::pg::config;
 
 static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static FAILOVER_ONLY: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -163,7 +164,7 @@ pub(crate) fn min_lease_duration() -> Option<Millis> {
 
 /// `ha.fence_reads`.
 pub(crate) fn fence_reads() -> bool {
-    FENCE_READS.get()
+    config::value(&FENCE_READS)
 }
 
 /// `ha.restart_command`, where `ha.restart_method` asks for it and it is set.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 use super::milliseconds;
+use crate::pg::config;
 
 static MAX_LAG: GucSetting<i32> = GucSetting::<i32>::new(0);
 static MAX_COMMIT_DELAY: GucSetting<i32> = GucSetting::<i32>::new(1000);
@@ -45,7 +46,7 @@ pub(super) fn define() {
 /// `ha.max_lag`; None if it is off.
 #[inline]
 pub(crate) fn max_lag() -> Option<Duration> {
-    (MAX_LAG.get() != 0).then(|| milliseconds(&MAX_LAG))
+    (config::value(&MAX_LAG) != 0).then(|| milliseconds(&MAX_LAG))
 }
 
 /// `ha.max_commit_delay`.

@@ -7,6 +7,7 @@ use pg_ha_router_api::config::{Config, HttpConfig, PoolMode};
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 
 use super::{milliseconds, text};
+use crate::pg::config;
 
 static ROUTER: GucSetting<RouterMode> = GucSetting::<RouterMode>::new(RouterMode::off);
 static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
@@ -289,12 +290,12 @@ pub(crate) fn switchover_drain_timeout() -> Duration {
 
 /// `ha.router_split_reads`.
 pub(crate) fn router_split_reads() -> bool {
-    SPLIT_READS.get()
+    config::value(&SPLIT_READS)
 }
 
 /// `ha.router_read_your_writes`.
 pub(crate) fn router_read_your_writes() -> bool {
-    READ_YOUR_WRITES.get()
+    config::value(&READ_YOUR_WRITES)
 }
 
 /// `ha.router_pool_limit`.
@@ -304,12 +305,12 @@ pub(crate) fn router_pool_limit() -> u32 {
 
 /// `ha.router_retry`.
 pub(crate) fn router_retry() -> bool {
-    RETRY.get()
+    config::value(&RETRY)
 }
 
 /// `ha.router_pin`.
 pub(crate) fn router_pin() -> bool {
-    PIN.get()
+    config::value(&PIN)
 }
 
 /// The entries of a comma-separated setting, without their quotes.

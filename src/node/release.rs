@@ -1,16 +1,13 @@
 //! The release of the local catalog, which lags behind the library until `ALTER EXTENSION pg_ha UPDATE`.
 
-use std::cell::Cell;
-
 use pg_ha_model::Release;
 use pgrx::pg_sys;
 
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, server, systable};
 
-thread_local! {
-    /// An invalidation generation, and the release at that time. Every script of the extension changes a relation.
-    static KNOWN: Cell<Option<(u64, Option<Release>)>> = const { Cell::new(None) };
-}
+/// An invalidation generation, and the release at that time. Every script of the extension changes a relation.
+static KNOWN: ProcessCell<Option<(u64, Option<Release>)>> = ProcessCell::new(None);
 
 fn read() -> Option<Release> {
     let mut release = None;

@@ -5,6 +5,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
 use std::sync::OnceLock;
 
+use pgrx::guc::{GucSetting, GucValue};
 use pgrx::pg_sys::{GucAction, GucContext, GucSource};
 use pgrx::{PgMemoryContexts, pg_guard, pg_sys};
 
@@ -15,6 +16,14 @@ static RELOAD_CALLBACK: OnceLock<fn()> = OnceLock::new();
 static PREVIOUS_CHECK: OnceLock<pg_sys::GucStringCheckHook> = OnceLock::new();
 static STARTUP_CALLBACK: OnceLock<fn(i32)> = OnceLock::new();
 static mut STARTUP_VALUE: c_int = 0;
+
+/// The value of a setting that a hook reads in every statement. Unlike `get`, it needs no thread-local. Raises nothing.
+#[inline(always)]
+pub(crate) fn value<T: GucValue + Copy>(setting: &GucSetting<T>) -> T {
+    super::thread::debug_assert_main();
+    // SAFETY: only the main thread reads it, and the server stores only valid values.
+    unsafe { T::from_raw(setting.as_ptr().read()) }
+}
 
 /// Runs `callback` in every process at every reload, before the values from the files are applied. Call it once, in
 /// `_PG_init`.

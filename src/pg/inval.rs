@@ -12,14 +12,16 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::SysCacheIdentifier::{COLLOID, OPEROID, PROCOID, TYPEOID};
 use pgrx::prelude::*;
 
+use super::process_cell::ProcessCell;
+
+static REGISTERED: ProcessCell<bool> = ProcessCell::new(false);
+
 thread_local! {
     // A backend is single-threaded, and nothing that holds one of these reads a catalog.
     static INVALIDATED: RefCell<HashSet<pg_sys::Oid>> = RefCell::new(HashSet::new());
     static ALL: Cell<bool> = const { Cell::new(false) };
-    static REGISTERED: Cell<bool> = const { Cell::new(false) };
 }
 
-// Read for every applied transaction: in a shared library, a static is faster to access than a thread-local.
 static GENERATION: AtomicU64 = AtomicU64::new(0);
 /// The generation at the last call of [`take`].
 static TAKEN: AtomicU64 = AtomicU64::new(0);
@@ -36,24 +38,31 @@ pub(crate) enum Invalidated {
 }
 
 /// Starts recording invalidations in this process.
+#[inline]
 pub(crate) fn register() {
-    if !REGISTERED.replace(true) {
-        // SAFETY: registered once, since callbacks cannot be taken back; they need no argument.
-        unsafe {
-            pg_sys::CacheRegisterRelcacheCallback(Some(on_relcache_invalidation), pg_sys::Datum::from(0));
-            // A renamed schema renames its tables without touching them; what a role is and what it is a member of
-            // decides what may be done with tables.
-            for cache in [
-                pg_sys::SysCacheIdentifier::NAMESPACEOID,
-                pg_sys::SysCacheIdentifier::AUTHOID,
-                pg_sys::SysCacheIdentifier::AUTHMEMROLEMEM,
-            ] {
-                pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(all_changed), pg_sys::Datum::from(0));
-            }
-            // A table is not invalidated when an object changes that its columns, indexes or constraints use.
-            for cache in [TYPEOID, PROCOID, OPEROID, COLLOID] {
-                pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(other_changed), 0.into());
-            }
+    if !REGISTERED.get() {
+        register_callbacks();
+    }
+}
+
+#[cold]
+fn register_callbacks() {
+    REGISTERED.set(true);
+    // SAFETY: registered once, since callbacks cannot be taken back; they need no argument.
+    unsafe {
+        pg_sys::CacheRegisterRelcacheCallback(Some(on_relcache_invalidation), pg_sys::Datum::from(0));
+        // A renamed schema renames its tables without touching them; what a role is and what it is a member of
+        // decides what may be done with tables.
+        for cache in [
+            pg_sys::SysCacheIdentifier::NAMESPACEOID,
+            pg_sys::SysCacheIdentifier::AUTHOID,
+            pg_sys::SysCacheIdentifier::AUTHMEMROLEMEM,
+        ] {
+            pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(all_changed), pg_sys::Datum::from(0));
+        }
+        // A table is not invalidated when an object changes that its columns, indexes or constraints use.
+        for cache in [TYPEOID, PROCOID, OPEROID, COLLOID] {
+            pg_sys::CacheRegisterSyscacheCallback(cache as _, Some(other_changed), 0.into());
         }
     }
 }

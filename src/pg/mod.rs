@@ -49,6 +49,7 @@ pub(crate) mod plan_tables;
 pub(crate) mod portal;
 pub(crate) mod postmaster;
 pub(crate) mod prefetch;
+pub(crate) mod process_cell;
 pub(crate) mod query;
 pub(crate) mod random;
 pub(crate) mod redirect;

@@ -5,6 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+/// In a build with assertions, panics in a helper thread. pgrx checks this in every build, which takes a thread-local.
+#[inline(always)]
+pub(super) fn debug_assert_main() {
+    if cfg!(debug_assertions) {
+        pgrx::pg_sys::submodules::thread_check::check_active_thread();
+    }
+}
+
 /// Runs `work` in a thread to which no signal of this process is ever delivered: PostgreSQL's handlers are made for its
 /// one thread. `work` must not call PostgreSQL, nor allocate through it, nor log.
 pub(crate) fn spawn<T: Send + 'static>(

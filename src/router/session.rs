@@ -18,7 +18,6 @@ mod standalone;
 mod statements;
 pub(crate) mod tags;
 
-use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,6 +37,7 @@ use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
+use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, large_object, server};
 
@@ -85,9 +85,12 @@ struct Reported {
     sequences: String,
 }
 
-thread_local! {
-    static REPORTED: RefCell<Reported> = RefCell::default();
-}
+static REPORTED: ProcessRefCell<Reported> = ProcessRefCell::new(Reported {
+    lasting: None,
+    state: None,
+    commit: 0,
+    sequences: String::new(),
+});
 
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {

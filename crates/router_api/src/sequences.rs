@@ -17,6 +17,10 @@ pub const DISCARDED: char = '-';
 pub struct SequenceValues(String);
 
 impl SequenceValues {
+    pub const fn new() -> Self {
+        Self(String::new())
+    }
+
     /// The encoded form.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -7,7 +7,6 @@
 //! The condition also writes the [`row_log`], because it runs directly after each change.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 use std::mem::MaybeUninit;
 
@@ -17,6 +16,7 @@ use super::delete_scan::{self, DeleteScan};
 use super::{row_log, trigger_guard};
 use crate::logical::catalog::{membership, merge_columns, row_identity};
 use crate::logical::conflict::row_versions;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::utility::members;
 use crate::pg::{compat, inval, server};
 use crate::shmem::tombstone_hints;
@@ -26,10 +26,8 @@ const MAX_EXAMINED: c_int = 4;
 
 const AFTER_ROW_UPDATE: u32 = pg_sys::TRIGGER_TYPE_ROW | pg_sys::TRIGGER_TYPE_UPDATE;
 
-thread_local! {
-    /// An invalidation generation, and the oid of `ha.remember_delete()` at that time.
-    static FUNCTION: Cell<Option<(u64, pg_sys::Oid)>> = const { Cell::new(None) };
-}
+/// An invalidation generation, and the oid of `ha.remember_delete()` at that time.
+static FUNCTION: ProcessCell<Option<(u64, pg_sys::Oid)>> = ProcessCell::new(None);
 
 /// The WHEN condition, in the query's memory. The executor sees only its first field.
 #[repr(C)]

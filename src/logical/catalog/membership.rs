@@ -1,13 +1,13 @@
 //! The changes of a table that its replication sets send, cached for the triggers of the writing session.
 #![allow(unsafe_code)]
 
-use std::cell::{Cell, RefCell};
 use std::ffi::CStr;
 
 use pgrx::pg_sys;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::pg::inval;
+use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::systable::{scan, with_ancestors};
 
 /// The operations that a table's sets send, taken together.
@@ -20,11 +20,10 @@ pub(crate) struct Membership {
     pub(crate) truncate: bool,
 }
 
-thread_local! {
-    // A backend has one thread, and no catalog is read while the map is borrowed.
-    static CACHE: RefCell<FxHashMap<pg_sys::Oid, Option<Membership>>> = RefCell::default();
-    static GENERATION: Cell<u64> = const { Cell::new(0) };
-}
+// A backend has one thread, and no catalog is read while the map is borrowed.
+static CACHE: ProcessRefCell<FxHashMap<pg_sys::Oid, Option<Membership>>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
 
 /// None if the table is in no set. In a transaction.
 pub(crate) fn of(table: pg_sys::Oid) -> Option<Membership> {

@@ -12,8 +12,10 @@ use std::rc::Rc;
 use pg_ha_replication::conflict::types::ConflictType;
 use pg_ha_replication::conflict::{MergeRule, Resolver, Resolvers};
 use pgrx::pg_sys;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::guc;
+use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::systable::{get_partition_ancestors, scan};
 use crate::pg::{compat, datum, inval};
 
@@ -56,11 +58,13 @@ impl TableResolvers {
     }
 }
 
+// A backend has one thread, and nothing is read from catalogs while one of these is borrowed.
+static KNOWN: ProcessRefCell<FxHashMap<pg_sys::Oid, MergeColumns>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+/// As of when they are known.
+static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
+
 thread_local! {
-    // A backend has one thread, and nothing is read from catalogs while one of these is borrowed.
-    static KNOWN: RefCell<HashMap<pg_sys::Oid, MergeColumns>> = RefCell::new(HashMap::new());
-    /// As of when they are known.
-    static GENERATION: Cell<u64> = const { Cell::new(0) };
     /// The cached results of [`is_published`].
     static PUBLISHED: RefCell<HashMap<pg_sys::Oid, bool>> = RefCell::new(HashMap::new());
     static PUBLISHED_GENERATION: Cell<u64> = const { Cell::new(0) };
@@ -76,7 +80,7 @@ pub(crate) unsafe fn of(relation: pg_sys::Relation) -> MergeColumns {
     inval::register();
     let generation = inval::generation();
     if GENERATION.replace(generation) != generation {
-        KNOWN.with_borrow_mut(HashMap::clear);
+        KNOWN.with_borrow_mut(FxHashMap::clear);
     }
     if let Some(known) = KNOWN.with_borrow(|known| known.get(&oid).cloned()) {
         return known;

@@ -5,20 +5,18 @@
 //! plugin sends that in place of the server's record. Writers, appliers and the plugin all ask [`has_row_log`].
 #![allow(unsafe_code)]
 
-use std::cell::{Cell, RefCell};
-
 use pgrx::pg_sys::{self, Oid, Relation};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::schema_mode;
+use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval};
 
-thread_local! {
-    // A backend has one thread, and no catalog is read while the map is borrowed.
-    static CACHE: RefCell<FxHashMap<Oid, bool>> = RefCell::default();
-    static GENERATION: Cell<u64> = const { Cell::new(0) };
-}
+// A backend has one thread, and no catalog is read while the map is borrowed.
+static CACHE: ProcessRefCell<FxHashMap<Oid, bool>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
 
 /// Whether the table's updates and deletes are sent from its row log.
 ///

@@ -1,6 +1,6 @@
 //! `ha.write_sets` and `ha.table_consistency`: which tables are strict, and in which write set.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use pg_ha_model::Release;
@@ -16,6 +16,7 @@ use super::residency;
 use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::NamedLock;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::spi::{execute, read};
 use crate::pg::{inval, redirect, server, session, systable, xact};
 use crate::shmem::tokens::{self, MAX_WRITE_SETS};
@@ -75,11 +76,12 @@ struct Cache {
     tables: FxHashMap<Oid, Option<Rc<WriteSet>>>,
 }
 
+/// The id of the first change in this transaction. Shared memory knows nothing of it yet.
+static CHANGED_FROM: ProcessCell<Option<i64>> = ProcessCell::new(None);
+
 thread_local! {
     // No catalog is read while it is borrowed.
     static CACHE: RefCell<Cache> = RefCell::default();
-    /// The id of the first change in this transaction. Shared memory knows nothing of it yet.
-    static CHANGED_FROM: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
 /// False if there is no write set for certain. Raises nothing.

@@ -9,7 +9,6 @@
 //! the row as missing.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::ffi::CStr;
 
 use pg_ha_replication::conflict::RowVersion;
@@ -22,6 +21,7 @@ use crate::guc;
 use crate::pg::compat;
 use crate::pg::error::Report;
 use crate::pg::lock::origin_lock_tag;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::stored_value;
 use crate::pg::xact;
 use crate::shmem::tombstone_hints;
@@ -29,14 +29,12 @@ use crate::shmem::tombstone_hints;
 const TABLE: &CStr = c"waiting_row_entries";
 const INDEX: &CStr = c"waiting_row_entries_key";
 
-thread_local! {
-    // Not in `ApplyContext`: the transaction callback reads and clears these, and triggers in ordinary backends set
-    // `MAY_UNPARK`.
-    /// The current transaction has found or created parked rows.
-    static TOUCHED: Cell<bool> = const { Cell::new(false) };
-    /// The current transaction may allow rows to be unparked.
-    static MAY_UNPARK: Cell<bool> = const { Cell::new(false) };
-}
+// Not in `ApplyContext`: the transaction callback reads and clears these, and triggers in ordinary backends set
+// `MAY_UNPARK`.
+/// The current transaction has found or created parked rows.
+static TOUCHED: ProcessCell<bool> = ProcessCell::new(false);
+/// The current transaction may allow rows to be unparked.
+static MAY_UNPARK: ProcessCell<bool> = ProcessCell::new(false);
 
 /// The metadata of a parked row that was loaded into a slot of its table.
 pub(crate) struct ParkedRow {

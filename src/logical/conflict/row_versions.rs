@@ -16,7 +16,7 @@ use std::rc::Rc;
 use pg_ha_replication::conflict::key_text;
 use pg_ha_replication::conflict::tombstone_batch::{self, DIGEST_BYTES};
 use pgrx::pg_sys;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use sha2::{Digest, Sha256};
 
 use super::commit_info::{CommitInfo, KeyTombstones};
@@ -24,6 +24,7 @@ use super::normal_key::{KeyType, append_part, decimal};
 use super::{delete_buffer, sync_versions, tombstones};
 use crate::logical::catalog::row_identity;
 use crate::pg::origin::Origin;
+use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::stored_row::StoredRow;
 use crate::pg::systable::get_partition_ancestors;
 use crate::pg::{compat, datum, inval, server, xact};
@@ -174,15 +175,17 @@ struct KeyColumn {
     variants: Option<KeyType>,
 }
 
+static KEYS: ProcessRefCell<FxHashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+/// The invalidation generation of `KEYS`.
+static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
+
 thread_local! {
     // A backend has one thread, and nothing is called while one of these is borrowed.
     /// Whether each origin is a table sync origin. A mapped origin number is never reused.
     static SYNC_ORIGINS: RefCell<HashMap<u16, bool>> = RefCell::new(HashMap::new());
     /// The most recent origin that is not a table sync origin.
     static ORDINARY: Cell<u16> = const { Cell::new(0) };
-    static KEYS: RefCell<FxHashMap<pg_sys::Oid, Option<Rc<KeyColumns>>>> = RefCell::default();
-    /// The invalidation generation of `KEYS`.
-    static GENERATION: Cell<u64> = const { Cell::new(0) };
 }
 
 fn is_sync_origin(origin: u16) -> bool {

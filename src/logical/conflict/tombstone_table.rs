@@ -10,6 +10,7 @@ use pgrx::{IntoDatum, pg_sys};
 use super::recent_tombstones;
 use super::tombstones::{self, column};
 use crate::node::release::catalog_has;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
 
@@ -18,10 +19,8 @@ pub(super) const KEYS_COLUMN: i32 = 6;
 
 const LOCK: pg_sys::LOCKMODE = pg_sys::RowExclusiveLock as pg_sys::LOCKMODE;
 
-thread_local! {
-    /// An invalidation generation, and the table and its index at that time.
-    static FOUND: Cell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = const { Cell::new(None) };
-}
+/// An invalidation generation, and the table and its index at that time.
+static FOUND: ProcessCell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = ProcessCell::new(None);
 
 /// The table and its index on (relation, key). In a transaction.
 pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {

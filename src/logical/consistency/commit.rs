@@ -3,7 +3,6 @@
 //! The wait comes after the transaction has released its locks, so it is never a part of a deadlock. The commit cannot be
 //! taken back by then. A wait that is interrupted therefore ends the session without an acknowledgement.
 
-use std::cell::Cell;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use crate::logical::catalog::tokens::CONFIRM_MESSAGE;
 use crate::logical::catalog::write_sets;
 use crate::logical::ddl;
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, latch, origin, server, systable, xact};
 use crate::shmem;
@@ -43,11 +43,9 @@ struct Wait {
     end: Option<(u64, u64)>,
 }
 
-thread_local! {
-    static WAIT: Cell<Option<Wait>> = const { Cell::new(None) };
-    /// The setting when the transaction block began.
-    static AT_BEGIN: Cell<CommitGroups> = const { Cell::new(CommitGroups::Local) };
-}
+static WAIT: ProcessCell<Option<Wait>> = ProcessCell::new(None);
+/// The setting when the transaction block began.
+static AT_BEGIN: ProcessCell<CommitGroups> = ProcessCell::new(CommitGroups::Local);
 
 fn wrote() -> bool {
     xact::wrote() && xact::wrote_wal()

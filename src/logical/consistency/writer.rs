@@ -1,17 +1,19 @@
 //! The write sets that a session's transaction was admitted to write, and the end of its commit.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::atomic::Ordering::{AcqRel, Release};
 
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
 
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::{boottime, xact};
 use crate::shmem::tokens;
 
+/// The time of the first admission, and [`xact::wal_bytes`] then.
+static ADMITTED: ProcessCell<Option<(u64, u64)>> = ProcessCell::new(None);
+
 thread_local! {
     static SLOTS: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
-    /// The time of the first admission, and [`xact::wal_bytes`] then.
-    static ADMITTED: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
 }
 
 pub(super) fn note(slot: usize) {

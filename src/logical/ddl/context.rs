@@ -1,76 +1,72 @@
 //! The context of the running statement: a user's, a replay or a trial, and whether it is replicated.
 
-use std::cell::Cell;
-
 use crate::guc;
 use crate::logical::catalog::dormancy::UNCAPTURED_DDL;
 use crate::logical::catalog::schema_mode;
+use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::{bgworker, server, session, spi};
 
 /// Each field is set for the duration of one call, and restored also if that raises an error.
 struct Context {
     /// Another node's statement is running.
-    is_replaying: Cell<bool>,
+    is_replaying: bool,
     /// What is replayed is only tried, and will be rolled back.
-    is_trial: Cell<bool>,
+    is_trial: bool,
     /// The replication sets of the running `ha.replicate_ddl()`.
-    explicit_sets: Cell<Option<Vec<String>>>,
+    explicit_sets: Option<Vec<String>>,
 }
 
-thread_local! {
-    static CONTEXT: Context = const {
-        Context {
-            is_replaying: Cell::new(false),
-            is_trial: Cell::new(false),
-            explicit_sets: Cell::new(None),
-        }
-    };
-}
+static CONTEXT: ProcessRefCell<Context> = ProcessRefCell::new(Context {
+    is_replaying: false,
+    is_trial: false,
+    explicit_sets: None,
+});
 
-fn with_value<T, R>(field: fn(&Context) -> &Cell<T>, value: T, work: impl FnOnce() -> R) -> R {
-    struct Restore<T>(fn(&Context) -> &Cell<T>, Option<T>);
-    impl<T> Drop for Restore<T> {
-        fn drop(&mut self) {
-            if let Some(earlier) = self.1.take() {
-                CONTEXT.with(|context| self.0(context).set(earlier));
-            }
+fn with_value<T, R>(field: fn(&mut Context) -> &mut T, value: T, work: impl FnOnce() -> R) -> R {
+    struct Exchange<T>(fn(&mut Context) -> &mut T, T);
+    impl<T> Exchange<T> {
+        fn swap(&mut self) {
+            CONTEXT.with_borrow_mut(|context| std::mem::swap(self.0(context), &mut self.1));
         }
     }
-    let _restore = Restore(field, Some(CONTEXT.with(|context| field(context).replace(value))));
+    impl<T> Drop for Exchange<T> {
+        fn drop(&mut self) {
+            self.swap();
+        }
+    }
+    let mut exchange = Exchange(field, value);
+    exchange.swap();
     work()
 }
 
 /// Runs `work` as a part of another node's statement.
 pub(super) fn replaying<R>(work: impl FnOnce() -> R) -> R {
-    with_value(|context| &context.is_replaying, true, work)
+    with_value(|context| &mut context.is_replaying, true, work)
 }
 
 /// Whether another node's statement is being replayed.
+#[inline]
 pub(crate) fn is_replaying() -> bool {
-    CONTEXT.with(|context| context.is_replaying.get())
+    CONTEXT.with_borrow(|context| context.is_replaying)
 }
 
 /// Runs `work`, whose replays are rolled back.
 pub(super) fn trying<R>(work: impl FnOnce() -> R) -> R {
-    with_value(|context| &context.is_trial, true, work)
+    with_value(|context| &mut context.is_trial, true, work)
 }
 
 /// Whether the statement that is being replayed is only tried.
 pub(super) fn is_trial() -> bool {
-    CONTEXT.with(|context| context.is_trial.get())
+    CONTEXT.with_borrow(|context| context.is_trial)
 }
 
 /// Runs `work` so that its DDL is sent through these sets, in either schema mode.
 pub(crate) fn explicitly<R>(sets: Vec<String>, work: impl FnOnce() -> R) -> R {
-    with_value(|context| &context.explicit_sets, Some(sets), work)
+    with_value(|context| &mut context.explicit_sets, Some(sets), work)
 }
 
 pub(super) fn explicit_sets() -> Option<Vec<String>> {
-    CONTEXT.with(|context| {
-        let sets = context.explicit_sets.take();
-        context.explicit_sets.set(sets.clone());
-        sets
-    })
+    CONTEXT.with_borrow(|context| context.explicit_sets.clone())
 }
 
 /// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.

@@ -2,8 +2,6 @@
 //!
 //! Whatever is added to it goes through [`extend`], so that [`roll_back`] removes it when its subtransaction aborts.
 
-use std::cell::RefCell;
-
 use pg_ha_replication::ddl::ballot::Attempt;
 use pgrx::pg_sys::Oid;
 
@@ -13,6 +11,7 @@ use super::protocol::Requirement;
 use crate::logical::catalog::ddl_log::Entry;
 use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
+use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::xact;
 
 /// It is empty between transactions, except for `concurrent`.
@@ -69,17 +68,13 @@ struct Savepoint {
     is_concurrent: bool,
 }
 
-thread_local! {
-    static STATE: RefCell<State> = const {
-        RefCell::new(State {
-            lock: None,
-            confirmed: Vec::new(),
-            entries: Vec::new(),
-            frames: Vec::new(),
-            concurrent: None,
-        })
-    };
-}
+static STATE: ProcessRefCell<State> = ProcessRefCell::new(State {
+    lock: None,
+    confirmed: Vec::new(),
+    entries: Vec::new(),
+    frames: Vec::new(),
+    concurrent: None,
+});
 
 /// Adds to the state, until the current subtransaction aborts.
 fn extend(change: impl FnOnce(&mut State)) {

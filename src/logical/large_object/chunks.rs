@@ -13,11 +13,13 @@ use super::storage::{self, CHUNK_SIZE};
 use crate::logical::catalog::membership::{self, extension_relation};
 use crate::logical::catalog::repset_tables::{self, Member};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, large_object as native, origin, server, session, spi};
 
+/// What [`is_replicated`] has found, and at which generation of the relation cache.
+static REPLICATED: ProcessCell<Option<(u64, bool)>> = ProcessCell::new(None);
+
 thread_local! {
-    /// What [`is_replicated`] has found, and at which generation of the relation cache.
-    static REPLICATED: Cell<Option<(u64, bool)>> = const { Cell::new(None) };
     static IS_SYNCING: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -3,26 +3,23 @@
 //! The utility hook runs the statement, and no label provider is registered. Beside a user's provider, that would make
 //! the server reject each `SECURITY LABEL` without `FOR`.
 
-use std::cell::RefCell;
-use std::collections::HashSet;
-
 use pg_ha_replication::residency_label::Label;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, NodeTag, Oid};
+use rustc_hash::{FxBuildHasher, FxHashSet};
 
 use super::{Purpose, restore};
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::residency_labels::{self, PROVIDER};
 use crate::logical::ddl::privileged;
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::security_label::{self, Labeled};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, relation, server, session, subxact, systable};
 
-thread_local! {
-    /// The relations that the running statement has created, moved or altered.
-    static CHANGED: RefCell<HashSet<Oid>> = RefCell::default();
-}
+/// The relations that the running statement has created, moved or altered.
+static CHANGED: ProcessRefCell<FxHashSet<Oid>> = ProcessRefCell::new(FxHashSet::with_hasher(FxBuildHasher));
 
 /// A report of the object access hook.
 pub(crate) fn note_changed(relation: Oid) {

@@ -3,16 +3,17 @@
 //! No hook sees `nextval`, but it locks its sequence until the transaction ends. A committing backend therefore finds
 //! the sequences among its locks, and sends their positions. An applier advances its own past them before it commits.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pg_ha_replication::interleave::{Position, Share};
 use pgrx::pg_sys::{self, Oid, XactEvent};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::advance::advance_to;
 use super::catalog;
+use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::sequence::{self, Definition};
 use crate::pg::{bgworker, held_locks, inval, lock, origin, server, session, subxact, xact};
 
@@ -33,14 +34,16 @@ static HAS_ABORTED: AtomicBool = AtomicBool::new(false);
 /// Whether `DEFERRED` has entries.
 static HAS_DEFERRED: AtomicBool = AtomicBool::new(false);
 
+/// The results of [`followed`]. No catalog is read while it is borrowed.
+static CACHE: ProcessRefCell<FxHashMap<Oid, Option<Definition>>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
+
 thread_local! {
     /// The relations that aborted transactions may have drawn from. The application can still use those values.
     static ABORTED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
     /// Values that could not be passed yet, because DDL has locked their sequences.
     static DEFERRED: RefCell<FxHashMap<Oid, [i64; 2]>> = RefCell::default();
-    /// The results of [`followed`]. No catalog is read while it is borrowed.
-    static CACHE: RefCell<FxHashMap<Oid, Option<Definition>>> = RefCell::default();
-    static GENERATION: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The definition of a relation, if it is a sequence whose draws the groups follow.

@@ -1,10 +1,9 @@
 //! The state: whose work this process is doing.
 
-use std::cell::Cell;
-
 use pgrx::pg_sys::{self, Oid};
 
 use super::user::UserContext;
+use crate::pg::process_cell::ProcessCell;
 
 /// What may run with the current rights.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,13 +44,7 @@ pub(crate) struct State {
     pub(super) is_own_change: bool,
 }
 
-/// It is written for each applied row and read by each hook, for which a static is faster than a thread-local.
-struct Current(Cell<State>);
-
-// SAFETY: only the main thread uses it. Helper threads never call PostgreSQL, nor anything in this module.
-unsafe impl Sync for Current {}
-
-static CURRENT: Current = Current(Cell::new(State::SESSION));
+static CURRENT: ProcessCell<State> = ProcessCell::new(State::SESSION);
 
 impl State {
     const SESSION: State = State {
@@ -72,12 +65,12 @@ impl State {
 
     #[inline]
     pub(crate) fn current() -> State {
-        CURRENT.0.get()
+        CURRENT.get()
     }
 
     #[inline]
     pub(crate) fn set(self) {
-        CURRENT.0.set(self);
+        CURRENT.set(self);
     }
 
     /// The state of another mode within the same statement.

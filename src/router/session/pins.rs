@@ -1,7 +1,6 @@
 //! The tests for session state that ties a client to its backend.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, c_char};
 use std::ptr::null_mut;
@@ -9,15 +8,15 @@ use std::ptr::null_mut;
 use pg_ha_router_api::backend::{Pin, Pins};
 use pgrx::pg_sys::{self, Oid};
 
+use crate::pg::process_cell::ProcessRefCell;
+
 const DEPEND: Oid = Oid::from_u32(2608);
 /// The index of `pg_depend` on the referenced object, whose class and id are columns 4 and 5.
 const DEPEND_REFERENCE_INDEX: Oid = Oid::from_u32(2674);
 
-thread_local! {
-    /// The names that PREPARE and DECLARE ... WITH HOLD have used, and that may still exist.
-    static STATEMENTS: RefCell<BTreeSet<CString>> = RefCell::default();
-    static CURSORS: RefCell<BTreeSet<CString>> = RefCell::default();
-}
+/// The names that PREPARE and DECLARE ... WITH HOLD have used, and that may still exist.
+static STATEMENTS: ProcessRefCell<BTreeSet<CString>> = ProcessRefCell::new(BTreeSet::new());
+static CURSORS: ProcessRefCell<BTreeSet<CString>> = ProcessRefCell::new(BTreeSet::new());
 
 /// # Safety
 /// `name` is zero-terminated.

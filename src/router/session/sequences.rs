@@ -4,7 +4,6 @@
 //! functions have wrappers. An identity column calls none of them; its value is read when the statement has ended.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
 use std::ffi::{CStr, c_int};
 use std::sync::OnceLock;
 
@@ -12,11 +11,12 @@ use pg_ha_router_api::sequences::{DISCARDED, LAST_USED, SequenceValues};
 use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, NodeTag, Oid};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::directive;
 use crate::pg::builtin::{self, Function};
 use crate::pg::error::Report;
+use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{self, members};
 use crate::pg::{encoding, subxact};
 
@@ -80,9 +80,13 @@ impl State {
     }
 }
 
-thread_local! {
-    static STATE: RefCell<State> = RefCell::default();
-}
+static STATE: ProcessRefCell<State> = ProcessRefCell::new(State {
+    reported: SequenceValues::new(),
+    changes: Vec::new(),
+    is_discarded: false,
+    native: FxHashMap::with_hasher(FxBuildHasher),
+    unread: Vec::new(),
+});
 
 /// Installs the wrappers. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {

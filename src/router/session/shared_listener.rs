@@ -1,7 +1,6 @@
 //! The backend of a router's shared listener. At a switchover it proves that the router misses no notification: on the old
 //! primary that it has sent the last one, and on the new one that it listens before the first.
 
-use std::cell::Cell;
 use std::sync::atomic::Ordering::{Acquire, SeqCst};
 
 use pg_ha_model::Epoch;
@@ -9,6 +8,7 @@ use pg_ha_router_api::listen::{self, LISTENER_REPORT, ListenerReport};
 
 use super::send_parameter;
 use crate::group::fence::notifications;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::{bgworker, latch, notify, server};
 use crate::shmem;
 
@@ -26,9 +26,7 @@ enum Stage {
     Draining(Epoch),
 }
 
-thread_local! {
-    static STAGE: Cell<Stage> = const { Cell::new(Stage::Off) };
-}
+static STAGE: ProcessCell<Stage> = ProcessCell::new(Stage::Off);
 
 /// Called as the backend starts.
 pub(super) fn activate() {

@@ -14,10 +14,11 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo};
 use pgrx::{PgLogLevel, pg_guard};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::{DROPPED_STATEMENTS, send_parameter, settings};
 use crate::pg::builtin::{self, Function};
+use crate::pg::process_cell::ProcessRefCell;
 
 /// Beyond this many entries in `COPIES`, all copies are prepared again.
 const MAX_COPIES: usize = 4096;
@@ -34,12 +35,14 @@ struct Preparing {
 static IS_PREPARING: AtomicBool = AtomicBool::new(false);
 static LISTING: OnceLock<Function> = OnceLock::new();
 
+/// A digest of the settings that each copy was parsed with, by the address of its text.
+static COPIES: ProcessRefCell<FxHashMap<usize, u64>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
+/// The client's statements, each with the time at which it was prepared.
+static LISTED: ProcessRefCell<Vec<(ListedStatement, i64)>> = ProcessRefCell::new(Vec::new());
+
 thread_local! {
     static PREPARING: RefCell<Option<Preparing>> = const { RefCell::new(None) };
-    /// A digest of the settings that each copy was parsed with, by the address of its text.
-    static COPIES: RefCell<FxHashMap<usize, u64>> = RefCell::default();
-    /// The client's statements, each with the time at which it was prepared.
-    static LISTED: RefCell<Vec<(ListedStatement, i64)>> = RefCell::default();
     static SETTING_NAMES: [CString; PARSE_SETTINGS.len()] =
         PARSE_SETTINGS.map(|name| CString::new(name).unwrap_or_default());
 }

@@ -3,7 +3,7 @@
 //! A proxy's locks end with its connection. A session is therefore terminated when it has lost so many that
 //! a majority of groups could grant its lock to another.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::node::peer::connection::{Peer, PeerError};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate};
 use crate::pg::libpq::FirstValue;
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::socket_watch::{Dependence, SocketWatch};
 use crate::pg::{latch, server};
 
@@ -30,10 +31,11 @@ const LOSS_TIMEOUTS: LossTimeouts = LossTimeouts {
     there: Duration::from_secs(6),
 };
 
+/// Whether a proxy may hold a lock.
+static IN_USE: ProcessCell<bool> = ProcessCell::new(false);
+
 thread_local! {
     static PROXIES: RefCell<Proxies> = RefCell::default();
-    /// Whether a proxy may hold a lock.
-    static IN_USE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// With the group's marker, unless it has not granted the lock.
