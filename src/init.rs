@@ -3,8 +3,7 @@
 use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
-use crate::group::fence::{self, reads};
-use crate::group::{recovery_settings, rejoin, restart, settings};
+use crate::group::{fence, recovery_settings, rejoin, restart, settings};
 use crate::guc;
 use crate::hooks::{
     executor, function_call, object_access, permissions, planner, redact_log, shmem, utility, xact,
@@ -66,7 +65,6 @@ extern "C-unwind" fn _PG_init() {
     fence::register();
     holdback::register();
     slot::horizon::register();
-    reads::register();
     login::register();
     session::register();
     crate::shard::register();

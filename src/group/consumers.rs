@@ -139,11 +139,17 @@ pub(crate) extern "C-unwind" fn before_stream() {
     }
 }
 
-/// This module's part of the object access hook. Some versions of Debezium advance their slot to their position before
-/// they start, on the replication connection. Only there is the function wrapped, so an administrator can still skip changes.
-pub(crate) fn function_called(function: pg_sys::Oid) {
+/// Whether the object access hook must call [`wrap_advance`] for this function. Raises nothing.
+#[inline]
+pub(crate) fn watches(function: pg_sys::Oid) -> bool {
+    function.to_u32() == pg_sys::F_PG_REPLICATION_SLOT_ADVANCE && server::is_walsender()
+}
+
+/// Some versions of Debezium advance their slot to their position before they start, on the replication connection. Only
+/// there is the function wrapped, so an administrator can still skip changes.
+pub(crate) fn wrap_advance() {
     const OID: u32 = pg_sys::F_PG_REPLICATION_SLOT_ADVANCE;
-    if function.to_u32() == OID && server::is_walsender() && ADVANCE.set(builtin::find(OID)).is_ok() {
+    if ADVANCE.set(builtin::find(OID)).is_ok() {
         // SAFETY: a walsender has one thread, and the wrapper passes its call on.
         if let Err(error) = unsafe { builtin::replace(OID, advance) } {
             pgrx::log!("pg_ha could not wrap pg_replication_slot_advance(): {error}");

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
-use crate::group::fence::{sequences, writes};
+use crate::group::fence::{reads, sequences, writes};
 use crate::group::rejoin::rewind_source;
 use crate::logical::apply::exec::foreign_writes;
 use crate::logical::capture::{trigger_filter, trigger_guard};
@@ -52,10 +52,13 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         .unwrap_or(standard_ExecutorStart);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
     unsafe {
+        if reads::is_on() {
+            reads::reject_query(query);
+        }
         if own_snapshot::must_renew() {
             renew_snapshot(query);
         }
-        if writes::must_check(&*(*query).plannedstmt, flags) {
+        if writes::must_check(&*(*query).plannedstmt, flags) && !writes::pass_open_fence() {
             check_fence(query);
         }
         if gate::must_check(&*(*query).plannedstmt, flags) {
@@ -165,7 +168,7 @@ unsafe extern "C-unwind" fn before(query: *mut pg_sys::QueryDesc) {
 #[pg_guard]
 unsafe extern "C-unwind" fn check_fence(query: *mut pg_sys::QueryDesc) {
     // SAFETY: the caller's promise; a query has a plan.
-    unsafe { writes::before_query(&*(*query).plannedstmt) };
+    unsafe { writes::before_fenced_query(&*(*query).plannedstmt) };
 }
 
 /// # Safety

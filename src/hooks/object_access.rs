@@ -40,7 +40,7 @@ pub(crate) fn register() {
     }
 }
 
-#[pg_guard]
+/// Not guarded: every function in a query is reported. An ERROR jumps over this frame, which has nothing to drop.
 unsafe extern "C-unwind" fn on_object_access(
     access: pg_sys::ObjectAccessType::Type,
     class: pg_sys::Oid,
@@ -50,8 +50,83 @@ unsafe extern "C-unwind" fn on_object_access(
 ) {
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook that was there before us, with the arguments that are meant for it.
-        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(access, class, object, sub_id, arg)) };
+        unsafe { previous(access, class, object, sub_id, arg) };
     }
+    match access {
+        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => function_called(object),
+        pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH => {}
+        _ => object_changed(access, class, object, sub_id),
+    }
+}
+
+/// Passes to `run` the part of each feature that must see a call of this function. The conditions are evaluated without a
+/// guard, and perhaps twice: they must not raise or panic.
+#[inline(always)]
+fn each_watcher(function: pg_sys::Oid, mut run: impl FnMut(fn(pg_sys::Oid))) {
+    if ddl::capture::is_observing() {
+        run(|function| ddl::capture::note(Access::Called(function)));
+    }
+    // Before those that act, because it may refuse the whole request.
+    if session::watches(function) {
+        run(session::function_called);
+    }
+    if scope::call::watches(function) {
+        run(scope::call::function_called);
+    }
+    if wrappers::is_writer(function) {
+        run(|function| {
+            gate::before_write();
+            admission::before_large_object_write();
+            wrappers::function_called(function);
+        });
+    } else if wrappers::is_reader(function) {
+        run(|function| {
+            admission::before_large_object_read();
+            wrappers::function_called(function);
+        });
+    }
+    if rewrite::repack::has_locked() {
+        run(rewrite::repack::function_called);
+    }
+    if redirect::watches(function) {
+        run(redirect::function_called);
+    }
+    if function.to_u32() == pg_sys::F_PG_NOTIFY {
+        run(|_| notifications::note());
+    }
+    if consumers::watches(function) {
+        run(|_| consumers::wrap_advance());
+    }
+    if reads::watches(function) {
+        run(reads::function_called);
+    }
+}
+
+/// A query or a fast-path request is about to use a function.
+fn function_called(function: pg_sys::Oid) {
+    let mut is_watched = false;
+    each_watcher(function, |_| is_watched = true);
+    if is_watched {
+        run_watchers(function);
+    }
+    // These only set flags, so `nextval` needs no guard.
+    sequence::function_called(function);
+    sequences::function_called(function);
+}
+
+#[pg_guard]
+extern "C-unwind" fn run_watchers(function: pg_sys::Oid) {
+    each_watcher(function, |run| run(function));
+}
+
+/// An object was created or altered, or is about to be dropped or truncated.
+#[pg_guard]
+extern "C-unwind" fn object_changed(
+    access: pg_sys::ObjectAccessType::Type,
+    class: pg_sys::Oid,
+    object: pg_sys::Oid,
+    sub_id: c_int,
+) {
     let is_relation = class == pg_sys::RelationRelationId && sub_id == 0;
     match access {
         pg_sys::ObjectAccessType::OAT_POST_CREATE => {
@@ -59,7 +134,6 @@ unsafe extern "C-unwind" fn on_object_access(
         }
         pg_sys::ObjectAccessType::OAT_POST_ALTER => ddl::capture::note(Access::Altered(class, object)),
         pg_sys::ObjectAccessType::OAT_DROP => ddl::capture::note(Access::Dropped(class, object)),
-        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => ddl::capture::note(Access::Called(object)),
         _ => {}
     }
     if may_change_label(access, class, sub_id) {
@@ -85,25 +159,6 @@ unsafe extern "C-unwind" fn on_object_access(
         }
         pg_sys::ObjectAccessType::OAT_DROP if class == large_object::CLASS && large_objects::is_active() => {
             or_raise(large_objects::before_change(object, false))
-        }
-        pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => {
-            // First, because it may refuse the whole request.
-            session::function_called(object);
-            scope::call::function_called(object);
-            if wrappers::is_writer(object) {
-                gate::before_write();
-                admission::before_large_object_write();
-            } else if wrappers::is_reader(object) {
-                admission::before_large_object_read();
-            }
-            wrappers::function_called(object);
-            rewrite::repack::function_called(object);
-            sequence::function_called(object);
-            redirect::function_called(object);
-            notifications::function_called(object);
-            sequences::function_called(object);
-            consumers::function_called(object);
-            reads::function_called(object);
         }
         _ => {}
     }

@@ -5,6 +5,7 @@ mod import_role;
 mod log_old_value;
 mod own_triggers;
 mod restored_rows;
+mod routine;
 mod tablespace;
 
 use std::ffi::c_char;
@@ -29,7 +30,7 @@ use crate::router::{password, session};
 type Feature = fn(&mut Statement) -> Option<AfterStep>;
 
 /// Called in this order; their later steps run in the reverse order. The fence comes before any change. DDL
-/// capture precedes those that lock tables or change the statement.
+/// capture precedes those that lock tables or change the statement. [`routine`] statements skip the list.
 const FEATURES: &[Feature] = &[
     commit::before_utility,
     fence::before_utility,
@@ -115,25 +116,32 @@ unsafe extern "C-unwind" fn on_utility(
         .copied()
         .flatten()
         .unwrap_or(standard_ProcessUtility);
-    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server; the steps run within this call.
+    // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
+    let pass_on = |planned, read_only_tree| unsafe {
+        next(
+            planned,
+            query,
+            read_only_tree,
+            context,
+            params,
+            environment,
+            receiver,
+            completion,
+        )
+    };
+    // SAFETY: the hook's own arguments.
+    let original = unsafe { Statement::new(planned, query, read_only_tree, context) };
+    if routine::before_utility(&original) {
+        return pass_on(planned, read_only_tree);
+    }
+    // SAFETY: the hook's own arguments; the steps run within this call.
     let process = |is_tentative| unsafe {
         let mut steps: AfterSteps = [None; FEATURES.len()];
         let mut statement = Statement::new(planned, query, read_only_tree || is_tentative, context);
         statement.is_tentative = is_tentative;
         before(&mut statement, &mut steps);
         let (planned, read_only_tree) = (statement.planned(), statement.is_read_only_tree());
-        let run = || {
-            next(
-                planned,
-                query,
-                read_only_tree,
-                context,
-                params,
-                environment,
-                receiver,
-                completion,
-            )
-        };
+        let run = || pass_on(planned, read_only_tree);
         match statement.finished() {
             Some(rows) => complete(completion, planned, rows),
             None if statement.is_in_subtransaction() => subxact::wrap_rewrite(run),
@@ -145,7 +153,7 @@ unsafe extern "C-unwind" fn on_utility(
     };
     // SAFETY: as above; neither closure has anything to drop.
     let is_done = unsafe {
-        Statement::new(planned, query, read_only_tree, context)
+        original
             .node::<pg_sys::RefreshMatViewStmt>()
             .is_some_and(|refresh| !refresh.skipData)
             && may_defer_refresh()

@@ -252,7 +252,8 @@ fn newest_commit_time() -> i64 {
 
 /// Recognizes COMMIT PREPARED by its statement, because it fires no transaction callback. (A hook around its execution
 /// would wrap all other statements too, and remove the context from their errors.)
-#[pg_guard]
+///
+/// Not guarded: an ERROR jumps over this frame, which has nothing to drop.
 unsafe extern "C-unwind" fn post_parse_analyze(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
@@ -261,17 +262,21 @@ unsafe extern "C-unwind" fn post_parse_analyze(
     // SAFETY: the server's arguments; a node's tag identifies its type.
     unsafe {
         if let Some(previous) = PREVIOUS_ANALYZE {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| previous(state, query, jumble));
+            previous(state, query, jumble);
         }
         let statement = (*query).utilityStmt;
         let commits = !statement.is_null()
             && (*statement).type_ == pg_sys::NodeTag::T_TransactionStmt
             && (*statement.cast::<pg_sys::TransactionStmt>()).kind
                 == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
-        if !commits {
-            return;
+        if commits {
+            before_commit_prepared();
         }
     }
+}
+
+#[pg_guard]
+extern "C-unwind" fn before_commit_prepared() {
     if let Err(report) = wait_for_floor() {
         report.raise();
     }

@@ -19,8 +19,14 @@ thread_local! {
 /// that changes one of these settings.
 #[inline]
 pub(crate) fn is_running() -> bool {
+    may_be_running() && has_other_settings()
+}
+
+/// False if [`is_running`] is. Raises nothing.
+#[inline]
+pub(crate) fn may_be_running() -> bool {
     // SAFETY: a variable of this process.
-    !unsafe { pg_sys::check_function_bodies } && has_other_settings()
+    !unsafe { pg_sys::check_function_bodies }
 }
 
 #[cold]

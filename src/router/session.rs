@@ -539,37 +539,69 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     None
 }
 
+/// What a call of a function may do to the session.
+enum CallEffect {
+    ShowsPid,
+    SetsConfig,
+    Notifies,
+    AltersProcess,
+    UsesSequence,
+    TakesLock,
+    /// The function is not built in.
+    Unknown,
+}
+
+impl CallEffect {
+    #[inline]
+    fn of(function: pg_sys::Oid) -> Option<CallEffect> {
+        Some(match function.to_u32() {
+            pg_sys::F_PG_BACKEND_PID => CallEffect::ShowsPid,
+            pg_sys::F_SET_CONFIG => CallEffect::SetsConfig,
+            pg_sys::F_PG_NOTIFY => CallEffect::Notifies,
+            pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => CallEffect::AltersProcess,
+            other if sequences::is_wrapped(other) => CallEffect::UsesSequence,
+            // All functions for session-level advisory locks have consecutive numbers.
+            pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL => CallEffect::TakesLock,
+            pg_sys::FirstNormalObjectId.. => CallEffect::Unknown,
+            _ => return None,
+        })
+    }
+}
+
+/// Whether [`function_called`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn watches(function: pg_sys::Oid) -> bool {
+    is_active() && (standalone::is_at_gate() || CallEffect::of(function).is_some())
+}
+
 /// This module's part of the object access hook: a function is about to be used.
 pub(crate) fn function_called(function: pg_sys::Oid) {
     const C_LANGUAGE: pg_sys::Oid = pg_sys::Oid::from_u32(13);
-    // All functions for session-level advisory locks have consecutive numbers.
-    const ADVISORY: std::ops::RangeInclusive<u32> =
-        pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL;
     if !is_active() {
         return;
     }
     standalone::pass_gate();
-    match function.to_u32() {
-        pg_sys::F_PG_BACKEND_PID => HAS_SHOWN_PID.store(true, Relaxed),
-        pg_sys::F_SET_CONFIG => {
+    match CallEffect::of(function) {
+        Some(CallEffect::ShowsPid) => HAS_SHOWN_PID.store(true, Relaxed),
+        Some(CallEffect::SetsConfig) => {
             note(SETTINGS);
             // Compiled expressions would bypass the wrapper that sees whether the change is local.
             if IS_COMPILED.load(Relaxed) {
                 tags::note_session_change();
             }
         }
-        pg_sys::F_PG_NOTIFY => tags::note_notification(),
-        pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => IS_ALTERED.store(true, Relaxed),
-        other if sequences::is_wrapped(other) => {
+        Some(CallEffect::Notifies) => tags::note_notification(),
+        Some(CallEffect::AltersProcess) => IS_ALTERED.store(true, Relaxed),
+        Some(CallEffect::UsesSequence) => {
             USED_SEQUENCES.store(true, Relaxed);
             // Compiled expressions would bypass the wrapper.
             if IS_COMPILED.load(Relaxed) {
                 large_object::disable_jit();
             }
         }
-        other if ADVISORY.contains(&other) => note(LOCKS),
+        Some(CallEffect::TakesLock) => note(LOCKS),
         // Such as set_limit() of pg_trgm, which changes a setting without any statement.
-        pg_sys::FirstNormalObjectId..
+        Some(CallEffect::Unknown)
             if PgProc::new(function).is_some_and(|function| {
                 function.prolang() == C_LANGUAGE && matches!(function.provolatile(), ProVolatile::Volatile)
             }) =>
@@ -579,7 +611,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
                 tags::note_session_change();
             }
         }
-        _ => {}
+        Some(CallEffect::Unknown) | None => {}
     }
 }
 

@@ -6,8 +6,6 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::pg_sys::{self, Oid};
-
 use crate::group::fence;
 use crate::pg::lock::NamedLock;
 use crate::pg::{notify, server};
@@ -23,13 +21,6 @@ static MAY_NOTIFY: AtomicBool = AtomicBool::new(false);
 pub(crate) fn note() {
     if fence::is_active() && !server::in_recovery() {
         MAY_NOTIFY.store(true, Relaxed);
-    }
-}
-
-/// This module's part of the object access hook: a function is about to be used.
-pub(crate) fn function_called(function: Oid) {
-    if function.to_u32() == pg_sys::F_PG_NOTIFY {
-        note();
     }
 }
 

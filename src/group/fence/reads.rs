@@ -4,8 +4,6 @@
 //! A sharded group always has it. There a query that writes nothing locally may write in other groups.
 #![allow(unsafe_code)]
 
-use std::ffi::c_int;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,8 +13,6 @@ use crate::group::{fence, sharded};
 use crate::guc;
 use crate::pg::server;
 
-static PREVIOUS_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
-
 /// The open transaction has used user tables in a sharded group.
 static MAY_BE_DISTRIBUTED: AtomicBool = AtomicBool::new(false);
 
@@ -25,18 +21,10 @@ pub(super) fn take_may_be_distributed() -> bool {
     MAY_BE_DISTRIBUTED.swap(false, Relaxed)
 }
 
-fn is_on() -> bool {
+/// Whether [`reject_query`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn is_on() -> bool {
     guc::fence_reads() || sharded::is_member()
-}
-
-/// Sets the hook. Called once, in `_PG_init`.
-pub(crate) fn register() {
-    // SAFETY: in _PG_init, in a process with one thread; the function belongs to a library that is never unloaded.
-    unsafe {
-        if PREVIOUS_START.set(pg_sys::ExecutorStart_hook).is_ok() {
-            pg_sys::ExecutorStart_hook = Some(on_executor_start);
-        }
-    }
 }
 
 /// Raises if reads are fenced now. A standby may always lag, and is not affected.
@@ -48,30 +36,12 @@ pub(super) extern "C-unwind" fn reject_reads() {
     }
 }
 
-/// Not guarded: an ERROR of the query jumps over this frame, in which nothing has to be dropped.
-unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, flags: c_int) {
-    unsafe extern "C-unwind" {
-        // pgrx's own declaration is guarded.
-        fn standard_ExecutorStart(query: *mut pg_sys::QueryDesc, flags: c_int);
-    }
-    if is_on() {
-        // SAFETY: the server passes a query with its plan.
-        unsafe { reject_query(query) };
-    }
-    let next = match PREVIOUS_START.get() {
-        Some(Some(previous)) => *previous,
-        _ => standard_ExecutorStart,
-    };
-    // SAFETY: the hook that was there before us, or the server's own function, with the arguments meant for it.
-    unsafe { next(query, flags) }
-}
-
-/// Guarded, because catalog lookups may raise.
+/// This module's part of the executor hook. Guarded, because catalog lookups may raise.
 ///
 /// # Safety
 /// `query` is a query with its plan.
 #[pg_guard]
-unsafe extern "C-unwind" fn reject_query(query: *const pg_sys::QueryDesc) {
+pub(crate) unsafe extern "C-unwind" fn reject_query(query: *const pg_sys::QueryDesc) {
     // SAFETY: the executor passes a query that has its plan.
     if unsafe { reads_users_tables(query) } {
         reject_reads();

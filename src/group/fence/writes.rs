@@ -28,18 +28,25 @@ pub(super) fn take_has_tried() -> bool {
     HAS_TRIED.swap(false, Relaxed)
 }
 
-/// Whether [`before_query`] has anything to do. Raises nothing.
+/// Whether a query is subject to the fence. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
     has_targets(plan) && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && fence::is_active()
 }
 
+/// Notes such a query if the fence is open. Otherwise [`before_fenced_query`] must decide. Raises nothing.
+#[inline]
+pub(crate) fn pass_open_fence() -> bool {
+    let is_open = fence::why_closed().is_none();
+    if is_open {
+        HAS_TRIED.store(true, Relaxed);
+    }
+    is_open
+}
+
 /// # Safety
 /// The executor is about to start this plan.
-pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
-    if fence::why_closed().is_none() {
-        return HAS_TRIED.store(true, Relaxed);
-    }
+pub(crate) unsafe fn before_fenced_query(plan: &pg_sys::PlannedStmt) {
     // pg_ha's functions must work on a fenced server.
     // SAFETY: the executor is about to start the plan, so it is complete.
     if unsafe { PlanTables::of(plan) }

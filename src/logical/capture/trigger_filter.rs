@@ -72,7 +72,7 @@ impl TableFacts {
     }
 }
 
-/// Whether a query that has been started may update or delete rows. Raises nothing.
+/// Whether a query that has been started may update or delete rows of a table with the delete trigger. Raises nothing.
 ///
 /// # Safety
 /// The executor has started this query.
@@ -94,7 +94,25 @@ pub(crate) unsafe fn applies(query: &pg_sys::QueryDesc, flags: c_int) -> bool {
             .is_some_and(|estate| !estate.es_opened_result_relations.is_null())
             && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
             && !is_plain_insert()
+            && may_have_delete_trigger((*query.estate).es_opened_result_relations)
     }
+}
+
+/// # Safety
+/// `results` is a list of result relations.
+unsafe fn may_have_delete_trigger(results: *mut pg_sys::List) -> bool {
+    // SAFETY: a relation's descriptor is null, or has as many triggers as it says.
+    unsafe {
+        for result in members(results) {
+            if let Some(all) = (*result.cast::<pg_sys::ResultRelInfo>()).ri_TrigDesc.as_ref()
+                && (0..all.numtriggers as usize)
+                    .any(|position| has_delete_shape(&*all.triggers.add(position)))
+            {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Installs the filter on the query's target tables. Partitions that it routes rows to later keep the plain trigger.

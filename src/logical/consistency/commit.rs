@@ -95,11 +95,17 @@ pub(crate) fn on_transaction_event(event: Event) {
     }
 }
 
+/// A transaction block begins. Raises nothing.
+#[inline]
+pub(crate) fn note_begin() {
+    AT_BEGIN.set(guc::chosen_commit_groups());
+}
+
 /// The feature of the utility hook: COMMIT PREPARED calls no transaction callback.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let kind = statement.node::<pg_sys::TransactionStmt>()?.kind;
     if matches!(kind, TRANS_STMT_BEGIN | TRANS_STMT_START) {
-        AT_BEGIN.set(guc::chosen_commit_groups());
+        note_begin();
     }
     if kind != TRANS_STMT_COMMIT_PREPARED {
         return None;

@@ -62,8 +62,13 @@ pub(crate) fn require_privilege(original: Oid) -> SqlResult<()> {
     }
 }
 
-/// This module's part of the object access hook. It refuses a call that has not been redirected, and would stay local.
+/// Whether [`function_called`] may have anything to do. Raises nothing.
 #[inline]
+pub(crate) fn watches(function: Oid) -> bool {
+    Function::of(function).is_some() || function.to_u32() == pg_sys::F_PG_NOTIFY
+}
+
+/// This module's part of the object access hook. It refuses a call that has not been redirected, and would stay local.
 pub(crate) fn function_called(function: Oid) {
     let would_stay_local = match Function::of(function) {
         Some(found) => found.acquires() && advisory::is_on(),

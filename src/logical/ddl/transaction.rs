@@ -203,6 +203,12 @@ pub(super) fn end_concurrent() -> Concurrent {
     STATE.with_borrow_mut(|state| state.concurrent.take().unwrap_or_default())
 }
 
+/// Whether a statement is running that [`note`] passes reports to.
+#[inline]
+pub(super) fn has_statement() -> bool {
+    STATE.with_borrow(|state| !state.frames.is_empty() || state.concurrent.is_some())
+}
+
 /// Passes a report of the object access hook to the innermost statement.
 pub(super) fn note(access: Access) {
     STATE.with_borrow_mut(|state| match (state.frames.last_mut(), &mut state.concurrent) {

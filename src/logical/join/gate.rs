@@ -44,12 +44,16 @@ fn unchecked_generation() -> Option<u64> {
     (generation != OPEN_AT.load(Relaxed)).then_some(generation)
 }
 
+/// False if the gate is known to be open. Raises nothing.
+#[inline]
+pub(crate) fn may_be_closed() -> bool {
+    unchecked_generation().is_some()
+}
+
 /// Whether [`before_query`] has anything to do. Raises nothing.
 #[inline]
 pub(crate) fn must_check(plan: &pg_sys::PlannedStmt, flags: c_int) -> bool {
-    has_targets(plan)
-        && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-        && unchecked_generation().is_some()
+    has_targets(plan) && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && may_be_closed()
 }
 
 /// Refuses a query that writes to a table outside schema `ha` while the gate is closed.

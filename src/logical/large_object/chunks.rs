@@ -28,13 +28,18 @@ pub(crate) fn table() -> Option<Oid> {
     extension_relation(c"large_object_chunks").filter(|_| server::has_extension())
 }
 
+/// The result of [`is_replicated`], if it is cached. Raises nothing.
+#[inline]
+pub(super) fn known_replicated() -> Option<bool> {
+    let (found_at, found) = REPLICATED.get()?;
+    (found_at == inval::generation()).then_some(found)
+}
+
 /// Whether this node sends its large objects. It does if the table is in a replication set.
 pub(crate) fn is_replicated() -> bool {
     inval::register();
     let generation = inval::generation();
-    if let Some((found_at, found)) = REPLICATED.get()
-        && found_at == generation
-    {
+    if let Some(found) = known_replicated() {
         return found;
     }
     let found = table().and_then(membership::of).is_some();

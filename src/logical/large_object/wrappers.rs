@@ -76,6 +76,12 @@ pub(crate) fn install() -> SqlResult<()> {
     })
 }
 
+/// Whether [`expect_fast_path`] may have anything to do. Raises nothing.
+#[inline]
+pub(crate) fn may_be_missing() -> bool {
+    chunks::known_replicated() != Some(false) && INSTALLED.get().is_none()
+}
+
 /// A fast-path call finds its function before any hook runs, so the wrappers must be there earlier. A failure is
 /// reported by the first call that needs them.
 #[pg_guard]

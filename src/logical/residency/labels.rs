@@ -26,6 +26,12 @@ pub(crate) fn note_changed(relation: Oid) {
     CHANGED.with_borrow_mut(|changed| changed.insert(relation));
 }
 
+/// Whether reports are left from an earlier statement, which [`before_utility`] discards. Raises nothing.
+#[inline]
+pub(crate) fn has_changes() -> bool {
+    CHANGED.with_borrow(|changed| !changed.is_empty())
+}
+
 /// The feature of the utility hook.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     if statement.is_top_level() {

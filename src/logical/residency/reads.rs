@@ -237,13 +237,16 @@ fn note_read(sources: &[Source]) {
     });
 }
 
-/// A report of the object access hook: a query is about to call a function.
+/// Whether the object access hook must pass this function to [`function_called`]. Raises nothing.
 #[inline]
+pub(crate) fn watches(function: Oid) -> bool {
+    (function.to_u32() >= pg_sys::FirstNormalObjectId || function == pg_sys::F_CURSOR_TO_XML.into())
+        && is_active()
+}
+
+/// A query is about to call a function that may read tables by itself.
 pub(crate) fn function_called(function: Oid) {
-    if is_active()
-        && (function.to_u32() >= pg_sys::FirstNormalObjectId || function == pg_sys::F_CURSOR_TO_XML.into())
-        && is_watching()
-    {
+    if is_watching() {
         note_read(sources::of_function(function).as_slice());
         note_code();
     }

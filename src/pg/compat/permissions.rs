@@ -2,12 +2,14 @@
 
 use std::sync::OnceLock;
 
-use pgrx::{pg_guard, pg_sys};
+use pgrx::pg_sys;
 
 use crate::pg::permissions::Access;
 use crate::pg::utility::members;
 
 /// Returns whether an access is allowed. If it is not and the second argument is set, it raises instead.
+///
+/// Called without a guard: an ERROR jumps over the hook's frame, which has nothing to drop.
 pub(crate) type Check = fn(&Access, bool) -> bool;
 
 static HOOKS: OnceLock<(pg_sys::ExecutorCheckPerms_hook_type, Check)> = OnceLock::new();
@@ -23,7 +25,6 @@ pub(crate) fn install(check: Check) {
 }
 
 #[cfg(feature = "pg15")]
-#[pg_guard]
 unsafe extern "C-unwind" fn on_check(range_table: *mut pg_sys::List, raise: bool) -> bool {
     let Some((previous, check)) = HOOKS.get() else {
         return true;
@@ -42,13 +43,11 @@ unsafe extern "C-unwind" fn on_check(range_table: *mut pg_sys::List, raise: bool
                 )
             })
             .all(|access| check(&access, raise))
-            && previous
-                .is_none_or(|previous| pg_sys::ffi::pg_guard_ffi_boundary(|| previous(range_table, raise)))
+            && previous.is_none_or(|previous| previous(range_table, raise))
     }
 }
 
 #[cfg(not(feature = "pg15"))]
-#[pg_guard]
 unsafe extern "C-unwind" fn on_check(
     range_table: *mut pg_sys::List,
     wanted: *mut pg_sys::List,
@@ -70,8 +69,6 @@ unsafe extern "C-unwind" fn on_check(
                 )
             })
             .all(|access| check(&access, raise))
-            && previous.is_none_or(|previous| {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| previous(range_table, wanted, raise))
-            })
+            && previous.is_none_or(|previous| previous(range_table, wanted, raise))
     }
 }

@@ -75,6 +75,12 @@ fn is_left_to_planner(state: State, function: Function) -> bool {
     state.inlines && state.has_author && function.may_be_inlined() && !function.is_immutable
 }
 
+/// Whether [`function_called`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn watches(function: Oid) -> bool {
+    !function::is_built_in(function) || State::current().has_author || user_path::searches_open_schema()
+}
+
 /// An expression is about to call a function. Triggers and the support functions of types are not reported.
 #[inline]
 pub(crate) fn function_called(function: Oid) {

@@ -132,10 +132,16 @@ fn note_open_schemas() {
     SEARCHES_OPEN_SCHEMA.store(is_any, Relaxed);
 }
 
+/// Whether [`function_called`] has anything to do. Raises nothing.
+#[inline]
+pub(super) fn searches_open_schema() -> bool {
+    SEARCHES_OPEN_SCHEMA.load(Relaxed)
+}
+
 /// An expression is about to call a function, whose name has been resolved.
 #[inline]
 pub(super) fn function_called() {
-    if SEARCHES_OPEN_SCHEMA.load(Relaxed) {
+    if searches_open_schema() {
         require_safe_schemas();
     }
 }

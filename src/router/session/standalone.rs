@@ -80,10 +80,16 @@ pub(super) unsafe fn read_login() {
     }
 }
 
+/// Whether [`pass_gate`] has anything to do. Raises nothing.
+#[inline]
+pub(super) fn is_at_gate() -> bool {
+    is_at(Stage::AtGate)
+}
+
 /// Called before anything that could be the first effect of a request. Does not return if the request is refused.
 #[inline]
 pub(super) fn pass_gate() {
-    if is_at(Stage::AtGate) {
+    if is_at_gate() {
         admit_or_exit();
     }
 }

@@ -68,12 +68,14 @@ fn copy_of(table: pg_sys::Oid) -> Option<pg_sys::Oid> {
     (copy != pg_sys::InvalidOid).then_some(copy)
 }
 
-/// A query is about to call a function.
+/// Whether this session has locked a table that pg_repack has copied. Raises nothing.
 #[inline]
+pub(crate) fn has_locked() -> bool {
+    LOCKED.load(Relaxed) != 0
+}
+
+/// A query is about to call a function, while [`has_locked`] is true.
 pub(crate) fn function_called(function: pg_sys::Oid) {
-    if LOCKED.load(Relaxed) == 0 {
-        return;
-    }
     // SAFETY: lookups of a function that exists.
     let is_swap = unsafe {
         pg_sys::get_func_namespace(function) == schema()

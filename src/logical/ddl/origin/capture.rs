@@ -34,6 +34,12 @@ use crate::pg::{server, session, snapshot, spi};
 /// A plain CREATE INDEX that has taken so long is built as a job by the other groups.
 const SLOW_BUILD: Duration = Duration::from_secs(1);
 
+/// Whether [`note`] has anything to do. Raises nothing.
+#[inline]
+pub(crate) fn is_observing() -> bool {
+    context::is_replaying() || transaction::has_statement()
+}
+
 /// A report of the object access hook.
 pub(crate) fn note(access: Access) {
     if context::is_replaying() {
