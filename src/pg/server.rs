@@ -161,8 +161,12 @@ pub(crate) fn next_transaction_id() -> u64 {
 
 /// Whether the server replays WAL and refuses writes.
 pub(crate) fn in_recovery() -> bool {
-    // SAFETY: reads shared memory.
-    unsafe { pg_sys::RecoveryInProgress() }
+    unsafe extern "C-unwind" {
+        // Raises nothing: declared here to be called without pgrx's guard, since each commit asks.
+        safe fn RecoveryInProgress() -> bool;
+    }
+    super::thread::debug_assert_main();
+    RecoveryInProgress()
 }
 
 /// `server_version_num` of the headers that this was built with.

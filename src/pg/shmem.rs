@@ -111,15 +111,24 @@ impl<T> Guarded<T> {
     }
 }
 
+// Declared here to be called without pgrx's guard, since each commit reads a guarded value. They raise only for a lock that is
+// not held, and beyond 200 held ones.
+unsafe extern "C-unwind" {
+    fn LWLockAcquire(lock: *mut pg_sys::LWLock, mode: pg_sys::LWLockMode::Type) -> bool;
+    fn LWLockHeldByMe(lock: *mut pg_sys::LWLock) -> bool;
+    fn LWLockRelease(lock: *mut pg_sys::LWLock);
+}
+
 struct Held(*mut pg_sys::LWLock);
 
 impl Held {
     #[inline(never)]
     fn acquire(number: usize, mode: pg_sys::LWLockMode::Type) -> Held {
+        super::thread::debug_assert_main();
         // SAFETY: the locks were set before any process could see a guarded value, and the number is within them.
         let lock = unsafe { &raw mut (*LOCKS.load(Ordering::Acquire).add(number % LOCK_COUNT)).lock };
         // SAFETY: an initialized lock.
-        unsafe { pg_sys::LWLockAcquire(lock, mode) };
+        unsafe { LWLockAcquire(lock, mode) };
         Held(lock)
     }
 }
@@ -131,8 +140,8 @@ impl Drop for Held {
         // lightweight locks after us: releasing twice would be an error of its own.
         // SAFETY: plain counters of this process; the lock is released only if this process holds it.
         unsafe {
-            if pg_sys::InterruptHoldoffCount > 0 && pg_sys::LWLockHeldByMe(self.0) {
-                pg_sys::LWLockRelease(self.0);
+            if pg_sys::InterruptHoldoffCount > 0 && LWLockHeldByMe(self.0) {
+                LWLockRelease(self.0);
             }
         }
     }

@@ -363,16 +363,35 @@ pub(crate) struct Sender {
 /// One that is just starting may show the positions of its entry's previous owner. To rely on a walsender's positions,
 /// learn that it has got further than that *before* this call, as [`crate::shmem::streams::MemberSenders`] does.
 pub(crate) fn senders() -> Vec<Sender> {
-    // SAFETY: the array has max_wal_senders elements and lives as long as the server.
+    // SAFETY: each is an entry of the array.
+    sender_entries()
+        .filter_map(|entry| unsafe { read_sender(entry) })
+        .collect()
+}
+
+/// The one of [`senders`] that has this process id.
+pub(crate) fn sender(pid: i32) -> Option<Sender> {
+    // SAFETY: each is an entry of the array, whose owner is one aligned word.
     unsafe {
-        if pg_sys::WalSndCtl.is_null() {
-            return Vec::new();
-        }
-        let entries = (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>();
-        (0..usize::try_from(pg_sys::max_wal_senders).unwrap_or_default())
-            .filter_map(|index| read_sender(entries.add(index)))
-            .collect()
+        let entry = sender_entries().find(|entry| (&raw const (**entry).pid).read_volatile() == pid)?;
+        read_sender(entry).filter(|sender| sender.pid == pid)
     }
+}
+
+/// The server's array of walsenders.
+#[inline]
+fn sender_entries() -> impl Iterator<Item = *const pg_sys::WalSnd> {
+    // SAFETY: the array has max_wal_senders elements and lives as long as the server.
+    let (first, count) = unsafe {
+        match pg_sys::WalSndCtl.is_null() {
+            true => (std::ptr::null(), 0),
+            false => (
+                (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>(),
+                pg_sys::max_wal_senders,
+            ),
+        }
+    };
+    (0..usize::try_from(count).unwrap_or_default()).map(move |index| first.wrapping_add(index))
 }
 
 /// None if the entry is free, or has changed its owner meanwhile: the next owner's positions must not count for this one.

@@ -116,17 +116,22 @@ pub(crate) fn requires_standby(area: &Area) -> bool {
     area.streams.rule.read(|rule| rule.required > 0)
 }
 
-/// Whether enough members have flushed the WAL up to `end`.
+/// Whether enough members have flushed the WAL up to `end`. Each commit asks, so it reads no more walsenders than it needs.
 pub(crate) fn is_confirmed(area: &Area, end: Lsn) -> bool {
     let rule = area.streams.rule.read(|rule| *rule);
-    if rule.required == 0 {
-        return true;
+    let mut missing = rule.required;
+    for node in &rule.standbys {
+        if missing == 0 {
+            break;
+        }
+        missing -= u32::from(*node != 0 && has_flushed(area, *node, end));
     }
-    let senders = MemberSenders::read(area);
-    let confirming = rule
-        .standbys
-        .iter()
-        .filter_map(|number| senders.of(NodeId::new(*number).ok()?))
-        .filter(|sender| sender.flushed >= end);
-    confirming.count() >= rule.required as usize
+    missing == 0
+}
+
+fn has_flushed(area: &Area, node: u32, end: Lsn) -> bool {
+    // The list before the walsender, as in `MemberSenders::read`.
+    let verified = area.streams.verified.iter().map(|entry| entry.load(Acquire));
+    let sender = lookup(verified, node).and_then(|pid| wal::sender(pid.cast_signed()));
+    sender.is_some_and(|sender| sender.flushed >= end)
 }

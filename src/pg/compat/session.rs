@@ -40,8 +40,7 @@ impl Timer {
 
     /// Runs the handler at this interval, from now until the session's next error. It cannot raise.
     pub(crate) fn repeat(&self, milliseconds: c_int) {
-        // SAFETY: reads the clock.
-        let now = unsafe { pg_sys::GetCurrentTimestamp() };
+        let now = crate::pg::now();
         enable_timeout_every(self.0, now + i64::from(milliseconds) * 1000, milliseconds);
     }
 
