@@ -95,6 +95,7 @@ static REPORTED: ProcessRefCell<Reported> = ProcessRefCell::new(Reported {
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
     fn standard_ExecutorEnd(query: *mut pg_sys::QueryDesc);
+    safe fn IsTransactionOrTransactionBlock() -> bool;
 }
 
 /// Defines the startup parameter by which a router marks its backends. Called once, in `_PG_init`.
@@ -274,7 +275,11 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
 
 /// Sends a ParameterStatus message that only the router reads.
 fn send_parameter(name: &str, value: &str) {
-    let body = [name, "\0", value, "\0"].concat();
+    let mut body = String::with_capacity(name.len() + value.len() + 2);
+    for text in [name, value] {
+        body.push_str(text);
+        body.push('\0');
+    }
     if let Some(methods) = SERVERS_METHODS.get() {
         // SAFETY: the server's own function, which copies the bytes and reports a failure by its result.
         unsafe { (methods.put_message)(b'S' as c_char, body.as_ptr().cast(), body.len()) };
@@ -333,11 +338,10 @@ extern "C-unwind" fn report() {
     }
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
     let mut changes = Changes::default();
-    // SAFETY: a test of this process's own state.
-    let is_idle = !unsafe { pg_sys::IsTransactionOrTransactionBlock() };
+    let is_idle = !IsTransactionOrTransactionBlock();
     if is_idle {
         tags::end_transaction();
-        statements::set_list(Vec::new());
+        statements::unlist(None);
         changes = examine(&mut pins);
         shared_listener::report();
     } else if CHANGED.load(Relaxed) & LISTENS != 0 {

@@ -271,13 +271,24 @@ impl<'a> BackendReport<'a> {
             .rfold(0u16, |bits, flag| bits << 1 | u16::from(*flag));
         let state = self.state.unwrap_or_default();
         let mut text = String::with_capacity(128 + state.len() + self.sequences.len());
-        // Writing to a string cannot fail.
-        _ = write!(text, "{:x} {flags:x} {:x} {state}", self.pins.0, self.position);
+        for number in [self.pins.0.into(), flags.into(), self.position] {
+            push_hex(&mut text, number);
+            text.push(' ');
+        }
+        text.push_str(state);
         if self.catalog != 0 {
-            let (catalog, timeout, login) = (self.catalog, self.idle_timeout_ms, self.login);
-            _ = write!(text, " {catalog:x} {timeout:x} {login:x} {}", self.sequences);
+            text.push(' ');
+            for number in [self.catalog, self.idle_timeout_ms, self.login] {
+                push_hex(&mut text, number);
+                text.push(' ');
+            }
+            text.push_str(self.sequences);
             if let Some(limit) = self.pool_limit {
-                _ = write!(text, " {limit:x} {:x}", self.own_notifications);
+                for number in [limit.into(), self.own_notifications.into()] {
+                    text.push(' ');
+                    push_hex(&mut text, number);
+                }
+                // Writing to a string cannot fail.
                 if let Some(channels) = self.channels {
                     _ = write!(text, " :{channels}");
                 }
@@ -334,9 +345,27 @@ impl<'a> BackendReport<'a> {
     }
 }
 
+/// As `{:x}` does. Each commit is reported, and `fmt` would take most of the report's time.
+fn push_hex(text: &mut String, number: u64) {
+    for place in (0..=number.checked_ilog2().unwrap_or(0) / 4).rev() {
+        let digit = (number >> (4 * place)) as u8 & 15;
+        text.push(char::from(digit + if digit < 10 { b'0' } else { b'a' - 10 }));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn numbers_are_written_as_fmt_writes_them() {
+        let powers = (0..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit]);
+        for number in powers.chain([0x0123_4567_89ab_cdef, u64::MAX]) {
+            let mut text = String::new();
+            push_hex(&mut text, number);
+            assert_eq!(text, format!("{number:x}"));
+        }
+    }
 
     #[test]
     fn any_value_stays_inside_the_comment() {

@@ -126,6 +126,9 @@ pub(super) fn discard() {
 pub(super) fn take_changes(encoded: &mut String) {
     encoded.clear();
     STATE.with_borrow_mut(|state| {
+        if !state.is_discarded && state.changes.is_empty() {
+            return;
+        }
         if std::mem::take(&mut state.is_discarded) {
             encoded.push(DISCARDED);
         }
@@ -377,7 +380,7 @@ unsafe fn find_in_source(plan: *mut pg_sys::Plan, found: &mut dyn FnMut(Oid)) {
 ///
 /// # Safety
 /// The plan comes from the planner.
-unsafe fn find_identities(statement: &pg_sys::PlannedStmt, mut found: impl FnMut(Oid, bool)) {
+unsafe fn find_identities(statement: &pg_sys::PlannedStmt, found: &mut dyn FnMut(Oid, bool)) {
     // SAFETY: a node's tag gives its type; an unused subplan is null.
     unsafe {
         let subplans = members(statement.subplans).map(<*mut _>::cast::<pg_sys::Plan>);
@@ -409,7 +412,7 @@ pub(super) unsafe fn before_change(plan: &pg_sys::PlannedStmt) -> bool {
     let mut has_identity = false;
     // SAFETY: only the plan's own nodes are read.
     unsafe {
-        find_identities(plan, |sequence, _| {
+        find_identities(plan, &mut |sequence, _| {
             has_identity = true;
             watch(sequence);
         });
@@ -417,20 +420,24 @@ pub(super) unsafe fn before_change(plan: &pg_sys::PlannedStmt) -> bool {
     has_identity
 }
 
-/// The executor has run a statement that changes rows.
+/// The executor has run a statement that changes rows. Not guarded: most have no identity column, and an ERROR jumps over
+/// frames that have nothing to drop.
 ///
 /// # Safety
 /// The query is started and not yet ended.
-#[pg_guard]
-pub(super) unsafe extern "C-unwind" fn after_change(query: &pg_sys::QueryDesc) {
+pub(super) unsafe fn after_change(query: &pg_sys::QueryDesc) {
+    #[pg_guard]
+    extern "C-unwind" fn read(sequence: Oid, has_advanced: bool) {
+        read_identity(sequence, has_advanced);
+        STATE.with_borrow_mut(|state| state.unread.retain(|known| *known != sequence));
+    }
     let mut previous = None;
     // SAFETY: a started query has its plan and its executor state.
     unsafe {
         let has_rows = (*query.estate).es_processed > 0;
-        find_identities(&*query.plannedstmt, |sequence, advances_with_rows| {
+        find_identities(&*query.plannedstmt, &mut |sequence, advances_with_rows| {
             if previous.replace((sequence, advances_with_rows)) != Some((sequence, advances_with_rows)) {
-                read_identity(sequence, advances_with_rows && has_rows);
-                STATE.with_borrow_mut(|state| state.unread.retain(|known| *known != sequence));
+                read(sequence, advances_with_rows && has_rows);
             }
         });
     }
