@@ -7,15 +7,28 @@ use pgrx::pg_sys::{self, Oid};
 
 use super::compat::fast_path;
 use super::lock;
+use super::shmem::{LWLockAcquire, LWLockRelease};
 
 /// The relations of this database that `wanted` accepts, and that are locked in this mode. In the order of their oids.
 /// Reads no catalog, unless `wanted` does.
 pub(crate) fn relations(mode: u32, mut wanted: impl FnMut(Oid) -> bool) -> Vec<Oid> {
     let is_held = |relation| fast_path::is_held(&lock::relation_tag(relation), mode as pg_sys::LOCKMODE);
     // In this order: another process can move a lock from a slot to the shared table, but never back.
-    let mut found: Vec<Oid> = fast_path::relations().collect();
-    add_from_shared_table(&mut found);
-    found.retain(|relation| wanted(*relation) && is_held(*relation));
+    let mut is_found = |relation: Oid| wanted(relation) && is_held(relation);
+    let (mut found, mut shared) = (Vec::new(), Vec::new());
+    // A commit calls this and mostly finds nothing, so only what is found takes memory. A lock that `wanted` takes meanwhile
+    // displaces none that is held.
+    for relation in fast_path::relations() {
+        if is_found(relation) {
+            found.push(relation);
+        }
+    }
+    add_from_shared_table(&mut shared);
+    for relation in shared {
+        if is_found(relation) {
+            found.push(relation);
+        }
+    }
     found.sort_unstable_by_key(|relation| relation.to_u32());
     found.dedup();
     found
@@ -33,7 +46,7 @@ fn add_from_shared_table(found: &mut Vec<Oid>) {
             }
             let number = pg_sys::LOCK_MANAGER_LWLOCK_OFFSET as usize + partition;
             let lock = &raw mut (*pg_sys::MainLWLockArray.add(number)).lock;
-            pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
+            LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
             let mut link = (*head).next;
             while link != head {
                 let entry = link
@@ -45,7 +58,7 @@ fn add_from_shared_table(found: &mut Vec<Oid>) {
                 }
                 link = (*link).next;
             }
-            pg_sys::LWLockRelease(lock);
+            LWLockRelease(lock);
         }
     }
 }

@@ -114,9 +114,9 @@ impl<T> Guarded<T> {
 // Declared here to be called without pgrx's guard, since each commit reads a guarded value. They raise only for a lock that is
 // not held, and beyond 200 held ones.
 unsafe extern "C-unwind" {
-    fn LWLockAcquire(lock: *mut pg_sys::LWLock, mode: pg_sys::LWLockMode::Type) -> bool;
+    pub(super) fn LWLockAcquire(lock: *mut pg_sys::LWLock, mode: pg_sys::LWLockMode::Type) -> bool;
     fn LWLockHeldByMe(lock: *mut pg_sys::LWLock) -> bool;
-    fn LWLockRelease(lock: *mut pg_sys::LWLock);
+    pub(super) fn LWLockRelease(lock: *mut pg_sys::LWLock);
 }
 
 struct Held(*mut pg_sys::LWLock);

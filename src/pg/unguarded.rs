@@ -21,6 +21,10 @@ unsafe extern "C-unwind" {
     pub(crate) fn table_close(relation: pg_sys::Relation, lock: pg_sys::LOCKMODE);
     pub(crate) fn index_open(relation: pg_sys::Oid, lock: pg_sys::LOCKMODE) -> pg_sys::Relation;
     pub(crate) fn index_close(relation: pg_sys::Relation, lock: pg_sys::LOCKMODE);
+    pub(crate) fn RelationGetIndexList(relation: pg_sys::Relation) -> *mut pg_sys::List;
+    pub(crate) fn list_free(list: *mut pg_sys::List);
+    pub(crate) fn pfree(pointer: *mut core::ffi::c_void);
+    pub(crate) fn heap_freetuple(tuple: pg_sys::HeapTuple);
     pub(crate) fn ExecOpenIndices(result: *mut pg_sys::ResultRelInfo, speculative: bool);
     pub(crate) fn ExecSimpleRelationInsert(
         result: *mut pg_sys::ResultRelInfo,

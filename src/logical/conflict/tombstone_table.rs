@@ -48,6 +48,13 @@ pub(super) fn lock_for_writing() {
     }
 }
 
+/// # Safety
+/// The table is open.
+unsafe fn has_known_columns(heap: pg_sys::Relation) -> bool {
+    // SAFETY: an open table has a descriptor.
+    (KEYS_COLUMN - 1..=KEYS_COLUMN).contains(&unsafe { (*(*heap).rd_att).natts })
+}
+
 /// The table, open for inserts. The abort of the transaction closes it too.
 pub(super) struct EntryWriter {
     heap: pg_sys::Relation,
@@ -70,19 +77,23 @@ impl EntryWriter {
         let (table, index) = find()?;
         // SAFETY: the list holds oids, and only plain values cross the guard.
         unsafe {
-            let heap = unguarded::guarded(|| unguarded::table_open(table, LOCK));
-            if !(KEYS_COLUMN - 1..=KEYS_COLUMN).contains(&(*(*heap).rd_att).natts) {
-                pg_sys::table_close(heap, LOCK);
-                return None;
-            }
-            let all = pg_sys::RelationGetIndexList(heap);
-            let is_alone = all
-                .as_ref()
-                .is_some_and(|all| all.length == 1 && (*all.elements).oid_value == index);
-            pg_sys::list_free(all);
-            let indexes = match is_alone {
-                true => Indexes::Extension(pg_sys::index_open(index, LOCK)),
-                false => Indexes::Several(pg_sys::CatalogOpenIndexes(heap)),
+            let (heap, only_index) = unguarded::guarded(|| {
+                let heap = unguarded::table_open(table, LOCK);
+                let all = unguarded::RelationGetIndexList(heap);
+                let is_alone = has_known_columns(heap)
+                    && all
+                        .as_ref()
+                        .is_some_and(|all| all.length == 1 && (*all.elements).oid_value == index);
+                unguarded::list_free(all);
+                (heap, is_alone.then(|| unguarded::index_open(index, LOCK)))
+            });
+            let indexes = match only_index {
+                Some(index) => Indexes::Extension(index),
+                None if has_known_columns(heap) => Indexes::Several(pg_sys::CatalogOpenIndexes(heap)),
+                None => {
+                    pg_sys::table_close(heap, LOCK);
+                    return None;
+                }
             };
             Some(EntryWriter {
                 heap,
@@ -161,10 +172,12 @@ impl EntryWriter {
                 }
                 Indexes::Several(all) => pg_sys::CatalogTupleInsertWithInfo(self.heap, tuple, all),
             }
-            pg_sys::heap_freetuple(tuple);
-            for copy in [key, batch].into_iter().flatten() {
-                pg_sys::pfree(copy.cast_mut_ptr());
-            }
+            unguarded::guarded(|| {
+                unguarded::heap_freetuple(tuple);
+                for copy in [key, batch].into_iter().flatten() {
+                    unguarded::pfree(copy.cast_mut_ptr());
+                }
+            });
         }
     }
 
@@ -173,11 +186,15 @@ impl EntryWriter {
         xact::require();
         // SAFETY: each relation is closed once.
         unsafe {
-            match self.indexes {
-                Indexes::Extension(index) => pg_sys::index_close(index, LOCK),
-                Indexes::Several(all) => pg_sys::CatalogCloseIndexes(all),
+            if let Indexes::Several(all) = self.indexes {
+                pg_sys::CatalogCloseIndexes(all);
             }
-            pg_sys::table_close(self.heap, pg_sys::NoLock as i32);
+            unguarded::guarded(|| {
+                if let Indexes::Extension(index) = self.indexes {
+                    unguarded::index_close(index, LOCK);
+                }
+                unguarded::table_close(self.heap, pg_sys::NoLock as i32);
+            });
         }
     }
 }
