@@ -1,5 +1,5 @@
-//! Compiles the one C file of the extension against the headers of the server that it is built for, and checks the
-//! declarations of that server's functions in `src/`.
+//! Compiles the one C file of the extension against the headers of the server that it is built for, checks the
+//! declarations of that server's functions in `src/`, and orders the functions of a release build.
 #![allow(
     clippy::print_stdout,
     reason = "cargo reads a build script's instructions there"
@@ -7,6 +7,8 @@
 
 #[path = "build/declarations.rs"]
 mod declarations;
+#[path = "build/function_order.rs"]
+mod function_order;
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -34,6 +36,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .extra_warnings(false);
     check_declarations(compiler.clone(), major)?;
     compiler.file("src/router/login/hba.c").try_compile("pg_ha_hba")?;
+    if std::env::var("PROFILE")? == "release"
+        && let Some(argument) = function_order::link_argument()?
+    {
+        println!("cargo::rustc-link-arg-cdylib={argument}");
+    }
     Ok(())
 }
 
