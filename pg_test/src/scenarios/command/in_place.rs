@@ -438,6 +438,11 @@ fn refusals(stage: &Stage) -> Result<()> {
                 sql("SELECT ha.parameter_set('restore_command', NULL)"),
             ),
             (
+                "psql -Xq -c 'CREATE VIEW v AS SELECT checkpoints_timed FROM pg_stat_bgwriter'".to_owned(),
+                "Database \"postgres\": CREATE VIEW",
+                "psql -Xq -c 'DROP VIEW v'".to_owned(),
+            ),
+            (
                 "psql -Xq -c 'CREATE TABLE t (p regproc)'".to_owned(),
                 "public.t.p",
                 "psql -Xq -c 'DROP TABLE t'".to_owned(),

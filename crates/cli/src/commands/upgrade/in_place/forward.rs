@@ -15,7 +15,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::host::server::Server;
 use crate::host::{directory, settings};
-use crate::setup::{destination, member};
+use crate::setup::{backups, destination, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
 
@@ -231,8 +231,11 @@ fn configure_backups(journal: &Journal) -> Result<()> {
     else {
         return Ok(());
     };
-    output::step(&format!("- send the backups to {location}"));
     let primary = founding::present_primary(&journal.layout.new.server(), &journal.identity.database)?;
+    if backups::are_configured(&primary)? {
+        return Ok(());
+    }
+    output::step(&format!("- send the backups to {location}"));
     founding::configure_backups(config, location, &primary).map_err(|error| {
         let advice = error.hint.clone().unwrap_or_default();
         error.hint(format!(

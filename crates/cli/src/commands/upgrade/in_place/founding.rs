@@ -21,7 +21,7 @@ use crate::cluster::local_login::LocalLogin;
 use crate::cluster::superuser;
 use crate::host::programs::{self, Programs};
 use crate::host::server::Server;
-use crate::setup::{backups, destination};
+use crate::setup::destination;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 use crate::terminal::stall::SILENT_LIMIT;
@@ -217,9 +217,6 @@ pub(super) fn present_primary(server: &Server, database: &str) -> Result<Connect
 
 /// Gives the new group the old one's schedules and retention, in another location.
 pub(super) fn configure_backups(old: &Config, location: &str, primary: &Connection) -> Result<()> {
-    if backups::are_configured(primary)? {
-        return Ok(());
-    }
     let mut repository = old.repository.clone();
     location.clone_into(&mut repository.location);
     if description::is_directory(&repository) {

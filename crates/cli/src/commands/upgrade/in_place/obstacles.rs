@@ -5,17 +5,19 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use pg_ha_backup_policy::config::Driver;
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Release, auto_conf};
 
 use super::files;
+use super::journal::{Journal, Workspace};
 use super::layout::{self, DATA_ENTRIES, Layout, MAIN_FILE, Side};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::session::Session;
 use crate::cluster::shard;
 use crate::host::directory::with_suffix;
 use crate::host::server::Server;
-use crate::host::{container, machine};
+use crate::host::{container, machine, programs};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -203,6 +205,44 @@ pub(super) fn of_space(layout: &Layout, old: &Connection) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Refuses a pgBackRest that cannot read the new server's empty cluster. It uses none of the group's repositories.
+pub(super) fn of_backup_tool(workspace: &Workspace, journal: &Journal) -> Result<()> {
+    let driver = journal
+        .description
+        .backups
+        .as_ref()
+        .map(|config| config.repository.driver);
+    if journal.backup_to.is_none() || driver != Some(Driver::Pgbackrest) {
+        return Ok(());
+    }
+    let (scratch, data) = (workspace.path.join("pgbackrest"), journal.layout.data(Side::New));
+    let mut command = programs::command(Path::new("pgbackrest"));
+    command.args([
+        "stanza-create",
+        "--no-config",
+        "--no-online",
+        "--stanza=trial",
+        "--log-level-file=off",
+    ]);
+    command.args(["--log-level-console=off", "--log-level-stderr=warn"]);
+    for (option, path) in [
+        ("pg1-path", &data),
+        ("repo1-path", &scratch),
+        ("lock-path", &scratch),
+    ] {
+        command.arg(format!("--{option}={}", path.display()));
+    }
+    let outcome = programs::run(&mut command);
+    files::remove(&scratch)?;
+    outcome.map(drop).or_else(|error| {
+        let (major, reason) = (journal.layout.new.major, error.detail.unwrap_or(error.message));
+        refuse(
+            format!("pgBackRest cannot back up PostgreSQL {major}:\n{reason}"),
+            "Install a release of pgBackRest that supports it, on each member.",
+        )
+    })
 }
 
 /// Refuses a group that is not alone, not complete, or in the middle of something.

@@ -205,7 +205,7 @@ fn backup_location(old: &OldMember, major: u32, given: Option<&str>) -> Result<O
         _ => {
             return Err(Error::new("the new version's backups need a location of their own")
                 .detail(format!("Those of the old one are in \"{}\", and stay there.", repository.location))
-                .hint("Prepare another one on each member, such as a new stanza, and name it with --backup-to."));
+                .hint("Prepare another one on each member, such as a second file with a new stanza, and name it with --backup-to."));
         }
     };
     if description::is_directory(&repository) {
@@ -270,6 +270,15 @@ fn passes_checks(old: &OldMember, journal: &Journal, options: &UpgradeOptions) -
             rehearsal.try_database(&open(name)?)?,
         ));
     }
+    // A database that is not replicated is upgraded too. The scratch server needs template1 as it is.
+    for name in founding::connectable(&first.primary)? {
+        if !journal.databases.contains(&name) && name != "template1" {
+            let database = first.primary.in_database(&name)?;
+            superuser::require(&database)?;
+            problems.extend(problem::in_database(name, rehearsal.try_schema(&database)?));
+        }
+    }
+    problems.extend(failing_archiver(&first.primary)?);
     problems.extend(own_archive(&first.primary, journal)?);
     let sql = "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^ha_' AND NOT temporary";
     let advice = "Their tools need new slots, and new base backups.";
@@ -287,6 +296,18 @@ fn passes_checks(old: &OldMember, journal: &Journal, options: &UpgradeOptions) -
         say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
     }
     Ok(failed.is_empty())
+}
+
+/// The shutdown archives the rest of the WAL, if the archiver works.
+fn failing_archiver(primary: &Connection) -> Result<Option<Problem>> {
+    let sql =
+        "SELECT FROM pg_stat_archiver, pg_ls_archive_statusdir() WHERE name = last_failed_wal || '.ready'";
+    Ok(primary.exists(sql, &[])?.then(|| {
+        Check::Settings.problem(
+            "The archiver fails, so the old version's backups would lack its last commits".to_owned(),
+            "Repair the archive first; see \"pg_ha doctor\".",
+        )
+    }))
 }
 
 /// The two clusters write WAL files of the same names, which must not meet in one archive.
@@ -328,6 +349,7 @@ fn try_new_server(
     pg_upgrade::write_rules(workspace, connection, link.as_deref())?;
     pg_upgrade::initdb(journal)?;
     pg_upgrade::check(workspace, journal, connection)?;
+    obstacles::of_backup_tool(workspace, journal)?;
     let mut marked = Vec::new();
     for name in founding::connectable(connection)? {
         if pg_upgrade::trips_over_column_marks(&connection.in_database(&name)?, &new.programs())? {

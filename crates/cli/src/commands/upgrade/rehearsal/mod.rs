@@ -10,6 +10,7 @@ use pg_ha_model::sql::quote_identifier;
 use super::functions;
 use super::group::Group;
 use super::problem::{Check, Problem};
+use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::machine;
 use crate::host::programs::Programs;
@@ -131,29 +132,22 @@ impl Rehearsal {
 
     /// The problems of the database that `old` is connected to.
     pub(super) fn try_database(&self, old: &Group) -> Result<Vec<Problem>> {
-        let (scratch, name) = (&self.scratch, old.primary.database());
-        if let Err(error) =
-            roles::create_database_like(&scratch.connect("template1", &scratch.superuser)?, &old.primary)
-        {
-            return Ok(vec![self.problem(
-                "CREATE DATABASE",
-                &error.message,
-                "Install the database's locale on the new hosts.",
-            )]);
-        }
+        let name = old.primary.database();
+        let new = match self.create_database(&old.primary)? {
+            Ok(new) => new,
+            Err(problem) => return Ok(vec![problem]),
+        };
         let inventory = old
             .primary
             .value("SELECT ha.join_request('{\"request\": \"inventory\"}')", &[])?;
         let inventory: Inventory = serde_json::from_str(&inventory.unwrap_or_default())
             .context(|| "could not read the server's answer".to_owned())?;
-        let new = scratch.connect(&name, &scratch.superuser)?;
-        new.execute("CREATE EXTENSION pg_ha", &[])?;
         let mut problems = Vec::new();
         if self.trials.of_sessions {
             problems.extend(functions::compare(old, &new, self.major)?);
         }
         problems.extend(self.load_roles(&new, inventory.access.clone())?);
-        problems.extend(self.load_schema(old, &new)?);
+        problems.extend(self.load_schema(&old.primary, &new)?);
         match nullable_children(old)? {
             // The join itself fails only if there is a NULL.
             Some(problem) if !self.trials.of_sessions => problem.print("--"),
@@ -167,6 +161,27 @@ impl Rehearsal {
             problems.extend(self.evaluate(old, &new, &inventory)?);
         }
         Ok(problems)
+    }
+
+    /// The problems of the schema in a database that is not replicated. A replicated one must have brought the roles.
+    pub(super) fn try_schema(&self, old: &Connection) -> Result<Vec<Problem>> {
+        match self.create_database(old)? {
+            Ok(new) => self.load_schema(old, &new),
+            Err(problem) => Ok(vec![problem]),
+        }
+    }
+
+    /// Connects to a database like `old` on the scratch server.
+    fn create_database(&self, old: &Connection) -> Result<std::result::Result<Connection, Problem>> {
+        let scratch = &self.scratch;
+        if let Err(error) =
+            roles::create_database_like(&scratch.connect("template1", &scratch.superuser)?, old)
+        {
+            let advice = "Install the database's locale on the new hosts.";
+            return Ok(Err(self.problem("CREATE DATABASE", &error.message, advice)));
+        }
+        let new = scratch.connect(&old.database(), &scratch.superuser)?;
+        new.execute("CREATE EXTENSION pg_ha", &[]).map(|()| Ok(new))
     }
 
     fn problem(&self, what: &str, reason: &str, advice: &str) -> Problem {

@@ -4,7 +4,6 @@ use pg_ha_join::roles::{self, Access, Role};
 use pg_ha_model::sql::{lexer, quote_identifier, quote_literal};
 use pg_ha_replication::dump_script::{self, Extension, Part};
 
-use super::super::group::Group;
 use super::super::problem::{Check, Problem};
 use super::{Rehearsal, failure, search_path_advice};
 use crate::cluster::connection::Connection;
@@ -49,10 +48,10 @@ impl Rehearsal {
         Ok(problems)
     }
 
-    pub(super) fn load_schema(&self, old: &Group, new: &Connection) -> Result<Vec<Problem>> {
+    pub(super) fn load_schema(&self, old: &Connection, new: &Connection) -> Result<Vec<Problem>> {
         let subscriber = dump::subscriber(new, self.extensions(old, new)?)?;
-        let script = dump::schema(&self.scratch.server.programs, &old.primary, &[])?;
-        let script = dump::with_column_order(script, &old.primary)?;
+        let script = dump::schema(&self.scratch.server.programs, old, &[])?;
+        let script = dump::with_column_order(script, old)?;
         let parts = dump_script::adapt(&script, &subscriber);
         let (mut problems, mut missing, mut dependents) = (Vec::new(), Vec::new(), Vec::new());
         // Without its mapping, no foreign table reaches another server.
@@ -88,10 +87,9 @@ impl Rehearsal {
     }
 
     /// Each extension keeps its version if the new server has that, as in a join.
-    fn extensions(&self, old: &Group, new: &Connection) -> Result<Vec<Extension>> {
+    fn extensions(&self, old: &Connection, new: &Connection) -> Result<Vec<Extension>> {
         let mut extensions = Vec::new();
         for row in old
-            .primary
             .query(
                 "SELECT extname, extversion FROM pg_extension WHERE extname <> 'pg_ha'",
                 &[],
