@@ -28,6 +28,8 @@ pub(crate) enum Need {
     LoopDevice,
     Openssl,
     Tcpdump,
+    /// strace, and the right to attach it to a server's process.
+    Strace,
     /// Clients of the HTTP server.
     HttpTools,
     Haproxy,
@@ -106,6 +108,7 @@ impl Need {
             Need::Compiler => answers("cc", "--version"),
             Need::LoopDevice => install.is_root() && faults::can_hang(),
             Need::Openssl => answers("openssl", "version"),
+            Need::Strace => install.is_root() && answers("strace", "--version"),
             Need::Tcpdump => answers("tcpdump", "--version"),
             Need::HttpTools => {
                 ["curl", "promtool", "chromium"]
@@ -169,6 +172,7 @@ impl Need {
             Need::Compiler => "needs cc to build a library",
             Need::LoopDevice => "needs root, loop devices, mkfs.ext4 and fsfreeze",
             Need::Openssl => "needs the openssl command to make certificates",
+            Need::Strace => "needs root and strace",
             Need::Tcpdump => "needs tcpdump",
             Need::HttpTools => {
                 "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"

@@ -24,6 +24,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("LoopDevice", Tier::Default, &["e2fsprogs"]),
     ("Openssl", Tier::Quick, &["openssl"]),
     ("Locales", Tier::Default, &["locales"]),
+    ("Strace", Tier::Default, &["strace"]),
     ("Tcpdump", Tier::Full, &["tcpdump"]),
     (
         "HttpTools",

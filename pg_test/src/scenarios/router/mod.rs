@@ -1,5 +1,6 @@
 //! The router: logins, pooled sessions, changes of primary, and reads on standbys.
 
+mod budgets;
 mod differential;
 mod directory;
 mod drivers;
@@ -50,6 +51,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     differential::SCENARIOS,
     lost_host::SCENARIOS,
+    budgets::SCENARIOS,
     pooling::SCENARIOS,
     listeners::SCENARIOS,
     fresh_reads::SCENARIOS,
