@@ -19,7 +19,7 @@ use super::{DATABASE, LIMIT, Site, cpu, default_setup};
 const SCALE: usize = 10;
 const CLIENTS: &str = "16";
 /// Long enough for several rounds of the standbys' feedback.
-const SECONDS: u64 = 30;
+const SECONDS: u64 = 15;
 const SMALL_SECONDS: u64 = 8;
 /// CPU is not counted this close to the ends of a run, where pgbench's sessions start and exit.
 const MARGIN: Duration = Duration::from_secs(2);
@@ -149,7 +149,10 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
                 standby.push(second.max(third));
             }
         }
-        step.done("");
+        let latest = speeds
+            .iter()
+            .filter_map(|speeds| Some(format!("{:.0}", speeds.last()?)));
+        step.done(&format!("{} tps", latest.collect::<Vec<_>>().join(", ")));
     }
     let [plain, default, failover_only] = speeds;
     let speed = |work: &str, ours| {
@@ -166,7 +169,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         share("CPU of the primary's helper processes", primary),
         share("CPU of a standby's helper processes", standby),
     ];
-    let method = "pgbench's TPC-B (scale 10, 16 clients on the Unix socket, prepared statements, 30 s) on a primary whose \
+    let method = "pgbench's TPC-B (scale 10, 16 clients on the Unix socket, prepared statements, 15 s) on a primary whose \
                   commits wait for one of two standbys. The plain servers have `wal_level = replica`, data checksums and no \
                   `hot_standby_feedback`. The helper processes are pg_ha's workers, the router, the other controllers' \
                   sessions, and the postmaster with the sessions that it starts for checks. Their CPU is in percent of a \
