@@ -6,13 +6,12 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use devkit::apt;
 use devkit::console::Step;
-use testkit::cleanup::{self, Resource};
 use testkit::command::run as run_command;
 use testkit::instance::Instance;
 
 use super::report::{Page, Section, strings};
 use super::site::Site;
-use super::{DATABASE, LIMIT, default_setup};
+use super::{DATABASE, callgrind, default_setup};
 
 /// The first transactions of a workload fill the backend's caches, and are not counted.
 const WARM_UP: usize = 30;
@@ -77,35 +76,15 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
 fn count_all(site: &Site<'_>, server: &Instance) -> Result<Vec<f64>> {
     run_command(server.client("pgbench").args(["-iq", DATABASE]))?;
     server.sql(DATABASE, TABLES)?;
-    server.configure("fsync = off\n")?;
-    run_command(
-        server
-            .client("pg_ctl")
-            .args(["stop", "-D"])
-            .arg(&server.paths.data),
-    )?;
-    server.kill_server()?;
     let prefix = format!("callgrind.{}.", server.name);
     let output = format!("--callgrind-out-file={}/{prefix}%p", site.directory.display());
-    // Not `launch_under`: valgrind would count the program that changes the user.
-    let mut valgrind = site.user.command("valgrind");
-    valgrind.args(["--quiet", "--tool=callgrind", "--dump-before=pg_sleep", &output]);
-    valgrind
-        .arg(server.paths.bin.join("postgres"))
-        .arg("-D")
-        .arg(&server.paths.data);
-    let log = fs::File::options().append(true).open(&server.paths.log)?;
-    let mut postmaster = valgrind.env("LC_ALL", "C").stderr(log).spawn()?;
-    let running = cleanup::guard(Resource::Process(postmaster.id()));
-    server.wait_for(DATABASE, "its start", "SELECT true", LIMIT)?;
+    let postmaster = callgrind::restart(site, server, &["--dump-before=pg_sleep".to_owned(), output])?;
     let file = site.directory.join("counted.sql");
     fs::write(&file, script(server)?)?;
     let length = format!("-t{}", WORKLOADS.len() * (WARM_UP + COUNTED));
     let options = ["-n", "-Mprepared", "--random-seed=1", "-Dn=0", &length, "-f"];
     run_command(server.client("pgbench").args(options).arg(file).arg(DATABASE))?;
-    drop(running);
-    // A zombie would keep the next server from taking its socket.
-    postmaster.wait()?;
+    drop(postmaster);
     (1..=WORKLOADS.len())
         .map(|number| Ok(dumped(site, &prefix, 2 * number)? / COUNTED as f64))
         .collect()

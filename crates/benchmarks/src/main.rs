@@ -9,6 +9,8 @@ extern crate devkit;
 
 mod arguments;
 mod backup;
+mod budgets;
+mod callgrind;
 mod cluster;
 mod compare;
 mod conflicts;
@@ -80,7 +82,7 @@ const MULTI_MASTER: &str = "multi_master";
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
 /// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 31] = [
+const STANDALONE: [(&str, Part); 32] = [
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
@@ -92,6 +94,7 @@ const STANDALONE: [(&str, Part); 31] = [
     ("group_cost", |site, _| group_cost::run(site)),
     ("rejoin", |site, _| rejoin::run(site)),
     ("instructions", |site, _| instructions::run(site)),
+    ("budgets", |site, _| budgets::run(site)),
     ("idle", |site, _| {
         idle::run(site.prefix, site.user, site.directory)
     }),
