@@ -1,5 +1,5 @@
 //! The budgets (`--parts budgets`, and a part of `cargo verify --full`): the instructions and the pages of code that one
-//! transaction may cost each of pg_ha's processes. Unlike times, these counts do not depend on the machine's load.
+//! transaction may cost each of pg_ha's processes. Unlike times, these counts depend little on the machine's load.
 //! The run needs an idle machine all the same: under callgrind, a group on a busy one takes its members for failed.
 //!
 //! Raising a budget takes a commit that says why. The scenario `budgets` has those that need no release build.
@@ -20,15 +20,16 @@ use super::site::Site;
 
 /// For each process and work: its instructions above those of plain PostgreSQL, and its pages of pg_ha's code.
 const BUDGETS: [(&str, i64, usize); 9] = [
-    (group::WRITER, 0, 0),
-    (group::ROUTED, 0, 0),
-    (group::ROUTER, 0, 0),
-    ("Writer with peers, update", 0, 0),
-    ("Writer with peers, delete", 0, 0),
-    ("Output plugin, update", 0, 0),
-    ("Output plugin, delete", 0, 0),
-    ("Applier, update", 0, 0),
-    ("Applier, delete", 0, 0),
+    (group::WRITER, 5_500, 10),
+    (group::ROUTED, 20_500, 30),
+    // Its timers count too, so a slow machine adds a fifth.
+    (group::ROUTER, 65_000, 115),
+    ("Writer with peers, update", 5_000, 26),
+    ("Writer with peers, delete", 25_500, 58),
+    ("Output plugin, update", 1_500, 66),
+    ("Output plugin, delete", 7_200, 66),
+    ("Applier, update", 5_500, 140),
+    ("Applier, delete", 26_000, 150),
 ];
 
 /// The budgets hold for this processor and this version of the server. Elsewhere the counts are only shown.

@@ -108,7 +108,7 @@ pub(crate) struct ImageArguments {
 }
 
 /// The parts of a verification. The last two are released names for tests that are now among `pure` and `scenarios`.
-const PARTS: [&str; 18] = [
+const PARTS: [&str; 19] = [
     "format",
     "rules",
     "simulation",
@@ -124,6 +124,7 @@ const PARTS: [&str; 18] = [
     "rpm",
     "package",
     "shipped",
+    "budgets",
     "containers",
     "harness",
     "walkthrough",

@@ -125,8 +125,9 @@ impl CountedRouter {
             original,
             pid_file: site.directory.join("router.pid"),
         };
+        // The agent reads the errors only at the end, and valgrind's warnings would fill its pipe.
         let script = format!(
-            "#!/bin/sh\necho $$ > '{}'\nexec valgrind --quiet --tool=callgrind '{}' '{}' serve \"$2\" \"$3\"\n",
+            "#!/bin/sh\necho $$ > '{}'\nexec valgrind --quiet --tool=callgrind '{}' '{}' serve \"$2\" \"$3\" 2>/dev/null\n",
             router.pid_file.display(),
             callgrind::dumping(site).join("' '"),
             router.original.display()

@@ -162,6 +162,7 @@ fn tier(run: &Run) -> Result<()> {
         run.rpm(Selection::Smoke);
         run.pgrx_package(main);
         run.shipped(None, Selection::Smoke);
+        run.budgets(main);
     }
     Ok(())
 }

@@ -125,6 +125,18 @@ impl Run {
         });
     }
 
+    /// The instructions and pages of code of a release build, against their budgets.
+    pub(super) fn budgets(&self, major: Major) {
+        self.server_part(whole("budgets", Some(major)), major, |server| {
+            if !apt::is_available() || apt::install(&["valgrind"]).is_err() {
+                return Ok(PartOutcome::Skipped("needs Debian's valgrind".to_owned()));
+            }
+            let mut command = plain_cargo(&["bench-peers", "--parts", "budgets", "--pg-config"]);
+            command.arg(&server.pg_config);
+            program::run("budgets", command, Counting::Nothing)
+        });
+    }
+
     pub(super) fn site(&self) {
         self.part(whole("site", None), |_| {
             if !apt::is_available() || apt::install(docs::site::PACKAGES).is_err() {
