@@ -133,7 +133,7 @@ fn hot_functions(counts: &[&Count]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The path by which the linker can find a function. Those of a generic function of another crate cannot be told apart.
+/// The path by which the linker can find a function. All instances of another crate's generic function share one path.
 fn path(function: &str) -> Option<&str> {
     let path = function.split("::{{").next()?;
     let is_plain = path
