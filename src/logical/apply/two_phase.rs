@@ -31,6 +31,9 @@ use commit::gid_prefix;
 /// Longest name of a prepared transaction, in bytes (GIDSIZE without the final zero).
 const MAX_GID: usize = 199;
 
+/// The origin's time in a WAL record that stands for no commit of the provider. The server takes it for "not set".
+pub(super) const NO_TIME: PgTimestamp = PgTimestamp(0);
+
 impl Spool {
     /// The local GID.
     fn local_gid(&self, xid: u32, gid: &str) -> String {
@@ -170,7 +173,7 @@ impl Spool {
             xid,
             commit_lsn: rollback.end_lsn,
             end_lsn: rollback.end_lsn,
-            commit_ts: PgTimestamp(crate::pg::now()),
+            commit_ts: NO_TIME,
             origin: apply.provider(),
             origin_lsn: rollback.end_lsn,
             lane: 0,

@@ -242,7 +242,7 @@ impl Session {
     /// Records that the local node has applied a transaction of another origin.
     pub(crate) fn record_applied(&mut self, origin: u16, position: (u64, i64)) {
         let newest = self.unresolved.entry(origin).or_default();
-        *newest = position.max(*newest);
+        *newest = furthest(*newest, position);
     }
 
     /// Turns what was seen since the last call into node ids; `name` reads an origin's name from the catalog.
@@ -258,8 +258,8 @@ impl Session {
             let Some(node) = known else { return true };
             names.insert(*origin, node);
             let newest = seen.entry(node).or_default();
-            if *position > *newest {
-                *newest = *position;
+            if furthest(*newest, *position) != *newest {
+                *newest = furthest(*newest, *position);
                 if !unsent.contains(&node) {
                     unsent.push(node);
                 }
@@ -645,4 +645,9 @@ fn forwarded_origins(options: &PluginOptions, local: &LocalNode) -> Result<Forwa
                      nodes are listed in ha.nodes on the provider.",
             )
     })
+}
+
+/// The later position and the later time of two commits of one origin. The later position may come without a time.
+fn furthest(one: (u64, i64), other: (u64, i64)) -> (u64, i64) {
+    (one.0.max(other.0), one.1.max(other.1))
 }

@@ -25,6 +25,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         conflicts,
     ),
     Scenario::new(
+        "two_phase_late_rollback",
+        "a node that applies ROLLBACK PREPARED late claims to have seen its provider's changes up to then, \
+         so conflicts go unreported and large values diverge",
+        late_rollback,
+    ),
+    Scenario::new(
         "two_phase_crash",
         "a crash between PREPARE and COMMIT PREPARED, on either side, loses the transaction or applies \
          it twice",
@@ -397,6 +403,48 @@ fn sums(stage: &Stage) -> Result<()> {
     let counted = two.number("SELECT n FROM counted")?;
     ensure!(counted == 2, "{counted} rows were counted");
     Ok(())
+}
+
+fn late_rollback(stage: &Stage) -> Result<()> {
+    let schema =
+        format!("{TABLES}; ALTER TABLE t ADD big text; ALTER TABLE t ALTER big SET STORAGE EXTERNAL");
+    let cluster = stage.mesh(plan(), &schema)?;
+    add_everywhere(&cluster, "default", &["t", "other"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    two_phase(&cluster, one, &Cluster::subscription_name(two, one))?;
+    one.exec("INSERT INTO t VALUES (1, 'first', repeat('1', 3000)); INSERT INTO other VALUES (1, 'first')")?;
+    cluster.sync_all()?;
+    disable(&cluster, two, one)?;
+    // It has no replicated changes, so n1 keeps it instead of preparing it.
+    let mut session = two.session()?;
+    session.exec("BEGIN; CREATE TABLE unsent (); PREPARE TRANSACTION 'gone'")?;
+    session.exec("ROLLBACK PREPARED 'gone'")?;
+    session.exec("UPDATE other SET v = 'n2'")?;
+    session.exec("UPDATE t SET big = repeat('2', 3000)")?;
+    // Timestamps prove an order only if they are a second apart.
+    one.eventually(
+        &format!(
+            "SELECT clock_timestamp() > {}",
+            literal(&two.text("SELECT now() + '1 s'")?)
+        ),
+        "t",
+    )?;
+    let mut blocker = one.session()?;
+    blocker.exec("BEGIN; SELECT FROM other FOR UPDATE")?;
+    enable(two, one)?;
+    one.eventually(
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier' AND wait_event_type = 'Lock'",
+        "1",
+    )?;
+    one.exec("UPDATE t SET v = 'n1'")?;
+    two.eventually("SELECT v FROM t", "n1")?;
+    blocker.exec("ROLLBACK")?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["t", "other"])?;
+    two.expect(
+        "SELECT conflict_type || ' ' || resolution FROM ha.conflicts",
+        "update_origin_differs apply_remote",
+    )
 }
 
 fn values(stage: &Stage) -> Result<()> {

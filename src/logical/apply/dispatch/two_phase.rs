@@ -16,7 +16,7 @@ use crate::logical::apply::exec::table::InsertMode;
 use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::paths::PathOrigin;
 use crate::logical::apply::resolve::DetectedConflict;
-use crate::logical::apply::two_phase::commit;
+use crate::logical::apply::two_phase::{NO_TIME, commit};
 use crate::logical::conflict::parked_rows;
 use crate::pg::error::Report;
 use crate::pg::xact;
@@ -102,7 +102,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Runs `work` in a local transaction whose commit advances the progress to the end of a remote one.
+    /// Runs `work` in a local transaction whose commit advances the progress to the end of a remote one. It carries no
+    /// time, because the version vector takes that for the time of a commit that is applied.
     pub(crate) fn instead_of(
         &mut self,
         begin: &Begin<'_>,
@@ -114,7 +115,7 @@ impl Dispatcher {
         exec::begin();
         origin.set_session_origin();
         work()?;
-        let local_end = exec::commit(origin, begin.origin_lsn.0, begin.commit_ts.0);
+        let local_end = exec::commit(origin, begin.origin_lsn.0, NO_TIME.0);
         self.advance(begin.origin_lsn.0);
         match local_end {
             Some(local_end) => progress.committed(begin.end_lsn.0, local_end),
