@@ -22,12 +22,13 @@ pub struct FreezeEvidence {
 impl FreezeEvidence {
     /// False if the row was written before the last wraparound.
     pub fn xmin_is_current(self) -> bool {
-        self.other_freeze
+        !self.wrapped
+            || self.other_freeze
             || match self.vacuumed_since {
                 Some(true) => true,
                 // The timestamps contradict `relfrozenxid` if a clock is wrong.
-                Some(false) => self.horizon_passed && !(self.wrapped && self.local),
-                None => self.horizon_passed || !self.wrapped,
+                Some(false) => self.horizon_passed && !self.local,
+                None => self.horizon_passed,
             }
     }
 }
@@ -84,8 +85,8 @@ mod tests {
                 local: false,
                 ..WRAPPED
             },
+            // A VACUUM that was canceled leaves no other trace than its frozen rows.
             FreezeEvidence {
-                horizon_passed: true,
                 wrapped: false,
                 ..WRAPPED
             },
