@@ -8,7 +8,6 @@ pub(crate) mod proxies;
 mod queue;
 pub(crate) mod serve;
 
-use std::cell::Cell;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ use pgrx::PgSqlErrorCode as Code;
 pub(crate) use self::function::{Function, Operation};
 use self::proxies::Proxies;
 use super::deadlock::{Awaited, DeadlockCheck};
-use super::{redirect, require_automatic};
+use super::{redirect, require_automatic, transaction};
 use crate::guc;
 use crate::logical::ddl::privileged;
 use crate::logical::group_link::{GroupLink, name_silent_groups};
@@ -25,7 +24,7 @@ use crate::logical::wait::position;
 use crate::node::identity;
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{latch, lock, server, session};
+use crate::pg::{latch, lock, server};
 
 /// The longest wait in a lock's queue. Between two, the session looks at its timeouts and for a deadlock.
 const QUEUE_WAIT: Duration = Duration::from_millis(500);
@@ -35,11 +34,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a wait relies on its list of groups. One may join or be parted meanwhile.
 const LIST_LIFETIME: Duration = Duration::from_millis(200);
-
-thread_local! {
-    /// The start time of the last transaction that has taken a lock which ends with it.
-    static LOCKED_IN: Cell<Option<i64>> = const { Cell::new(None) };
-}
 
 pub(crate) fn is_on() -> bool {
     redirect::may_apply() && redirect::applies() && guc::has_cluster_locks()
@@ -91,7 +85,7 @@ pub(crate) fn acquire(lock: AdvisoryLock, for_session: bool, waits: bool) -> Sql
             .hint("Mark it PARALLEL UNSAFE."));
     }
     if !for_session {
-        LOCKED_IN.set(Some(session::start_times().0));
+        transaction::with(|state| state.has_advisory_lock = true);
     }
     if lock.is_held() && proxies::hold(lock) {
         return Ok(Some(lock.try_lock(for_session)));
@@ -367,7 +361,7 @@ impl Attempt {
 
 /// Refuses to prepare a transaction whose lock has parts on other groups. They belong to this session.
 pub(crate) fn before_prepare() {
-    if LOCKED_IN.get() == Some(session::start_times().0) && proxies::are_in_use() {
+    if transaction::with(|state| state.has_advisory_lock) && proxies::are_in_use() {
         Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
             "cannot PREPARE a transaction that holds an advisory lock of all groups",

@@ -4,7 +4,6 @@
 //! were acknowledged before the transaction began. So may any snapshot of a group that has no read lease. Such a transaction
 //! fails if it has missed a write to one of its tables, and the group keeps the token for the retry.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 
@@ -12,7 +11,7 @@ use pg_ha_model::Millis;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
-use super::stale_reads;
+use super::{stale_reads, transaction};
 use crate::logical::catalog::applied_tables::{self, Classes};
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::pg::error::{Report, SqlResult};
@@ -24,26 +23,15 @@ const RETRY_DELAY: Millis = Millis(250);
 
 /// A transaction's reads of one write set.
 #[derive(Clone, Copy)]
-struct Read {
+pub(super) struct Read {
     write_set: i64,
     tables: Classes,
     /// The oldest transaction that a read without a lease may have missed.
     unleased_from: Option<u32>,
 }
 
-thread_local! {
-    /// The start time of a transaction, and its reads.
-    static READS: RefCell<(i64, Vec<Read>)> = const { RefCell::new((0, Vec::new())) };
-}
-
 fn with_reads<R>(work: impl FnOnce(&mut Vec<Read>) -> R) -> R {
-    let began = session::start_times().0;
-    READS.with_borrow_mut(|reads| {
-        if reads.0 != began {
-            *reads = (began, Vec::new());
-        }
-        work(&mut reads.1)
-    })
+    transaction::with(|state| work(&mut state.reads))
 }
 
 /// Notes that the transaction reads these tables. `unleased_from`: the horizon of a query that needs a lease, and may lack it.

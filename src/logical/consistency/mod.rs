@@ -16,6 +16,7 @@ pub(crate) mod position;
 mod readers;
 pub(crate) mod redirect;
 mod stale_reads;
+mod transaction;
 pub(crate) mod worker;
 pub(crate) mod writer;
 

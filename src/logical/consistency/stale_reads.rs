@@ -4,13 +4,14 @@
 //! since the statement began. Otherwise the read waits for a lease and takes a new snapshot. If it must keep
 //! its snapshot, that is compared with what has been applied.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
+use super::transaction;
 use crate::guc;
 use crate::logical::catalog::write_sets::{self, WriteSet};
 use crate::logical::catalog::{applied_tables, tokens as catalog};
@@ -26,8 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 thread_local! {
     /// A [`start_time`], and the write sets whose lease was seen to have held since then.
     static COVERED: RefCell<(i64, Vec<i64>)> = const { RefCell::new((0, Vec::new())) };
-    /// The start time of the last transaction that has passed [`before_ddl`].
-    static DDL_CHECKED_IN: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Whether the setting applies to the current statement of a session. A walsender runs those of a table copy, which its
@@ -75,10 +74,9 @@ pub(super) fn lease_for(table: Oid) -> Option<Rc<WriteSet>> {
 /// would go on reading and writing with the old schema. Later statements are not checked, since the transaction's own locks
 /// can hold up the renewals.
 pub(super) fn before_ddl() -> SqlResult<()> {
-    let began = session::start_times().0;
-    if DDL_CHECKED_IN.get() != began && identity::here()?.is_some() {
+    if !transaction::with(|state| state.checked_ddl) && identity::here()?.is_some() {
         of_database().map_or(Ok(()), |set| wait(&set))?;
-        DDL_CHECKED_IN.set(began);
+        transaction::with(|state| state.checked_ddl = true);
     }
     Ok(())
 }

@@ -3,16 +3,15 @@
 //! No hook sees `nextval`, but it locks its sequence until the transaction ends. A committing backend therefore finds
 //! the sequences among its locks, and sends their positions. An applier advances its own past them before it commits.
 
-use std::cell::RefCell;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::mem::take;
 
 use pg_ha_replication::interleave::{Position, Share};
 use pgrx::pg_sys::{self, Oid, XactEvent};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::advance::advance_to;
-use super::catalog;
+use super::transaction::Draws;
+use super::{catalog, transaction};
 use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::sequence::{self, Definition};
 use crate::pg::{bgworker, held_locks, inval, lock, origin, server, session, subxact, xact};
@@ -23,28 +22,17 @@ pub(crate) const DRAWN_MESSAGE: &str = "pg_ha.drawn";
 /// Schema, name and `last_value` of a sequence.
 type Drawn = (String, String, i64);
 
-/// This transaction has called `nextval`. An identity column does not call it, but its row needs a transaction id.
-static CALLED_NEXTVAL: AtomicBool = AtomicBool::new(false);
-/// This transaction has read positions, as `pg_sequences` does, which takes the same locks as a draw.
-static READ_POSITIONS: AtomicBool = AtomicBool::new(false);
-/// The invalidation generation at which the database had no sequence slot, and so followed no sequence.
-static UNFOLLOWED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
-/// Whether `ABORTED` has entries.
-static HAS_ABORTED: AtomicBool = AtomicBool::new(false);
-/// Whether `DEFERRED` has entries.
-static HAS_DEFERRED: AtomicBool = AtomicBool::new(false);
+/// The invalidation generation at which [`has_slots`] last looked, and its answer.
+static HAS_SLOTS: ProcessCell<(u64, bool)> = ProcessCell::new((u64::MAX, false));
 
 /// The results of [`followed`]. No catalog is read while it is borrowed.
 static CACHE: ProcessRefCell<FxHashMap<Oid, Option<Definition>>> =
     ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
 static GENERATION: ProcessCell<u64> = ProcessCell::new(0);
 
-thread_local! {
-    /// The relations that aborted transactions may have drawn from. The application can still use those values.
-    static ABORTED: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
-    /// Values that could not be passed yet, because DDL has locked their sequences.
-    static DEFERRED: RefCell<FxHashMap<Oid, [i64; 2]>> = RefCell::default();
-}
+/// In an applier, the values that could not be passed yet, because DDL has locked their sequences.
+static DEFERRED: ProcessRefCell<FxHashMap<Oid, [i64; 2]>> =
+    ProcessRefCell::new(FxHashMap::with_hasher(FxBuildHasher));
 
 /// The definition of a relation, if it is a sequence whose draws the groups follow.
 fn followed(relation: Oid) -> Option<Definition> {
@@ -66,12 +54,10 @@ fn followed(relation: Oid) -> Option<Definition> {
 
 /// Whether any group has a sequence slot. Either answer is kept until a relation changes.
 fn has_slots() -> bool {
-    static FOLLOWED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
     inval::register();
     let generation = inval::generation();
-    let has_slots = FOLLOWED_AT.load(Relaxed) == generation || catalog::has_slots();
-    let found_at = if has_slots { &FOLLOWED_AT } else { &UNFOLLOWED_AT };
-    found_at.store(generation, Relaxed);
+    let has_slots = HAS_SLOTS.get() == (generation, true) || catalog::has_slots();
+    HAS_SLOTS.set((generation, has_slots));
     has_slots
 }
 
@@ -79,25 +65,25 @@ fn has_slots() -> bool {
 #[inline]
 pub(super) fn function_called(function: Oid) {
     match function.to_u32() {
-        pg_sys::F_NEXTVAL => CALLED_NEXTVAL.store(true, Relaxed),
-        pg_sys::F_PG_SEQUENCE_LAST_VALUE => READ_POSITIONS.store(true, Relaxed),
+        pg_sys::F_NEXTVAL => transaction::with(|state| state.draws.called_nextval = true),
+        pg_sys::F_PG_SEQUENCE_LAST_VALUE => transaction::with(|state| state.draws.read_positions = true),
         _ => {}
     }
 }
 
 /// Whether [`announce_draws`] has anything to do. Cannot raise or panic.
 pub(crate) fn may_have_drawn(event: XactEvent::Type) -> bool {
-    if UNFOLLOWED_AT.load(Relaxed) == inval::generation() {
-        CALLED_NEXTVAL.store(false, Relaxed);
-        READ_POSITIONS.store(false, Relaxed);
+    if HAS_SLOTS.get() == (inval::generation(), false) {
+        transaction::with(|state| state.draws = Draws::default());
         return false;
     }
-    let is_flagged = || CALLED_NEXTVAL.load(Relaxed) || READ_POSITIONS.load(Relaxed);
+    let is_flagged = || transaction::with(|state| state.draws.called_nextval || state.draws.read_positions);
+    let follows_abort = || transaction::with(|state| !state.left_by_aborts.drawn_from.is_empty());
     match event {
         XactEvent::XACT_EVENT_ABORT => is_flagged(),
         // An applier's draws only follow those of others.
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE => {
-            is_flagged() || HAS_ABORTED.load(Relaxed) || xact::wrote() && origin::of_changes().is_none()
+            is_flagged() || follows_abort() || xact::wrote() && origin::of_changes().is_none()
         }
         _ => false,
     }
@@ -105,23 +91,22 @@ pub(crate) fn may_have_drawn(event: XactEvent::Type) -> bool {
 
 /// Before a commit, sends the positions of the sequences that the transaction has drawn from.
 pub(crate) fn announce_draws(event: XactEvent::Type) {
-    let called_nextval = CALLED_NEXTVAL.swap(false, Relaxed);
-    let read_positions = READ_POSITIONS.swap(false, Relaxed);
+    let Draws {
+        called_nextval,
+        read_positions,
+    } = transaction::with(|state| take(&mut state.draws));
     if event == XactEvent::XACT_EVENT_ABORT {
         if called_nextval && !read_positions {
             let locked = held_locks::relations(pg_sys::RowExclusiveLock, |_| true);
-            ABORTED.with_borrow_mut(|aborted| {
+            transaction::with(|state| {
+                let aborted = &mut state.left_by_aborts.drawn_from;
                 aborted.retain(|relation| !locked.contains(relation));
                 aborted.extend(locked);
             });
-            HAS_ABORTED.store(true, Relaxed);
         }
         return;
     }
-    let aborted = match HAS_ABORTED.swap(false, Relaxed) {
-        true => ABORTED.take(),
-        false => Vec::new(),
-    };
+    let aborted = transaction::with(|state| take(&mut state.left_by_aborts.drawn_from));
     if origin::of_changes().is_some() || bgworker::is_own() || server::in_recovery() {
         return;
     }
@@ -191,7 +176,6 @@ fn pass_or_defer(oid: Oid, value: i64) {
             let values = deferred.entry(oid).or_insert([value; 2]);
             *values = [values[0].min(value), values[1].max(value)];
         });
-        HAS_DEFERRED.store(true, Relaxed);
     } else if let Some(definition) = followed(oid) {
         // The position of an interleaved sequence is one of its group's values.
         let share = Share {
@@ -204,18 +188,16 @@ fn pass_or_defer(oid: Oid, value: i64) {
 
 /// Whether [`pass_deferred`] has anything to do.
 pub(crate) fn has_deferred() -> bool {
-    HAS_DEFERRED.load(Relaxed)
+    DEFERRED.with_borrow(|deferred| !deferred.is_empty())
 }
 
 /// Discards the values whose sequences were locked, since another process will get their message.
 pub(crate) fn forget_deferred() {
-    HAS_DEFERRED.store(false, Relaxed);
     DEFERRED.take();
 }
 
 /// Tries again to pass the values whose sequences were locked. In a transaction.
 pub(crate) fn pass_deferred() {
-    HAS_DEFERRED.store(false, Relaxed);
     for (oid, values) in DEFERRED.take() {
         values.into_iter().for_each(|value| pass_or_defer(oid, value));
     }

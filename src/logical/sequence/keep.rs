@@ -1,9 +1,7 @@
 //! Keeps interleaved sequences on their group's values through `setval`, and corrects at commit what could not be
 //! corrected earlier.
 
-use std::cell::RefCell;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::mem::take;
 
 use pg_ha_replication::interleave::{Position, Share};
 use pgrx::pg_sys::{self, Oid, XactEvent};
@@ -11,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::advance::advance_to;
 use super::catalog::{self, Name, Sequence, is_installed};
-use super::{follow, unshared, woken};
+use super::{follow, transaction, unshared, woken};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::spi::Error;
 use crate::pg::utility::as_extension_owner;
@@ -27,23 +25,9 @@ pub(crate) struct Floor {
     position: Position,
 }
 
-/// The server's own `setval` was called, which the planner hook cannot prevent in a view or an inlined function.
-static SET_DIRECTLY: AtomicBool = AtomicBool::new(false);
-/// The server's own `setval` was called in a transaction that aborted, so that its locks no longer tell which sequences
-/// it has moved.
-static SET_BEFORE_ABORT: AtomicBool = AtomicBool::new(false);
-/// Whether `NEW_SERIES` has entries.
-static HAS_NEW_SERIES: AtomicBool = AtomicBool::new(false);
-
-thread_local! {
-    /// Sequences whose columns may hold values beyond their position. Their tables cannot be read in the middle of an ALTER TABLE.
-    static NEW_SERIES: RefCell<Vec<Oid>> = const { RefCell::new(Vec::new()) };
-}
-
 /// Has the commit move a sequence past the values in its columns.
 pub(super) fn pass_rows_at_commit(sequence: Oid) {
-    NEW_SERIES.with_borrow_mut(|sequences| sequences.push(sequence));
-    HAS_NEW_SERIES.store(true, Relaxed);
+    transaction::with(|state| state.new_series.push(sequence));
 }
 
 /// `setval`. For an interleaved sequence the value is raised to one of this group's that no column holds yet, and the
@@ -52,7 +36,7 @@ pub(crate) fn setval(oid: Oid, value: i64, is_called: bool) -> SqlResult<i64> {
     let asked = Position { value, is_called };
     let rounded = as_extension_owner(|| -> SqlResult<_> {
         // The commit then moves it past the rows.
-        SET_DIRECTLY.fetch_or(unshared::contains(oid), Relaxed);
+        transaction::with(|state| state.set_directly |= state.created.contains(&oid));
         if unshared::contains(oid) || !catalog::is_interleaved(oid)? {
             return Ok(None);
         }
@@ -136,7 +120,7 @@ fn move_to(found: &Sequence, share: Share, floor: Position) {
 #[inline]
 pub(crate) fn function_called(function: Oid) {
     if sequence::is_setval(function) {
-        SET_DIRECTLY.store(true, Relaxed);
+        transaction::with(|state| state.set_directly = true);
     }
     follow::function_called(function);
 }
@@ -144,8 +128,13 @@ pub(crate) fn function_called(function: Oid) {
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
 pub(crate) fn awaits(event: XactEvent::Type) -> bool {
     use XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE};
-    let flags = [&SET_DIRECTLY, &SET_BEFORE_ABORT, &HAS_NEW_SERIES];
-    (flags.iter().any(|flag| flag.load(Relaxed)) || unshared::exist())
+    let has_work = transaction::with(|state| {
+        state.set_directly
+            || state.left_by_aborts.set_directly
+            || !state.new_series.is_empty()
+            || !state.created.is_empty()
+    });
+    has_work
         && matches!(
             event,
             XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE | XACT_EVENT_ABORT
@@ -154,18 +143,18 @@ pub(crate) fn awaits(event: XactEvent::Type) -> bool {
 
 /// Before the commit, corrects the sequences that could not be corrected when they were moved.
 pub(crate) fn on_transaction_event(event: XactEvent::Type) {
-    let created = unshared::take();
+    let created = transaction::with(|state| take(&mut state.created));
     if event != XactEvent::XACT_EVENT_ABORT && !created.is_empty() && is_installed() {
         let share = || as_extension_owner(|| unshared::share(created));
         or_raise(sequence::with_writes(|| bgworker::with_latest_snapshot(share)));
     }
-    HAS_NEW_SERIES.store(false, Relaxed);
-    let (new_series, set_directly) = (NEW_SERIES.take(), SET_DIRECTLY.swap(false, Relaxed));
+    let (new_series, set_directly) =
+        transaction::with(|state| (take(&mut state.new_series), take(&mut state.set_directly)));
     if event == XactEvent::XACT_EVENT_ABORT || !sequence::can_write() {
-        SET_BEFORE_ABORT.fetch_or(set_directly, Relaxed);
+        transaction::with(|state| state.left_by_aborts.set_directly |= set_directly);
         return;
     }
-    let set_before_abort = SET_BEFORE_ABORT.swap(false, Relaxed);
+    let set_before_abort = transaction::with(|state| take(&mut state.left_by_aborts.set_directly));
     let correct = || -> SqlResult<()> {
         let mut moved = Vec::new();
         for oid in new_series {

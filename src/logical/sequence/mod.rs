@@ -12,6 +12,7 @@ mod keep;
 pub(crate) mod lone;
 pub(crate) mod snowflake;
 mod statement;
+mod transaction;
 mod unshared;
 mod woken;
 

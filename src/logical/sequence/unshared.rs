@@ -2,42 +2,19 @@
 //! server, and get their group's increment and position at the commit. Their series is recorded from the start, as it is on
 //! the nodes that replay the transaction.
 
-use std::cell::RefCell;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
-
 use pg_ha_replication::interleave::Position;
 use pgrx::pg_sys::Oid;
 use rustc_hash::FxHashSet;
 
-use super::{catalog, convert, keep};
+use super::{catalog, convert, keep, transaction};
 use crate::pg::error::SqlResult;
 
-/// Whether `SEQUENCES` has entries.
-static EXIST: AtomicBool = AtomicBool::new(false);
-
-thread_local! {
-    static SEQUENCES: RefCell<FxHashSet<Oid>> = RefCell::default();
-}
-
 pub(super) fn add(sequence: Oid) {
-    SEQUENCES.with_borrow_mut(|sequences| sequences.insert(sequence));
-    EXIST.store(true, Relaxed);
+    transaction::with(|state| state.created.insert(sequence));
 }
 
 pub(super) fn contains(sequence: Oid) -> bool {
-    SEQUENCES.with_borrow(|sequences| sequences.contains(&sequence))
-}
-
-/// Whether there are any. Cannot raise or panic.
-pub(super) fn exist() -> bool {
-    EXIST.load(Relaxed)
-}
-
-/// Forgets them, as the transaction ends.
-pub(super) fn take() -> FxHashSet<Oid> {
-    EXIST.store(false, Relaxed);
-    SEQUENCES.take()
+    transaction::with(|state| state.created.contains(&sequence))
 }
 
 /// Interleaves them beyond the values that were drawn, and has the other groups pass those.
