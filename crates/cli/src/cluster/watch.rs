@@ -4,14 +4,16 @@
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::{Backoff, Millis};
+
 use super::connection::{ANSWER_TIMEOUT, Connection};
 use super::node::Node;
 use super::session::{POLL_INTERVAL, RECONNECT_TIMEOUT, Session};
 use crate::terminal::error::{Cause, Error, Result};
 
 /// Between two surveys. It doubles, so that a long wait opens few connections.
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(16);
+const FIRST_PAUSE: Millis = Millis(2_000);
+const LONGEST_PAUSE: Millis = Millis(16_000);
 /// A member that takes longer to say what it knows counts as knowing nothing.
 const KNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -77,7 +79,8 @@ pub(crate) fn poll<T>(
     session: &mut Session,
     mut check: impl FnMut(&Connection) -> Result<Option<T>>,
 ) -> Result<T> {
-    let (mut answers, mut surveyed_at, mut pause) = (None, Instant::now(), FIRST_PAUSE);
+    let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+    let (mut answers, mut surveyed_at, mut pause) = (None, Instant::now(), pauses.next());
     let mut answered_at = Instant::now();
     loop {
         let connection = &session.connection;
@@ -93,7 +96,8 @@ pub(crate) fn poll<T>(
                 );
             }
             Err(error) if error.cause == Cause::ConnectionLost && session.reconnect().is_ok() => {
-                pause = FIRST_PAUSE;
+                pauses.reset();
+                pause = pauses.next();
             }
             Err(_) => {}
         }
@@ -104,9 +108,9 @@ pub(crate) fn poll<T>(
                 session.connection = connection;
             }
         }
-        if surveyed_at.elapsed() >= pause {
+        if surveyed_at.elapsed() >= Duration::from_millis(pause.0) {
             (answers, surveyed_at) = (Some(survey(session)), Instant::now());
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = pauses.next();
         }
         std::thread::sleep(POLL_INTERVAL);
     }
