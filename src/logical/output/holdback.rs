@@ -181,6 +181,13 @@ unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, content: *const c_
     }
 }
 
+/// Holds back what is sent next, as if it had this position.
+pub(super) fn await_standbys(position: u64) {
+    if SERVERS_METHODS.get().is_some() && is_held() {
+        wait_for(position);
+    }
+}
+
 /// Whether this process decodes for a subscriber of a primary.
 fn is_held() -> bool {
     // SAFETY: the slot of this process; a physical one has no database.

@@ -291,6 +291,10 @@ unsafe fn row_change(
         pg_sys::MemoryContextSwitchTo(previous);
         pg_sys::MemoryContextReset(plugin.scratch);
         if plugin.session.frame_is_full() {
+            // Only a transaction's last frame has a position. But the first has the version vector as of the commit.
+            if let Some(position) = plugin.session.commit_end() {
+                holdback::await_standbys(position);
+            }
             send(ctx, &mut plugin.session, false);
         }
         if sent {

@@ -480,6 +480,11 @@ impl Session {
         self.message(false, lsn, SYNCHRONOUS_MESSAGE, content)
     }
 
+    /// Where the commit record of the transaction that is being sent ends. None for a chunk, which precedes it.
+    pub(crate) fn commit_end(&self) -> Option<u64> {
+        self.current.as_ref().map(|(transaction, _)| transaction.end_lsn)
+    }
+
     pub(crate) fn frame_is_full(&self) -> bool {
         self.encoder.len() >= FRAME_LIMIT
     }

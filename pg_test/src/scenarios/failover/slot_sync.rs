@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{group, template};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::workload::client::Writer;
+use crate::workload::client::{self, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -27,6 +27,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_slots_held",
         "a subscriber gets a row that no standby has, and keeps it when the group has lost it",
         held,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_slots_held_large",
+        "a subscriber gets the start of a large transaction that no standby has, and with it a version vector \
+         that a failover makes untrue",
+        held_large,
     )
     .full_only(),
     Scenario::new(
@@ -286,17 +293,20 @@ fn old_session(stage: &Stage) -> Result<()> {
     )
 }
 
-/// A group under `async`: commits do not wait for standbys, and continue for a while after the last standby has stopped
-/// responding.
+/// Commits then do not wait for standbys, and continue for a while after the last standby has stopped responding.
+fn make_async(primary: &Node) -> Result<()> {
+    primary.exec("SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')")?;
+    wait::until("commits are asynchronous", TIMEOUT, || {
+        let names = primary.text("SHOW synchronous_standby_names")?;
+        Ok(Probe::when(names.is_empty(), names))
+    })
+}
+
 fn start_async(stage: &Stage) -> Result<(Arc<Cluster>, Reader)> {
     let group = group::start(stage, group::plan(3))?;
     let reader = Reader::start(stage, &group)?;
     let one = group.node(1)?;
-    one.exec("SELECT ha.config_set('sync_policy', 'async'), ha.config_set('lease_duration', '20s')")?;
-    wait::until("commits are asynchronous", TIMEOUT, || {
-        let names = one.text("SHOW synchronous_standby_names")?;
-        Ok(Probe::when(names.is_empty(), names))
-    })?;
+    make_async(one)?;
     wait_copied(&group, SUBSCRIPTION)?;
     one.exec("INSERT INTO acknowledged VALUES (1)")?;
     reader.wait_equal(&group)?;
@@ -350,6 +360,39 @@ fn held(stage: &Stage) -> Result<()> {
     two.thaw()?;
     three.thaw()?;
     ends_equal(&group, &reader)
+}
+
+fn held_large(stage: &Stage) -> Result<()> {
+    let cluster = group::bootstrap(stage, group::plan(4).node(4, |spec| spec.later = false))?;
+    let (one, peer) = (cluster.node(1)?, cluster.node(4)?);
+    let standbys = [cluster.node(2)?, cluster.node(3)?];
+    standbys.iter().try_for_each(|node| group::join(&cluster, node))?;
+    template::use_ready_database(peer, &cluster.database)?;
+    peer.exec(&format!(
+        "SELECT ha.node_create('n4', {}, node_id => 4)",
+        literal(&peer.dsn())
+    ))?;
+    peer.exec(client::TABLE)?;
+    one.exec("SELECT ha.repset_add_table('default', 'acknowledged')")?;
+    cluster.subscribe(1, 4)?;
+    cluster.sync(1, 4)?;
+    one.eventually(
+        "SELECT count(*) FROM ha.status WHERE sync_state = 'quorum' AND votes",
+        "2",
+    )?;
+    make_async(one)?;
+
+    standbys.iter().try_for_each(|node| node.freeze())?;
+    one.exec("INSERT INTO acknowledged SELECT generate_series(1, 20000)")?;
+    one.eventually(
+        "SELECT waits_for FROM ha.status_slots WHERE slot_type = 'logical'",
+        "{n2,n3}",
+    )?;
+    wait::holds("the subscriber has nothing of it", Duration::from_secs(1), || {
+        peer.expect("SELECT pg_relation_size('acknowledged')", "0")
+    })?;
+    standbys.iter().try_for_each(|node| node.thaw())?;
+    peer.eventually("SELECT count(*) FROM acknowledged", "20000")
 }
 
 /// No standby will ever come for the row while the server ends.
