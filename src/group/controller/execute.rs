@@ -394,7 +394,8 @@ impl Controller {
     /// Schedules a restart. Walsenders that are not in `kept` are terminated first, or the shutdown would wait until
     /// their clients have received all WAL.
     pub(super) fn restart_server(&mut self, kept: &[i32]) -> SqlResult<()> {
-        if guc::restart_command().is_none() {
+        // A server that its administrator is stopping stays down. What is planned happens at its next start.
+        if guc::restart_command().is_none() && !server::is_stopping() {
             journal::request_restart(server::postmaster_id(), server::started_at())?;
             systemd::silence();
         }

@@ -46,6 +46,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         smart_stop,
     )
     .full_only(),
+    Scenario::new(
+        "group_stop_before_restart",
+        "a server that is being stopped starts again, because pg_ha wanted a restart meanwhile",
+        stop_before_restart,
+    )
+    .full_only(),
 ];
 
 fn snapshot(stage: &Stage) -> Result<()> {
@@ -245,6 +251,28 @@ fn repaired_alone(cluster: &Cluster) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+fn stop_before_restart(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let one = cluster.node(1)?;
+    // A smart shutdown waits for this session.
+    let mut session = one.session()?;
+    process::signal(one.pid()?, Signal::SIGTERM);
+    wait::until("n1 refuses new sessions", wait::TIMEOUT, || {
+        Ok(Probe::when(one.session().is_err(), "it accepts them"))
+    })?;
+    // The shutdown may cut the answer off.
+    let _ = session.exec("SELECT ha.switchover('n2')");
+    wait::until("n1 has stopped", wait::TIMEOUT, || {
+        Ok(Probe::when(
+            one.exit_status()?.is_some(),
+            "its postmaster still runs",
+        ))
+    })?;
+    group::other_primary(&cluster, one)?;
+    one.start()?;
+    group::wait_complete(&cluster)
 }
 
 fn smart_stop(stage: &Stage) -> Result<()> {
