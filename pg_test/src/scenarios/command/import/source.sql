@@ -55,6 +55,8 @@ CREATE FUNCTION probe(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
 -- These rely on the search path.
 CREATE FUNCTION same(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN probe(n); END';
 CREATE FUNCTION one() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN probe(1); END';
+-- From PostgreSQL 17 on, no materialized view can be filled with such a function.
+DO $$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN ALTER FUNCTION one SET search_path = public; END IF; END $$;
 REVOKE ALL ON FUNCTION probe, is_raised, same FROM PUBLIC;
 CREATE TABLE probed (id int PRIMARY KEY CHECK (same(id) = id));
 CREATE UNLOGGED TABLE sessions (id int PRIMARY KEY CHECK (same(id) = id));
