@@ -131,18 +131,24 @@ impl Mesh {
 
     /// Runs `work` while no walsender runs. Unlike disabled subscriptions, this costs no new connections afterwards.
     pub(super) fn with_senders_stopped(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let mut senders = Vec::new();
-        for node in &self.nodes {
-            let idle = "SELECT pid FROM pg_stat_activity WHERE wait_event ~* '^WalSenderWait'";
-            senders.extend(
-                node.sql(DATABASE, idle)?
-                    .lines()
-                    .filter_map(|pid| pid.parse::<u32>().ok()),
-            );
+        // A receiver would take the silence for a fault, and probe its provider with a new connection each second.
+        let conditions = [
+            "wait_event ~* '^WalSenderWait'",
+            "backend_type = 'pg_ha receiver'",
+        ];
+        let mut stopped = Vec::new();
+        for condition in conditions {
+            for node in &self.nodes {
+                let pids = node.sql(
+                    DATABASE,
+                    &format!("SELECT pid FROM pg_stat_activity WHERE {condition}"),
+                )?;
+                stopped.extend(pids.lines().filter_map(|pid| pid.parse::<u32>().ok()));
+            }
         }
-        senders.iter().for_each(|pid| signal(*pid, Signal::SIGSTOP));
+        stopped.iter().for_each(|pid| signal(*pid, Signal::SIGSTOP));
         let outcome = work();
-        senders.iter().for_each(|pid| signal(*pid, Signal::SIGCONT));
+        stopped.iter().for_each(|pid| signal(*pid, Signal::SIGCONT));
         outcome
     }
 
