@@ -24,6 +24,10 @@ const SMALL_SECONDS: u64 = 8;
 /// CPU is not counted this close to the ends of a run, where pgbench's sessions start and exit.
 const MARGIN: Duration = Duration::from_secs(2);
 
+/// Whether no WAL segment is older than the last checkpoint.
+const HAS_RECYCLED: &str =
+    "SELECT min(name) >= (pg_control_checkpoint()).redo_wal_file FROM pg_ls_waldir() WHERE length(name) = 24";
+
 /// The options of `pg_ha init`; None for plain PostgreSQL.
 const SUBJECTS: [Option<&[&str]>; 3] = [None, Some(&[]), Some(&["--failover-only"])];
 
@@ -95,19 +99,31 @@ fn measure(site: &Site<'_>, options: Option<&'static [&'static str]>) -> Result<
             .program("pgbench")
             .args(["-iq", "-s", &scale, &dsn(ports[0])]),
     )?;
-    sql(ports[0], "CHECKPOINT")?;
-    let replayed = format!(
-        "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum' AND replay_lsn >= '{}'",
-        sql(ports[0], "SELECT pg_current_wal_flush_lsn()")?
-    );
-    let have_replayed = || sql(ports[0], &replayed).is_ok_and(|count| count == "2");
-    ensure!(
-        testkit::poll(LIMIT, MARGIN / 10, have_replayed),
-        "the standbys do not catch up"
-    );
-    ports[1..]
-        .iter()
-        .try_for_each(|port| sql(*port, "CHECKPOINT").map(drop))?;
+    let checkpoint = || -> Result<bool> {
+        sql(ports[0], "CHECKPOINT")?;
+        let replayed = format!(
+            "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum' AND replay_lsn >= '{}'",
+            sql(ports[0], "SELECT pg_current_wal_flush_lsn()")?
+        );
+        let have_replayed = || sql(ports[0], &replayed).is_ok_and(|count| count == "2");
+        ensure!(
+            testkit::poll(LIMIT, MARGIN / 10, have_replayed),
+            "the standbys do not catch up"
+        );
+        ports[1..]
+            .iter()
+            .try_for_each(|port| sql(*port, "CHECKPOINT").map(drop))?;
+        Ok(ports
+            .iter()
+            .all(|port| sql(*port, HAS_RECYCLED).is_ok_and(|answer| answer == "t")))
+    };
+    // As on servers that have run for a while. Members advance each other's slots only now and then, and would otherwise
+    // create each WAL segment that the run needs, while plain servers reuse theirs.
+    let deadline = Instant::now() + LIMIT;
+    while !checkpoint()? {
+        ensure!(Instant::now() < deadline, "the servers do not recycle their WAL");
+        sleep(MARGIN);
+    }
 
     let seconds = if site.small { SMALL_SECONDS } else { SECONDS };
     let mut pgbench = cluster.program("pgbench");
