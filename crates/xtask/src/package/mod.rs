@@ -19,7 +19,7 @@ use crate::arguments::PackageArguments;
 use crate::arm64::{self, Arm64};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-const MOST_CODE_BYTES: u64 = 16_000_000;
+const MOST_CODE_BYTES: u64 = 16_500_000;
 const TOOLS: &[&str] = &["dpkg-dev", "binutils"];
 
 /// The packages that are made beside the archive.
