@@ -43,6 +43,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "group_slots_vacuum",
+        "a standby that is down keeps VACUUM on the primary from removing any row until it returns",
+        vacuum,
+    )
+    .full_only(),
+    Scenario::new(
         "group_slots_leftovers",
         "standbys keep slots that were dropped on the primary, and with them WAL for ever",
         orphaned_slots,
@@ -415,6 +421,30 @@ fn stopped(stage: &Stage) -> Result<()> {
         node.start()?;
     }
     ends_equal(&group, &reader)
+}
+
+fn vacuum(stage: &Stage) -> Result<()> {
+    let group = group::start(stage, group::plan(3).with("wal_receiver_status_interval", "1s"))?;
+    let (one, three) = (group.node(1)?, group.node(3)?);
+    one.eventually(
+        "SELECT xmin IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'ha_standby_3'",
+        "t",
+    )?;
+    three.stop(Stop::Fast)?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
+    one.exec("DELETE FROM acknowledged")?;
+    wait::poll(
+        "VACUUM removes the row",
+        TIMEOUT,
+        Duration::from_millis(500),
+        || {
+            one.exec("VACUUM acknowledged")?;
+            let size = one.number("SELECT pg_relation_size('acknowledged')")?;
+            Ok(Probe::when(size == 0, format!("{size} bytes")))
+        },
+    )?;
+    three.start()?;
+    group::wait_complete(&group)
 }
 
 fn orphaned_slots(stage: &Stage) -> Result<()> {

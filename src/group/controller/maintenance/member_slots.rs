@@ -41,8 +41,8 @@ pub(super) struct MemberSlotTask {
 impl MemberSlotTask {
     /// Stops a member's abandoned slot from holding back VACUUM. On a standby it would do so through
     /// `hot_standby_feedback`.
-    fn release_rows(&mut self, node: NodeId, slot: &str, may_be_abandoned: bool) -> SqlResult<()> {
-        if !may_be_abandoned || wal::slot_reader(slot) != Some(0) {
+    fn release_rows(&mut self, node: NodeId, slot: &str) -> SqlResult<()> {
+        if wal::slot_reader(slot) != Some(0) {
             self.idle_since.remove(&node);
             return Ok(());
         }
@@ -97,9 +97,7 @@ impl MemberSlotTask {
             {
                 last_error = Some(format!("could not advance replication slot \"{slot}\": {error}"));
             }
-            // A standby of the primary's own region comes back to its slot there.
-            let may_be_abandoned = role == ServerRole::Standby || state.is_remote(*node);
-            if let Err(error) = self.release_rows(*node, &slot, may_be_abandoned) {
+            if let Err(error) = self.release_rows(*node, &slot) {
                 last_error = Some(format!(
                     "could not release the rows of replication slot \"{slot}\": {error}"
                 ));
