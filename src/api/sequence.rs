@@ -2,8 +2,8 @@
 #![allow(unsafe_code)]
 
 use pgrx::pg_extern;
-use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use pgrx::pg_sys::{self, Oid};
 
 use super::arguments::{required, text};
 use crate::logical::repset::sequences::require_user_sequence;
@@ -11,6 +11,7 @@ use crate::logical::sequence::{self, Kind, snowflake};
 use crate::node::catalog_access;
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::pg::error::{Report, or_raise};
+use crate::pg::sequence::require_setval_privilege;
 use crate::pg::text::Text;
 
 #[pg_extern(sql = false)]
@@ -42,11 +43,13 @@ fn sequence_exchange(request: Option<Text>) -> Text {
 
 #[pg_extern(sql = false)]
 fn setval(sequence: Oid, value: i64) -> i64 {
+    or_raise(require_setval_privilege(pg_sys::F_SETVAL_REGCLASS_INT8));
     setval_unless_ours(sequence, value, true)
 }
 
 #[pg_extern(sql = false)]
 fn setval_is_called(sequence: Oid, value: i64, is_called: bool) -> i64 {
+    or_raise(require_setval_privilege(pg_sys::F_SETVAL_REGCLASS_INT8_BOOL));
     setval_unless_ours(sequence, value, is_called)
 }
 

@@ -3,8 +3,9 @@
 use std::ffi::CStr;
 
 use pg_ha_replication::interleave::Position;
-use pgrx::{IntoDatum, pg_sys};
+use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
+use super::error::{Report, SqlResult};
 use super::scope::as_superuser;
 use super::systable;
 use super::utility::{Statement, find_table, members};
@@ -292,6 +293,19 @@ pub(crate) fn is_setval(function: pg_sys::Oid) -> bool {
         pg_sys::F_SETVAL_REGCLASS_INT8_BOOL,
     ]
     .contains(&function.to_u32())
+}
+
+/// Fails unless the current user may call this variant of the server's `setval`, which the extension's stands in for.
+pub(crate) fn require_setval_privilege(function: u32) -> SqlResult<()> {
+    let arguments = [pg_sys::Oid::from(function).into_datum(), "EXECUTE".into_datum()];
+    // SAFETY: that function takes an oid and a text, and returns a boolean.
+    match unsafe { pgrx::direct_function_call(pg_sys::has_function_privilege_id, &arguments) } {
+        Some(true) => Ok(()),
+        _ => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for function setval",
+        )),
+    }
 }
 
 /// Makes a query call the `setval` functions of `schema` instead of the server's, if there are such functions.

@@ -87,6 +87,15 @@ MERGE INTO ha.ddl_vote USING (SELECT) one ON true WHEN MATCHED THEN DELETE;
 -- Not from STDIN: after a refused COPY, minor releases of psql differ in what they make of the data.
 \copy ha.joins FROM /dev/null
 SELECT setval('ha.conflict_history_conflict_id_seq', 9223372036854775807);
+-- The extension's setval stands in for the server's, and needs the same privilege.
+RESET ROLE;
+BEGIN;
+CREATE TEMPORARY SEQUENCE counted;
+GRANT UPDATE ON counted TO regress_app;
+REVOKE EXECUTE ON FUNCTION setval(regclass, bigint) FROM PUBLIC;
+SET ROLE regress_app;
+SELECT setval('counted', 5);
+ROLLBACK;
 -- Any role can read what pg_dump reads.
 SET ROLE regress_app;
 SELECT relation FROM pg_extension, unnest(extconfig::regclass[]) relation WHERE NOT has_table_privilege(relation, 'SELECT');
