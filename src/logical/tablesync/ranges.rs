@@ -27,7 +27,7 @@ use crate::pg::error::Report;
 use crate::pg::parallel::{self, ParallelWorker};
 use crate::pg::run_as::{self, ApplyUser, Operation};
 use crate::pg::walreceiver::{Connection, StreamError};
-use crate::pg::{bgworker, spi};
+use crate::pg::{bgworker, injection, spi};
 use crate::shmem::tablesync;
 
 /// The fixed OID of the access method `heap`.
@@ -253,7 +253,10 @@ pub(crate) fn run(worker: &ParallelWorker) {
                 task.format,
                 &mut connection,
                 &mut |chunk| bytes += chunk as u64,
-                &mut |batch| worker.send(batch.bytes()),
+                &mut |batch| {
+                    worker.send(batch.bytes());
+                    injection::point!("range_batch_sent");
+                },
             );
         });
         loaded.unwrap_or_else(|error| Report::from(&ApplyError::from(error)).raise());

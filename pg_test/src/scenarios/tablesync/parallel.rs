@@ -6,10 +6,11 @@ use anyhow::{Context, Result, ensure};
 use super::initial_copy::{NAME, subscribe_with_copy};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
+use crate::harness::injection::Points;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario::new(name, story, run).weight(2)
@@ -46,6 +47,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "range workers lose or repeat rows that change meanwhile, skip constraints, or leave half a table",
         ranges,
     )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
     scenario(
         "copies_given_up",
@@ -315,7 +317,9 @@ fn killed(stage: &Stage) -> Result<()> {
 
 /// A check constraint holds each range worker early in its first range, while the provider changes rows of all ranges.
 fn ranges(stage: &Stage) -> Result<()> {
-    let cluster = stage.cluster(Plan::nodes(2).with("ha.sync_range_workers", "2"))?;
+    const POINT: &str = "range_batch_sent";
+    let points = Points::new(stage, "n2")?;
+    let cluster = stage.cluster(points.attach(Plan::nodes(2).with("ha.sync_range_workers", "2"), 2))?;
     cluster.create_nodes()?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     first.exec(
@@ -327,12 +331,11 @@ fn ranges(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_table('default', 'big', row_filter => 'id > 10 OR id = 1')",
     )?;
     second.exec(
-        "CREATE TABLE big (j jsonb, gone int, long text, v text, id int PRIMARY KEY
-                           CHECK (CASE id % 500 WHEN 0 THEN pg_advisory_xact_lock_shared(1) IS NOT NULL END));
+        "CREATE TABLE big (j jsonb, gone int, long text, v text, id int PRIMARY KEY);
          ALTER TABLE big DROP gone",
     )?;
     let await_held = || {
-        let held = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'parallel worker' AND wait_event = 'advisory'";
+        let held = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'parallel worker' AND wait_event_type = 'Extension'";
         second.eventually(held, "2")
     };
     let await_copy = |attempts: &str| {
@@ -347,9 +350,8 @@ fn ranges(stage: &Stage) -> Result<()> {
         all_usable(second)
     };
     let resync = format!("SELECT ha.sub_resync_table({}, 'big')", literal(NAME));
-    let mut holder = second.session()?;
 
-    holder.exec("SELECT pg_advisory_lock(1)")?;
+    let hold = points.hold(POINT)?;
     subscribe_with_copy(&cluster)?;
     await_held()?;
     second.eventually("SELECT copy_rows > 0 FROM ha.copied_tables", "t")?;
@@ -362,7 +364,7 @@ fn ranges(stage: &Stage) -> Result<()> {
         "UPDATE big SET v = v || '!' WHERE id % 50 = 1; DELETE FROM big WHERE id % 50 = 2;
          INSERT INTO big (id) SELECT generate_series(40001, 40100)",
     )?;
-    holder.exec("SELECT pg_advisory_unlock(1)")?;
+    hold.release();
     await_copy("= 0").context("with concurrent changes")?;
     let copied = second.number("SELECT copy_rows FROM ha.copied_tables")?;
     ensure!(
@@ -374,13 +376,13 @@ fn ranges(stage: &Stage) -> Result<()> {
     first.exec("DELETE FROM big WHERE id BETWEEN 2 AND 10")?;
     first.exec("SELECT ha.repset_remove_table('default', 'big')")?;
     first.exec("SELECT ha.repset_add_table('default', 'big')")?;
-    holder.exec("SELECT pg_advisory_lock(1)")?;
+    let hold = points.hold(POINT)?;
     second.exec(&resync)?;
     await_held()?;
     first.exec(
         "SELECT pg_terminate_backend(min(pid), 60000) FROM pg_stat_activity WHERE application_name LIKE '% ranges %'",
     )?;
-    holder.exec("SELECT pg_advisory_unlock(1)")?;
+    hold.release();
     await_copy("> 0").context("after a range worker lost its connection")?;
 
     second.exec(
