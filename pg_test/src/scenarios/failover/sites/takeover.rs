@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{EAST, Layout, Sites, WEST};
 use crate::harness::install::run;
-use crate::harness::node::{Node, free_port};
+use crate::harness::node::{Node, Stop, free_port};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -300,6 +300,7 @@ fn start_delay(stage: &Stage) -> Result<()> {
     sites.restart(EAST)?;
     old.eventually(waits, "1")?;
     expect_refusal(old, "isolated_start_delay")?;
+    old.eventually(&format!("SELECT ({OBSTACLES}) LIKE '%only just started%'"), "f")?;
     reports::succeeds(old, "promote --force --yes", "no longer waits")?;
     old.exec("INSERT INTO acknowledged VALUES (-1)")?;
     sites.heal();
@@ -440,9 +441,11 @@ fn standby_returns(stage: &Stage) -> Result<()> {
                 SELECT id FROM (SELECT xmin, id FROM acknowledged UNION ALL SELECT xmin, id FROM prepared) r (writer, id)
                  WHERE writer IN (SELECT xid FROM ha.lost_commits) ORDER BY id";
     keeper.eventually(lost, "-2\n-1")?;
-    // A restart replays the locks. The new primary need not be reachable then.
+    // A restart replays the locks. The new primary need not be reachable then. The cut follows the stop, which
+    // would otherwise wait until authentication_timeout for a connection whose first packet the cut has lost.
+    keeper.stop(Stop::Fast)?;
     sites.cut();
-    keeper.restart()?;
+    keeper.start()?;
     keeper.eventually(lost, "-2\n-1")?;
     sites.heal();
     reports::succeeds(new, "rejoin e2 --yes", "Node \"e2\" is a working member.")?;
