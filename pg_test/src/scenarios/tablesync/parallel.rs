@@ -315,7 +315,7 @@ fn killed(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// A check constraint holds each range worker early in its first range, while the provider changes rows of all ranges.
+/// An injection point holds each range worker after its first batch, while the provider changes rows of all ranges.
 fn ranges(stage: &Stage) -> Result<()> {
     const POINT: &str = "range_batch_sent";
     let points = Points::new(stage, "n2")?;
