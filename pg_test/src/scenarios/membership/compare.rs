@@ -77,7 +77,8 @@ fn parted(stage: &Stage) -> Result<()> {
          INSERT INTO accounts SELECT g, 0, '' FROM generate_series(1, 8000) g;
          CREATE TABLE notes (id int PRIMARY KEY, account int REFERENCES accounts);
          CREATE TABLE log (line text);
-         CREATE TABLE names (id int PRIMARY KEY, name text UNIQUE); INSERT INTO names VALUES (1, 'a'), (2, 'b')",
+         CREATE TABLE names (id int PRIMARY KEY, name text UNIQUE); INSERT INTO names VALUES (1, 'a'), (2, 'b');
+         CREATE TABLE guarded (id int PRIMARY KEY, n int); INSERT INTO guarded VALUES (1, 0)",
     )?;
     join(&cluster, 2, 1)?;
     join(&cluster, 3, 1)?;
@@ -87,13 +88,19 @@ fn parted(stage: &Stage) -> Result<()> {
          SELECT ha.repset_add_table('default', 'local', include_partitions => false)",
     )?;
     two.exec("INSERT INTO local VALUES (2)")?;
+    // The repair of this table fails, but a copy only inserts.
+    two.exec(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no updates'; END $$;
+         CREATE TRIGGER refuse BEFORE UPDATE ON guarded FOR EACH ROW EXECUTE FUNCTION refuse();
+         ALTER TABLE guarded ENABLE ALWAYS TRIGGER refuse",
+    )?;
     two.exec("SELECT ha.sub_disable('from_n3')")?;
-    // The writers use the first 6000 keys. Swapped unique values cannot be repaired row by row.
+    // The writers use the first 6000 keys. Swapped unique values can only be repaired together.
     three.exec(
         "UPDATE accounts SET filler = 'late' WHERE id BETWEEN 7001 AND 7100; DELETE FROM accounts WHERE id > 7900;
          INSERT INTO accounts VALUES (9000, 0, 'late'); INSERT INTO notes VALUES (1, 9000); INSERT INTO log VALUES ('late');
          UPDATE names SET name = 'c' WHERE id = 1; UPDATE names SET name = 'a' WHERE id = 2;
-         UPDATE names SET name = 'b' WHERE id = 1",
+         UPDATE names SET name = 'b' WHERE id = 1; UPDATE guarded SET n = 1",
     )?;
     cluster.sync(3, 1)?;
     three.kill_server()?;
@@ -102,7 +109,7 @@ fn parted(stage: &Stage) -> Result<()> {
     })?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 1)?;
-    for table in ["accounts", "notes", "log", "names"] {
+    for table in ["accounts", "notes", "log", "names", "guarded"] {
         let checksum = format!("SELECT count(*), sum(hashtext(t::text)) FROM {table} t");
         two.expect(&checksum, &sql::show(&one.rows(&checksum)?))?;
     }
@@ -110,5 +117,5 @@ fn parted(stage: &Stage) -> Result<()> {
     two.expect(totals, &format!("{increments} | 101 | 1"))?;
     two.expect("TABLE local", "2")?;
     let copied = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM ha.subscription_tables WHERE existing_rows = 'truncate'";
-    two.expect(copied, "log names")
+    two.expect(copied, "guarded log")
 }
