@@ -20,6 +20,7 @@ const OTHER_FILES: &[&str] = &[
     "CONTRIBUTING.md",
     "LICENSE",
     "monitoring",
+    "packaging/container/sidecar.yaml",
 ];
 
 /// A page in the table of contents.
