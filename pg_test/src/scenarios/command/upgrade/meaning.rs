@@ -23,6 +23,10 @@ const FUNCTIONS: &str = "
     CREATE STATISTICS of_p ON (outer_p(n)) FROM numbers";
 const SET_PATHS: &str =
     "ALTER FUNCTION outer_f SET search_path = public; ALTER FUNCTION outer_p SET search_path = public";
+/// A superuser's view that works on both versions, although pg_ha would run its function without the schema `public`.
+const HARMLESS: &str = "
+    CREATE FUNCTION counted() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN count(*) FROM numbers; END';
+    CREATE VIEW how_many AS SELECT counted()";
 
 /// A statement, what step 1 says of it, and its cure.
 const OBSTACLES: &[(&str, &str, &str)] = &[
@@ -97,7 +101,7 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     (
         "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b));
          INSERT INTO base VALUES (1, 2)",
-        "A row of table public.base fails",
+        "copy of table public.base fails",
         "DROP INDEX near",
     ),
     (
@@ -124,6 +128,7 @@ pub(super) fn rehearsal(stage: &Stage) -> Result<()> {
     for (statement, ..) in OBSTACLES {
         user.sql(&dsn, statement)?;
     }
+    user.sql(&dsn, HARMLESS)?;
     ensure!(objections(&user, &["upgrade"])?.contains("Nothing was tried"));
     let step = ["upgrade", "--bindir", &new];
     let report = objections(&user, &step)?;

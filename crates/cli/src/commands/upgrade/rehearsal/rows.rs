@@ -165,13 +165,11 @@ impl Rehearsal {
             _ => owner.execute(&statement, &[]),
         };
         *kept = Some(owner);
-        let error = failure(outcome)?.filter(|error| counts(error, !lines.is_empty()));
+        let error =
+            failure(outcome)?.filter(|error| counts(error, !lines.is_empty()) && !lacks_schema(error));
         Ok(error.map(|error| {
-            // The extension, through which a superuser's statement goes, explains a schema that it has left out.
-            let explained = error.detail.as_ref().zip(error.hint.as_ref());
-            let advice = search_path_advice(&error, self.major)
-                .filter(|_| trial.text("is_maintenance") == "t")
-                .or_else(|| explained.map(|(detail, hint)| format!("{detail} {hint}")));
+            let advice =
+                search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
             let advice = advice
                 .as_deref()
                 .unwrap_or("Change it so that it works on both versions, or drop it.");
@@ -206,6 +204,13 @@ fn counts(error: &Error, is_insert: bool) -> bool {
                 || is_insert && code.starts_with("22")
         }
     }
+}
+
+/// Whether the extension, through which a superuser's statement goes, has left a schema out of a function's path. A real
+/// session would have that schema. Where a join would not, its own trial reports that.
+fn lacks_schema(error: &Error) -> bool {
+    let detail = error.detail.as_deref().unwrap_or_default();
+    detail.ends_with("roles could put their own objects there.")
 }
 
 /// A table's first rows, as COPY writes them. `reader` keeps a further connection to `old`.
