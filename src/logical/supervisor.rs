@@ -547,6 +547,7 @@ fn supervise_subscription(
     if now < supervised.next_start {
         return supervised.next_start - now;
     }
+    shared.stream_terminated.store(0, Release);
     shared.wanted.store(1, Release);
     supervised.started = Some(now);
     if bgworker::start_receiver(supervised.shmem_index).is_none()

@@ -225,6 +225,7 @@ impl Subscription {
 
     /// Asks those to end.
     pub(crate) fn terminate_stream(&self) {
+        self.stream_terminated.store(1, SeqCst);
         latch::terminate(self.receiver_pid.load(Acquire));
         latch::terminate(self.applier_pid.load(Acquire));
         latch::terminate(self.early_applier_pid.load(Acquire));

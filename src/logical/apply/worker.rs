@@ -87,9 +87,11 @@ fn fail(shared: &layout::Subscription, error: &Report) {
     }
 }
 
-/// Reports a FATAL error. A termination between transactions, or together with the receiver, is not a failure.
+/// Reports a FATAL error. A termination is not a failure between transactions, on pg_ha's order, or after the
+/// receiver's end.
 fn report_fatal(shared: &layout::Subscription, fatal: &FatalError) {
-    if !shared.is_wanted() || shared.receiver_pid.load(Acquire) == 0 {
+    let is_ordered = !shared.is_wanted() || shared.stream_terminated.load(Acquire) == 1;
+    if is_ordered || shared.receiver_pid.load(Acquire) == 0 {
         return;
     }
     let error = Report::from(fatal.error.clone()).prefixed("the applier ended");

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use testkit::process;
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
@@ -30,6 +32,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_held_delay",
         "a delayed subscriber applies too early, times out, or cannot be stopped",
         delay,
+    )
+    .full_only(),
+    Scenario::new(
+        "apply_held_delay_altered",
+        "a subscription that gets a delay within a transaction counts as failed until the delay is over",
+        delay_altered,
     )
     .full_only(),
     Scenario::new(
@@ -308,6 +316,34 @@ fn delay(stage: &Stage) -> Result<()> {
     let slots = one.number("SELECT count(*) FROM pg_replication_slots WHERE plugin = 'pg_ha'")?;
     ensure!(slots == 0, "{slots} slots are left");
     Ok(())
+}
+
+fn delay_altered(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let applier = "SELECT wait_event_type FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'";
+    let mut holder = two.session()?;
+    holder.exec("BEGIN; LOCK TABLE t")?;
+    one.exec("INSERT INTO t VALUES (1, 1)")?;
+    two.eventually(applier, "Lock")?;
+
+    // The applier ends before the receiver can.
+    let receiver = u32::try_from(two.number("SELECT receiver_pid FROM ha.subscription_states()")?)?;
+    process::signal(receiver, Signal::SIGSTOP);
+    let ended = two
+        .exec(&format!(
+            r#"SELECT ha.sub_alter_options('{NAME}', '{{"apply_delay": "1 hour"}}')"#
+        ))
+        .and_then(|()| two.eventually(&format!("SELECT EXISTS ({applier})"), "f"));
+    process::signal(receiver, Signal::SIGCONT);
+    ended?;
+    holder.exec("ROLLBACK")?;
+
+    two.eventually(
+        "SELECT status, current_action LIKE 'waiting for apply_delay%' FROM ha.status_subscriptions",
+        "replicating | t",
+    )?;
+    two.expect("SELECT count(*) FROM ha.events WHERE severity = 'error'", "0")
 }
 
 fn blocked(stage: &Stage) -> Result<()> {
