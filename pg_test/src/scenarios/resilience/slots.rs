@@ -157,14 +157,18 @@ fn idle(stage: &Stage) -> Result<()> {
     let quiet = |node: &Node| -> Result<i64> { node.number(end) };
     ensure!(one.text(waiting)? == "t");
     ensure!(two.text(waiting)? == "t");
-    let before = (quiet(one)?, quiet(two)?);
     let seconds: i64 = if stage.long { 120 } else { 12 };
-    wait::let_run(Duration::from_secs(seconds.unsigned_abs()))?;
-    let grown = (quiet(one)? - before.0, quiet(two)? - before.1);
-    ensure!(
-        grown.0.max(grown.1) < 2560 + 128 * seconds,
-        "idle nodes wrote {grown:?} bytes of WAL"
-    );
+    let measure = || -> Result<i64> {
+        let before = (quiet(one)?, quiet(two)?);
+        wait::let_run(Duration::from_secs(seconds.unsigned_abs()))?;
+        Ok((quiet(one)? - before.0).max(quiet(two)? - before.1))
+    };
+    let (limit, mut grown) = (2560 + 128 * seconds, measure()?);
+    if grown >= limit {
+        // The first change of a page after the restart's checkpoint logs the whole page. That happens only once.
+        grown = measure()?;
+    }
+    ensure!(grown < limit, "an idle node wrote {grown} bytes of WAL");
 
     // A fast shutdown of the provider waits for its subscribers to confirm, and they do.
     let started = Instant::now();
