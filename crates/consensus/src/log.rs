@@ -63,6 +63,7 @@ impl Log {
     pub(crate) fn load(records: Vec<Record>) -> Result<Log, &'static str> {
         let mut log = Log::default();
         for record in records {
+            let has_entries = !matches!(record, Record::HardState { .. });
             match record {
                 Record::HardState { term, vote, commit } => {
                     log.hard.term = term;
@@ -71,6 +72,11 @@ impl Log {
                 }
                 Record::Entry(entry) => log.append(&entry)?,
                 Record::Snapshot { index, term, state } => log.replace(index, term, *state)?,
+            }
+            // A write has its hard state last, so a power failure can leave the entries of a new term without it. The
+            // member has then sent no vote in that term.
+            if has_entries && log.hard.term < log.last_term() {
+                (log.hard.term, log.hard.vote) = (log.last_term(), 0);
             }
         }
         if log.hard.commit < log.base_index {

@@ -451,6 +451,35 @@ fn damage_is_noticed() {
     ));
 }
 
+#[test]
+fn a_write_that_is_torn_before_its_hard_state_is_no_damage() {
+    let (group, [_, two, _]) = three();
+    let mut records = group.disks[&two].read();
+    let last = records.iter().rev().find_map(|record| match record {
+        Record::Entry(entry) => Some(entry.clone()),
+        _ => None,
+    });
+    let mut entry = last.unwrap();
+    let (old_term, commit) = (entry.term, entry.index);
+    (entry.index, entry.term) = (entry.index + 1, old_term + 1);
+    entry.command.clear();
+    entry.membership = false;
+    records.push(Record::Entry(entry));
+    let (member, _) = Consensus::start(two, Options::default(), records.clone()).unwrap();
+    assert_eq!(member.term(), old_term + 1);
+
+    // No write leaves an older term behind its entries.
+    records.push(Record::HardState {
+        term: old_term,
+        vote: None,
+        commit,
+    });
+    assert!(matches!(
+        Consensus::start(two, Options::default(), records),
+        Err(ConsensusError::Damaged(_))
+    ));
+}
+
 /// Lets the third member miss `entries` entries, each with a DSN of `length` bytes, and returns the messages it is then sent.
 fn messages_after_absence(group: &mut Group, away: MemberId, entries: usize, length: usize) -> Vec<Vec<u8>> {
     group.ticks(60);
