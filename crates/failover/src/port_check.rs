@@ -83,7 +83,11 @@ impl PortCheck {
         self.lacks_stream_since = self.lacks_stream_since.or(Some(now)).filter(|_| lacks_stream);
         match connection {
             Connection::Retrying(is_open) => {
-                self.note(is_open);
+                // A server that stops says so on the old connection, which proves nothing about new ones.
+                let is_new_attempt = before != Some(Connection::Working) && before != Some(connection);
+                if !is_open || is_new_attempt {
+                    self.note(is_open);
+                }
                 return false;
             }
             // A connection was made, or the failures were those of a link that has come back.
@@ -189,6 +193,21 @@ mod tests {
         });
         assert_eq!(without_stream[..2], [5_300, 10_000]);
         assert!(probes(2, |_, _| (Connection::Retrying(false), false)).is_empty());
+    }
+
+    #[test]
+    fn the_end_of_an_old_connection_does_not_open_a_port() {
+        let (view, mut check) = (two_sites(2), PortCheck::default());
+        check.step(&view, node(1), Connection::Working, false);
+        check.note(false);
+        let mut result_after = |connection| {
+            check.step(&view, node(1), connection, false);
+            check.result()
+        };
+        assert_eq!(result_after(Connection::Retrying(true)), Some(false));
+        assert_eq!(result_after(Connection::Retrying(true)), Some(false));
+        assert_eq!(result_after(Connection::Retrying(false)), Some(false));
+        assert_eq!(result_after(Connection::Retrying(true)), Some(true));
     }
 
     #[test]
