@@ -37,6 +37,8 @@ impl Disk {
         if persist.rewrite {
             self.next = Some(bytes);
         } else {
+            // A controller that has ended may have left a new file, which nobody renames.
+            self.next = None;
             self.file.extend(bytes);
         }
     }

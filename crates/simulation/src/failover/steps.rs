@@ -39,7 +39,7 @@ impl Operation {
         match self {
             Operation::Switchover => 30,
             Operation::RegionSwitch => 60,
-            Operation::Rebuild => 20,
+            Operation::Rebuild => 25,
         }
     }
 }
