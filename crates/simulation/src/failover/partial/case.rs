@@ -207,9 +207,26 @@ impl Case {
 
     /// The list of exceptions: why this combination cannot meet the checks of progress. The manual names each.
     pub fn excuse(&self) -> Option<&'static str> {
-        (matches!(self.failure, Failure::SlowDisk(_)) && self.place == Place::AllStandbys).then_some(
-            "a controller waits for its disk, so Raft cannot keep a leader if a majority's writes outlast an election",
-        )
+        let is_switchover = matches!(self.activity, Activity::Switchover | Activity::AnySwitchover);
+        let is_restarting = self.activity == Activity::Restart && self.activity_after < 0;
+        let is_on_only_standby = self.settings.data == 2 && self.affected().contains(&self.last_standby());
+        match (self.failure, self.place) {
+            (Failure::SlowDisk(_), Place::AllStandbys) => Some(
+                "a controller waits for its disk, so Raft cannot keep a leader if a majority's writes outlast an election",
+            ),
+            (Failure::Link, _) if is_restarting && is_on_only_standby => {
+                Some("the waits for a new leader and for the standby's return add up")
+            }
+            (Failure::FrozenDisk, Place::Primary) if is_restarting => {
+                Some("a primary that hangs in a planned restart is replaced only after two minutes")
+            }
+            (Failure::Port | Failure::NewConnections, _)
+                if is_switchover && is_on_only_standby && self.activity_after < super::NOTICED =>
+            {
+                Some("a primary with a blocked port stays if no other member has all of its commits")
+            }
+            _ => None,
+        }
     }
 
     /// Whether writes must go on while the fault lasts, given the group's state when it begins. That takes a majority

@@ -255,7 +255,10 @@ impl History {
                 Activity::AnySwitchover => true,
                 Activity::Switchover => {
                     let is_on_target = state.confirmed().is_none_or(|primary| primary == node_id(1));
-                    is_on_target || case.activity_after < NOTICED
+                    // A slow disk works now and then, so the target may fail only after the fence has closed.
+                    let may_fall_back =
+                        matches!(case.failure, Failure::SlowDisk(_)) && case.affected().contains(&node_id(1));
+                    is_on_target || may_fall_back || case.activity_after < NOTICED
                 }
             };
         if has_changed && !may_change {
