@@ -14,10 +14,10 @@ const HISTORIES: u64 = 10_000;
 /// Groups under faults, each for half a minute of simulated time: a few minutes' worth.
 const FAILOVERS: u64 = 1_500;
 /// The number of groups under faults in the default tier.
-const FIRST_FAILOVERS: u64 = 300;
+const FIRST_FAILOVERS: u64 = 100;
 /// Groups with one lasting fault: in all, and in the default tier.
 const PARTIAL_FAULTS: u64 = 5_000;
-const FIRST_PARTIAL_FAULTS: u64 = 500;
+const FIRST_PARTIAL_FAULTS: u64 = 200;
 /// Groups on two sites: in all, and in the default tier.
 const TWO_SITES: u64 = 600;
 const FIRST_TWO_SITES: u64 = 50;

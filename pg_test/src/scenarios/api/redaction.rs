@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "redaction_workers",
         "the error of an index job, a change or a statement shows a value to pg_monitor or over HTTP",
         workers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "redaction_join",
         "the error of a join's copy shows a value to pg_monitor or over HTTP",

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a region that joins a busy group fails a transaction or misses a table, or the last group stays multi-master",
         join,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "command_dormant_subscriber",
         "a subscriber of a dormant group gets no tables, or a further database is not plain",

@@ -18,7 +18,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "three commands give a group that loses a row or cannot be operated when its primary dies",
         group,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
     Scenario::new(
         "command_regions",
         "three commands give regions that do not all take writes, or a region cannot be removed",

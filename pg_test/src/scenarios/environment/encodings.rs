@@ -19,11 +19,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     // 0x81 has no equivalent in Unicode.
     Scenario::new("encoding_win1252", STORY, |stage| {
         replication(stage, "WIN1252", "œuvre€", "81")
-    }),
+    })
+    .full_only(),
     // 0xadf0 comes back from Unicode as 0xa2e2; 0xf5a1 is a user-defined character.
     Scenario::new("encoding_euc_jp", STORY, |stage| {
         replication(stage, "EUC_JP", "表示", "adf0f5a1")
-    }),
+    })
+    .full_only(),
     Scenario::new("encoding_sql_ascii", STORY, |stage| {
         replication(stage, "SQL_ASCII", "größe", "f6df")
     }),

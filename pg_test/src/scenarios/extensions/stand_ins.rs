@@ -19,7 +19,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "extensions_scripts",
         "a script stops a stream or doubles rows, or a table that was added to an extension fails a join",
         scripts,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "extensions_own_tables",
         "a table that C code creates has its rows on one node",

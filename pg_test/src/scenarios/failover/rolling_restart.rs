@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "group_rolling_restart",
         "ha.restart() causes a failover, commits without a standby, or leaves a member with its old limits",
         rolling,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "group_rolling_mixed",
         "after ha.restart(), a standby keeps a lowered limit or the old library, or a broken member was stopped",

@@ -21,7 +21,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "large_objects_two_writers",
         "large objects that libpq writes on two nodes collide, mix their pages, or survive a rollback",
         two_writers,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "large_objects_tools",
         "the JDBC driver's large objects are not replicated, or pg_dump or vacuumlo fails",

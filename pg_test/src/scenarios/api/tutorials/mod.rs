@@ -21,12 +21,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tutorials_multi_master",
         "a step of the multi-master tutorial fails, or its result is not the one on the page",
         multi_master,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "tutorials_restore",
         "a step of the restore tutorial fails, or its result is not the one on the page",
         restore,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "tutorials_failover",
         "a step of the failover tutorial fails, or its result is not the one on the page",

@@ -29,13 +29,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "migrations_fixed",
         "a migration of an ordinary role stops a stream, or ends otherwise than on a plain server",
-        |stage| run(stage, vec![1, 2, 3], Pace::InStep),
+        |stage| run(stage, vec![1], Pace::InStep),
     ),
     Scenario::new("migrations_random", "the same with more seeds", |stage| {
         let new = (0..stage.repetitions(0, 200)).map(|_| stage.random(1..1_000_000_000));
         run(
             stage,
-            (4..=16).chain(ONCE_FAILED).chain(new).collect(),
+            (2..=16).chain(ONCE_FAILED).chain(new).collect(),
             Pace::InStep,
         )
     })
