@@ -1,4 +1,4 @@
-# `cargo verify` for each change, and `cargo verify --full` once a week.
+# `cargo verify` and the lints on PostgreSQL 18 for each change, and `cargo verify --full` once a week.
 name: Test
 
 on:
@@ -46,7 +46,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
       - if: env.FULL == 'false'
-        run: cargo verify
+        run: .ci/run
       - if: env.FULL == 'true'
         uses: mamba-org/setup-micromamba@v2
         with:

@@ -151,11 +151,9 @@ fn tier(run: &Run) -> Result<()> {
             run.site();
         }
         for version in &versions {
-            if let Some(selection) = version.scenarios {
-                run.build(version.major);
-                run.regression(version.major);
-                run.scenarios(version.major, "scenarios", selection);
-            }
+            run.build(version.major);
+            run.regression(version.major);
+            run.scenarios(version.major, "scenarios", version.scenarios);
         }
     });
     if has(Tier::Full) {

@@ -30,8 +30,8 @@ impl Tier {
 pub(super) struct VersionPlan {
     pub(super) major: Major,
     pub(super) lints: bool,
-    /// With scenarios, the version is also built and runs the SQL regression files.
-    pub(super) scenarios: Option<Selection<'static>>,
+    /// They follow the build and the SQL regression files.
+    pub(super) scenarios: Selection<'static>,
 }
 
 /// The versions of a run, the main one first.
@@ -40,28 +40,26 @@ pub(super) fn versions(arguments: &VerifyArguments, main: Major) -> Vec<VersionP
     let mut versions = vec![VersionPlan {
         major: main,
         lints: true,
-        scenarios: Some(match tier {
+        scenarios: match tier {
             Tier::Quick => Selection::Smoke,
             Tier::Default => Selection::Default,
             Tier::Full => Selection::All,
-        }),
+        },
     }];
-    if arguments.build.server.is_given() || tier == Tier::Quick {
+    if arguments.build.server.is_given() || tier != Tier::Full {
         return versions;
     }
     versions.push(VersionPlan {
         major: main.partner(),
         lints: true,
-        scenarios: (tier == Tier::Full).then_some(Selection::FirstOfEachFamily),
+        scenarios: Selection::FirstOfEachFamily,
     });
-    if tier == Tier::Full {
-        let others = Major::stable().filter(|major| ![main, main.partner()].contains(major));
-        versions.extend(others.map(|major| VersionPlan {
-            major,
-            lints: false,
-            scenarios: Some(Selection::Smoke),
-        }));
-    }
+    let others = Major::stable().filter(|major| ![main, main.partner()].contains(major));
+    versions.extend(others.map(|major| VersionPlan {
+        major,
+        lints: false,
+        scenarios: Selection::Smoke,
+    }));
     versions
 }
 
@@ -82,7 +80,7 @@ mod tests {
         VerifyArguments::from_words(line.split_whitespace()).unwrap()
     }
 
-    fn planned(line: &str, main: &str) -> Vec<(u16, Option<Selection<'static>>)> {
+    fn planned(line: &str, main: &str) -> Vec<(u16, Selection<'static>)> {
         let versions = versions(&arguments(line), main.parse().unwrap());
         versions
             .iter()
@@ -100,20 +98,15 @@ mod tests {
 
     #[test]
     fn tiers_choose_versions_and_scenarios() {
-        assert_eq!(planned("--quick", "15"), [(15, Some(Smoke))]);
-        assert_eq!(planned("", "17"), [(17, Some(Default)), (18, None)]);
-        assert_eq!(planned("", "18"), [(18, Some(Default)), (15, None)]);
+        assert_eq!(planned("--quick", "15"), [(15, Smoke)]);
+        assert_eq!(planned("", "17"), [(17, Default)]);
+        assert_eq!(planned("--full", "18")[..2], [(18, All), (15, FirstOfEachFamily)]);
         assert_eq!(
             planned("--full", "15"),
-            [
-                (15, Some(All)),
-                (18, Some(FirstOfEachFamily)),
-                (16, Some(Smoke)),
-                (17, Some(Smoke))
-            ]
+            [(15, All), (18, FirstOfEachFamily), (16, Smoke), (17, Smoke)]
         );
-        assert_eq!(planned("--full --pg 17", "17"), [(17, Some(All))]);
-        assert_eq!(planned("--pg 19", "19"), [(19, Some(Default))]);
-        assert_eq!(planned("--pg-config x", "16"), [(16, Some(Default))]);
+        assert_eq!(planned("--full --pg 17", "17"), [(17, All)]);
+        assert_eq!(planned("--pg 19", "19"), [(19, Default)]);
+        assert_eq!(planned("--pg-config x", "16"), [(16, Default)]);
     }
 }
