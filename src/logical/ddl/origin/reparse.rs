@@ -22,10 +22,7 @@ pub(super) fn require_same_reading(statement: &Statement, command: &str) -> SqlR
     }
     let text = encoding::c_string(command).unwrap_or_default();
     // The client has had the parser's notices.
-    let quiet = [
-        (c"client_min_messages", c"error"),
-        (c"escape_string_warning", c"off"),
-    ];
+    let quiet = [(c"client_min_messages", c"error")];
     let compare = || server::with_settings(&quiet, || parses_to(&text, statement));
     match subxact::catch_permanent(|| server::with_settings_restored(compare)) {
         Ok(true) => Ok(()),
