@@ -29,3 +29,8 @@ pgrx::extension_sql_file!(
     name = "v0_6_0",
     requires = ["v0_5_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.6.0--0.7.0.sql",
+    name = "v0_7_0",
+    requires = ["v0_6_0"]
+);
