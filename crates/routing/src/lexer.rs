@@ -1,25 +1,81 @@
-//! The kind of a SQL text, by its first words. The router parses no SQL: what it cannot tell is [`Kind::Other`].
+//! The kind of a statement, by its first words. The router parses no SQL: what it cannot tell is [`Kind::Unknown`].
 
+mod scanner;
 pub mod uses;
 
-use pg_ha_model::sql::lexer::{skip_space, split_word, tokens};
+use pg_ha_model::sql::lexer::{skip_space, split_word};
 
-/// What a text of SQL does to a transaction.
+pub use self::scanner::{Scanner, Syntax};
+
+/// What a statement does to a transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {
-    /// One SELECT, WITH, VALUES or TABLE, which a standby may be able to run.
+    /// SELECT, WITH, VALUES or TABLE, which a standby may be able to run.
     Read,
-    /// One other statement that cannot end a transaction block.
-    Plain,
+    /// Another statement that may run a query or write, and acts only within its transaction.
+    Write,
+    /// One that acts only on its session or on savepoints, such as SET or CLOSE; and the empty statement.
+    Session,
+    /// CALL, DO, COPY, DDL and all others that cannot end a transaction block.
+    Other,
+    /// One that takes effect without a commit of its own, such as ALTER SYSTEM or COMMIT PREPARED.
+    NonTransactional,
     /// BEGIN or START TRANSACTION.
     Begin,
     /// COMMIT or END.
     Commit,
+    /// COMMIT AND CHAIN.
+    CommitAndChain,
+    /// PREPARE TRANSACTION.
+    PrepareTransaction,
     /// ROLLBACK or ABORT of the whole transaction.
     Rollback,
-    /// Anything else, and several statements in one text.
+    /// ROLLBACK AND CHAIN.
+    RollbackAndChain,
+    /// It may be any of these, or several.
     #[default]
-    Other,
+    Unknown,
+}
+
+impl Kind {
+    /// Whether it ends a transaction block and keeps its changes.
+    pub fn commits_block(self) -> bool {
+        matches!(
+            self,
+            Kind::Commit | Kind::CommitAndChain | Kind::PrepareTransaction
+        )
+    }
+
+    /// Whether it ends a transaction block and discards its changes.
+    pub fn rolls_block_back(self) -> bool {
+        matches!(self, Kind::Rollback | Kind::RollbackAndChain)
+    }
+}
+
+/// What the router knows about a statement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Statement {
+    /// Its kind.
+    pub kind: Kind,
+    /// It calls a function in schema `ha`, whose effect a rollback may not take back.
+    pub calls_own: bool,
+}
+
+impl Statement {
+    /// One that calls no such function.
+    pub const fn of(kind: Kind) -> Statement {
+        Statement {
+            kind,
+            calls_own: false,
+        }
+    }
+
+    /// The statement of a Parse message. The server refuses a text with more than one.
+    pub fn parse(text: &[u8], syntax: Syntax) -> Statement {
+        let mut first = None;
+        scan(text, syntax, |statement| _ = first.get_or_insert(statement));
+        first.unwrap_or_default()
+    }
 }
 
 fn is_any(word: &[u8], keywords: &[&str]) -> bool {
@@ -34,15 +90,28 @@ pub fn trim(text: &[u8]) -> &[u8] {
     text.strip_suffix(b";").unwrap_or(text).trim_ascii_end()
 }
 
-/// The kind of a simple query. A semicolon in a literal counts as a separator if the end of a literal could depend on
-/// `standard_conforming_strings` or on the encoding.
-pub fn kind_of_query(text: &[u8]) -> Kind {
-    let is_ambiguous = || text.contains(&b'\\') || (text.contains(&b'$') && !text.is_ascii());
-    let has_separator = || tokens(trim(text), true).any(|token| token.is(";"));
-    match trim(text).contains(&b';') && (is_ambiguous() || has_separator()) {
-        true => Kind::Other,
-        false => kind_of_statement(text),
+/// Passes on each statement of a whole text; at least one. Most texts need only a look at their first word.
+pub fn scan(text: &[u8], syntax: Syntax, mut each: impl FnMut(Statement)) {
+    let trimmed = trim(text);
+    let may_call_own = trimmed.contains(&b'.') && uses::contains(trimmed, b"ha");
+    if !(may_call_own || trimmed.contains(&b';')) {
+        let kind = kind_of_statement(trimmed);
+        if kind != Kind::Unknown {
+            return each(Statement::of(kind));
+        }
     }
+    let mut scanner = Scanner::new(syntax);
+    scanner.feed(text, &mut each);
+    scanner.finish(&mut each);
+}
+
+/// The kind of a simple query's only statement. [`Kind::Unknown`] if it has several.
+pub fn kind_of_query(text: &[u8], syntax: Syntax) -> Kind {
+    let mut only = None;
+    scan(text, syntax, |statement| {
+        only = Some(only.map_or(statement.kind, |_| Kind::Unknown));
+    });
+    only.unwrap_or_default()
 }
 
 /// Whether a text is one statement that reads no table, or only through a cursor that has its snapshot.
@@ -62,52 +131,76 @@ pub fn needs_no_snapshot(text: &[u8]) -> bool {
     (is_any(first, &CONTROL) || is_any(first, &OTHERS)) && !trim(text).contains(&b';')
 }
 
-/// Whether a text begins with `ROLLBACK TO`.
-pub fn is_rollback_to(text: &[u8]) -> bool {
+/// The kind of a text that holds one statement, without a semicolon.
+fn kind_of_statement(text: &[u8]) -> Kind {
     let (first, rest) = split_word(text);
-    is_any(first, &["rollback"]) && is_any(split_word(after_noise_word(rest)).0, &["to"])
-}
-
-/// What follows the optional word of `COMMIT WORK` or `ROLLBACK TRANSACTION`.
-fn after_noise_word(text: &[u8]) -> &[u8] {
-    match split_word(text) {
-        (word, rest) if is_any(word, &["work", "transaction"]) => rest,
-        _ => text,
+    let mut keyword = [0; b"deallocate".len()];
+    let Some(keyword) = keyword.get_mut(..first.len()) else {
+        return Kind::Other;
+    };
+    keyword.copy_from_slice(first);
+    keyword.make_ascii_lowercase();
+    match &*keyword {
+        b"select" | b"with" | b"values" | b"table" => Kind::Read,
+        b"insert" | b"update" | b"delete" | b"merge" | b"lock" | b"notify" => Kind::Write,
+        b"declare" | b"fetch" | b"move" => Kind::Write,
+        b"set" | b"show" | b"reset" | b"discard" | b"close" | b"deallocate" => Kind::Session,
+        b"listen" | b"unlisten" | b"savepoint" | b"release" => Kind::Session,
+        b"begin" | b"start" => Kind::Begin,
+        b"commit" | b"end" => kind_of_ending(rest, Kind::Commit, Kind::CommitAndChain),
+        b"rollback" | b"abort" => kind_of_ending(rest, Kind::Rollback, Kind::RollbackAndChain),
+        b"prepare" => kind_of_prepare(rest),
+        b"create" | b"alter" | b"drop" => kind_of_definition(keyword, split_word(rest).0),
+        b"" => match rest {
+            [] => Kind::Session,
+            [b'(', ..] => Kind::Read,
+            _ => Kind::Unknown,
+        },
+        _ => Kind::Other,
     }
 }
 
-/// The kind of a text that holds one statement.
-pub fn kind_of_statement(text: &[u8]) -> Kind {
-    let (first, rest) = split_word(text);
-    let is_whole = || skip_space(trim(after_noise_word(rest))).is_empty();
-    if is_any(first, &["select", "with", "values", "table"]) || (first.is_empty() && rest.starts_with(b"(")) {
-        Kind::Read
-    } else if is_any(
-        first,
-        &[
-            "insert",
-            "update",
-            "delete",
-            "merge",
-            "copy",
-            "fetch",
-            "savepoint",
-            "release",
-            "set",
-            "show",
-            "deallocate",
-            "lock",
-            "declare",
-        ],
-    ) || is_rollback_to(text)
+/// By what follows `COMMIT` or `ROLLBACK`.
+fn kind_of_ending(text: &[u8], plain: Kind, chained: Kind) -> Kind {
+    let (mut word, mut rest) = split_word(text);
+    if is_any(word, &["work", "transaction"]) {
+        (word, rest) = split_word(rest);
+    }
+    let (next, after_next) = split_word(rest);
+    if word.is_empty() && rest.is_empty() {
+        plain
+    } else if is_any(word, &["prepared"]) {
+        Kind::NonTransactional
+    } else if is_any(word, &["to"]) && plain == Kind::Rollback {
+        Kind::Session
+    } else if is_any(word, &["and"]) && is_any(next, &["chain"]) {
+        chained
+    } else if is_any(word, &["and"]) && is_any(next, &["no"]) && is_any(split_word(after_next).0, &["chain"])
     {
-        Kind::Plain
-    } else if is_any(first, &["begin", "start"]) {
-        Kind::Begin
-    } else if is_any(first, &["commit", "end"]) && is_whole() {
-        Kind::Commit
-    } else if is_any(first, &["rollback", "abort"]) && is_whole() {
-        Kind::Rollback
+        plain
+    } else {
+        Kind::Unknown
+    }
+}
+
+/// By what follows `PREPARE`. A statement can have the name `transaction`.
+fn kind_of_prepare(text: &[u8]) -> Kind {
+    let (name, rest) = split_word(text);
+    let has_query = skip_space(rest).starts_with(b"(") || is_any(split_word(rest).0, &["as"]);
+    match name {
+        _ if is_any(name, &["transaction"]) && !has_query => Kind::PrepareTransaction,
+        [] if !rest.starts_with(b"\"") => Kind::Unknown,
+        _ => Kind::Other,
+    }
+}
+
+/// These change files or another server before they commit.
+fn kind_of_definition(verb: &[u8], object: &[u8]) -> Kind {
+    let acts_at_once = is_any(object, &["subscription"])
+        || verb == b"alter" && is_any(object, &["system"])
+        || verb == b"drop" && is_any(object, &["database", "tablespace"]);
+    if acts_at_once {
+        Kind::NonTransactional
     } else {
         Kind::Other
     }
@@ -120,23 +213,32 @@ mod tests {
     #[test]
     fn first_words_decide() {
         for (text, kind) in [
-            ("/* a /* b */ commit */ -- c\n SeLeCt 1 ;\n", Kind::Read),
             ("(select 1)", Kind::Read),
-            ("select 1; commit", Kind::Other),
-            ("insert into t values ('a;b', $$;$$) /* ; */;", Kind::Plain),
-            ("select ';'; commit", Kind::Other),
-            ("select '\\'';commit--'", Kind::Other),
+            ("select 1; commit", Kind::Unknown),
             ("selection", Kind::Other),
-            ("update t set a = 1", Kind::Plain),
+            ("update t set a = 1", Kind::Write),
             ("END WORK;", Kind::Commit),
-            ("commit prepared 'x'", Kind::Other),
+            ("commit -- done", Kind::Commit),
+            ("commit and no chain", Kind::Commit),
+            ("commit transaction and chain", Kind::CommitAndChain),
+            ("commit\x0band chain", Kind::CommitAndChain),
+            ("commit now", Kind::Unknown),
+            ("commit prepared 'x'", Kind::NonTransactional),
+            ("prepare transaction 'x'", Kind::PrepareTransaction),
+            ("prepare\x0btransaction e'x'", Kind::PrepareTransaction),
+            ("prepare transaction as select 1", Kind::Other),
             ("rollback", Kind::Rollback),
-            ("rollback transaction to s", Kind::Plain),
-            ("rollback and chain", Kind::Other),
-            ("lock table t", Kind::Plain),
-            ("/* select", Kind::Other),
+            ("rollback transaction to s", Kind::Session),
+            ("abort and chain", Kind::RollbackAndChain),
+            ("alter system set a = 1", Kind::NonTransactional),
+            ("alter table t add a int", Kind::Other),
+            ("close all", Kind::Session),
         ] {
-            assert_eq!(kind_of_query(text.as_bytes()), kind, "{text}");
+            assert_eq!(
+                kind_of_query(text.as_bytes(), Syntax::new(None, None)),
+                kind,
+                "{text}"
+            );
         }
     }
 }

@@ -12,7 +12,10 @@ mod copies;
 mod flight;
 mod link;
 mod listening;
+mod long_text;
+mod lost_block;
 mod names;
+mod portals;
 mod recovery;
 mod refusal;
 mod replies;
@@ -35,7 +38,9 @@ use self::flight::Flight;
 pub use self::link::{Link, Parameters};
 use self::listening::Listening;
 pub use self::listening::Move;
+use self::long_text::LongText;
 use self::names::{Change, Names};
+use self::portals::Portals;
 pub use self::recovery::{Inquiry, Recovery, in_doubt};
 pub use self::refusal::Unanswered;
 use self::shape::{Shape, SharedShape};
@@ -44,14 +49,13 @@ pub use self::statements::Registry;
 use self::statements::{StatementId, Unnamed};
 use self::type_oids::TypeOids;
 pub use self::unattached::{Need, ReadRequest};
-use crate::lexer::Kind;
+use crate::lexer::Syntax;
 use crate::wire::{self, SqlError};
 
 /// Transaction states of ReadyForQuery.
 const IDLE: u8 = b'I';
+const IN_BLOCK: u8 = b'T';
 const FAILED: u8 = b'E';
-/// Leaves a backend in a failed transaction block. Its error in the server log names the reason.
-const FAIL_TRANSACTION: &str = "BEGIN; ROLLBACK TO SAVEPOINT transaction_lost_with_its_server";
 
 /// A session's settings that the router acts on, as its backend reports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -82,7 +86,7 @@ enum Reply {
     Ready,
     /// ReadyForQuery, after a query of the router's that must succeed.
     Command,
-    /// ReadyForQuery, after a message of the router's whose error does not matter, such as [`FAIL_TRANSACTION`].
+    /// ReadyForQuery, after a message of the router's whose error does not matter.
     FailingCommand,
     /// ReadyForQuery, after [`Directive::Handover`]. The backend holds it back until it answers the client.
     Handover,
@@ -200,8 +204,11 @@ pub struct Session {
     /// The client's next message depends on the outcome of those before it.
     awaits_replies: bool,
     status: u8,
+    /// It is in a [lost block](lost_block).
+    is_block_lost: bool,
     pending: VecDeque<Pending>,
     request: Remainder,
+    long_text: Option<Box<LongText>>,
     reply: Remainder,
     /// Messages of the extended protocol were sent after the last Sync.
     is_unsynced: bool,
@@ -216,7 +223,7 @@ pub struct Session {
     has_begun: bool,
     may_commit: bool,
     flight: Flight,
-    portal: Kind,
+    portals: Portals,
     /// The answer to the next request.
     refusal: Option<SqlError>,
     progress: Progress,
@@ -249,8 +256,10 @@ impl Session {
             parsed_at: 0,
             unnamed: Unnamed::default(),
             status: IDLE,
+            is_block_lost: false,
             pending: VecDeque::new(),
             request: Remainder::default(),
+            long_text: None,
             reply: Remainder::default(),
             is_unsynced: false,
             only_prepares: false,
@@ -260,7 +269,7 @@ impl Session {
             has_begun: false,
             may_commit: false,
             flight: Flight::default(),
-            portal: Kind::Other,
+            portals: Portals::default(),
             refusal: None,
             progress: Progress::default(),
         }
@@ -275,6 +284,11 @@ impl Session {
     pub fn greet(&mut self, parameters: &Parameters, to_client: &mut Vec<u8>) {
         parameters.put(to_client);
         self.parameters.clone_from(parameters);
+    }
+
+    /// How the server reads its texts, as of the last ReadyForQuery.
+    fn syntax(&self) -> Syntax {
+        self.parameters.syntax
     }
 
     /// Whether a backend has checked its login. Until then [`Session::attach`] asks for that, and no request may follow.
@@ -365,9 +379,6 @@ impl Session {
         self.attach_channels(link, to_server);
         if affinity > 0 {
             self.preferences = link.preferences;
-        }
-        if self.status == FAILED {
-            self.command(FAIL_TRANSACTION, Reply::FailingCommand, to_server);
         }
         (link.last_client, link.sequences) = (self.id, self.sequences_stamp());
         link.settled_batch = link.batch;
@@ -498,6 +509,7 @@ impl Session {
             self.undo(link, pending.undo);
         }
         (self.request, self.reply, self.standby) = Default::default();
+        self.long_text = None;
         self.is_terminated = false;
         (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
         (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);
@@ -538,17 +550,18 @@ impl Session {
             return Err(SqlError::new("08006", "connection to the server was lost")
                 .detail("The transaction was rolled back."));
         }
-        let error = lost_transaction();
-        if self.status != IDLE || self.has_begun {
-            self.status = FAILED;
-        }
+        self.is_block_lost = self.status != IDLE || self.has_begun;
         let has_failed = self.is_skipping;
         self.abandon(link);
         self.is_skipping = is_open;
-        match (owed, is_open) {
-            (0, false) => self.refusal = Some(error).filter(|_| self.status == FAILED),
-            _ if has_failed => {}
-            _ => error.put(to_client),
+        if owed == 0 && !is_open {
+            return Ok(());
+        }
+        if self.is_block_lost {
+            self.status = FAILED;
+        }
+        if !has_failed {
+            lost_transaction().put(to_client);
         }
         if owed == 1 {
             wire::put_ready(to_client, self.status);

@@ -64,7 +64,7 @@ fn parsers_consume_no_more_than_they_get() {
         }
         assert_eq!(SqlError::parse(&input).code.len(), 5, "seed {seed}");
         _ = (
-            lexer::kind_of_query(&input),
+            lexer::kind_of_query(&input, lexer::Syntax::default()),
             lexer::uses::uses(&input, seed % 2 == 0).count(),
         );
         _ = (Directive::decode(&input), directive::result_digest(&input));
@@ -188,7 +188,7 @@ fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u
         input.drain(..session.replies(&mut link, &input, &mut to_client)?);
     }
     _ = session.recover(&mut link, Loss::default(), &mut Vec::new());
-    _ = session.advance(requests, &mut Vec::new());
+    _ = session.advance(&registry, requests, 1, &mut Vec::new());
     Ok((to_server, to_client))
 }
 

@@ -233,30 +233,127 @@ fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
     assert!(client.session.is_idle());
 }
 
-#[test]
-fn a_lost_transaction_cannot_be_saved_by_a_client_that_ignores_errors() {
-    for (in_flight, next) in [
-        ("", "ROLLBACK TO s\0"),
-        ("ROLLBACK TO s\0", "ROLLBACK TO s; RELEASE s\0"),
-    ] {
+impl Client {
+    /// One that has lost a block with an insert.
+    fn in_lost_block() -> Client {
         let mut client = Client::new(Some(TRAIL));
         for (text, completion) in [("BEGIN\0", "BEGIN\0"), ("insert\0", "INSERT 0 1\0")] {
             client.send(&messages(&[(b'Q', text)]));
             client.receive(&messages(&[(b'C', completion), (b'Z', "T")]));
         }
-        if !in_flight.is_empty() {
-            client.send(&messages(&[(b'Q', in_flight)]));
-        }
         assert_eq!(client.lose(), Ok(Recovery::Done));
-        for (text, status) in [(next, "E"), (next, "E"), ("COMMIT\0", "I")] {
-            let (request, mut got) = (messages(&[(b'Q', text)]), Vec::new());
-            assert_eq!(
-                client.session.advance(&request, &mut got),
-                Ok((request.len(), Need::Input))
-            );
-            let (tag, body) = wire::message(&got, usize::MAX).unwrap().unwrap();
-            assert_eq!((tag, &*SqlError::parse(body).code), (b'E', "40001"), "{text}");
-            assert!(got.ends_with(&messages(&[(b'Z', status)])), "{text}");
+        client.got.clear();
+        client
+    }
+
+    /// What the router answers by itself, if the messages arrive in pieces. `...` means that it needs a backend.
+    fn ask_router(&mut self, request: &[u8]) -> String {
+        let mut input = Vec::new();
+        for piece in request.chunks(1000) {
+            input.extend_from_slice(piece);
+            match self.session.advance(&self.registry, &input, 1, &mut self.got) {
+                Ok((used, Need::Input)) => _ = input.drain(..used),
+                _ => return self.take_answer() + "...",
+            }
         }
+        self.take_answer()
+    }
+
+    /// What the client has got: each message's tag, or its SQLSTATE, completion or status.
+    fn take_answer(&mut self) -> String {
+        let got = std::mem::take(&mut self.got);
+        let mut rest = &got[..];
+        let mut words = Vec::new();
+        while let Ok(Some((tag, body))) = wire::message(rest, usize::MAX) {
+            rest = &rest[HEADER + body.len()..];
+            words.push(match tag {
+                b'E' => SqlError::parse(body).code,
+                b'C' | b'Z' => String::from_utf8_lossy(body).replace('\0', ""),
+                _ => char::from(tag).to_string(),
+            });
+        }
+        words.join(" ")
+    }
+}
+
+fn query(text: &str) -> Vec<u8> {
+    messages(&[(b'Q', &format!("{text}\0"))])
+}
+
+/// Parse, Bind, Describe and Execute.
+fn run(statement: &str, portal: &str, text: &str) -> Vec<u8> {
+    messages(&[
+        (b'P', &format!("{statement}\0{text}\0\0\0")),
+        (b'B', &format!("{portal}\0{statement}\0\0\0\0\0\0\0")),
+        (b'D', &format!("P{portal}\0")),
+        (b'E', &format!("{portal}\0\0\0\0\0")),
+    ])
+}
+
+fn synced(parts: &[Vec<u8>]) -> Vec<u8> {
+    [parts.concat(), messages(&[(b'S', "")])].concat()
+}
+
+fn close(statement: &str) -> Vec<u8> {
+    messages(&[(b'C', &format!("S{statement}\0"))])
+}
+
+/// An insert that is longer than any text that the router keeps.
+fn long_insert() -> String {
+    format!("insert into t values ('{}')", r#"{"a": "b;\"c"}"#.repeat(100_000))
+}
+
+#[test]
+fn a_lost_block_cannot_commit_whichever_errors_its_client_ignores() {
+    let between = [
+        (query("DEALLOCATE s"), "40001 E"),
+        (query("ROLLBACK TO s; RELEASE s"), "40001 E"),
+        (query("select 1; rollback; commit"), "40001 E"),
+        (query(&long_insert()), "40001 E"),
+        (synced(&[run("", "", "insert"), run("", "", "commit")]), "40001 E"),
+        (synced(&[close("s")]), "3 T"),
+        (synced(&[messages(&[(b'P', "c\0commit\0\0\0")])]), "1 T"),
+        (synced(&[messages(&[(b'P', "\0rollback\0\0\0")])]), "1 T"),
+    ];
+    let commits = [
+        (query("COMMIT"), "40001 I"),
+        (query("/* a */ END AND CHAIN"), "40001 I"),
+        (query("RELEASE s; COMMIT"), "40001 I"),
+        (query("PREPARE TRANSACTION 'a'"), "40001 I"),
+        (query(&format!("{}; commit", long_insert())), "40001 I"),
+        (synced(&[run("", "", "commit")]), "1 2 n 40001 I"),
+        (synced(&[run("d", "p", "commit")]), "1 2 n 40001 I"),
+    ];
+    for (request, answer) in &between {
+        for (commit, failure) in &commits {
+            let mut client = Client::in_lost_block();
+            assert_eq!(client.ask_router(request), *answer);
+            client.ask_router(request);
+            assert_eq!(client.ask_router(commit), *failure);
+            assert_eq!(client.ask_router(&query("select 1")), "...");
+            assert!(client.session.is_idle());
+        }
+    }
+}
+
+#[test]
+fn a_rollback_ends_a_lost_block() {
+    for (rollback, answer) in [
+        (query("ROLLBACK"), "ROLLBACK I"),
+        (query("ROLLBACK AND CHAIN"), "ROLLBACK T"),
+        (synced(&[run("r", "", "abort")]), "1 2 n ROLLBACK I"),
+    ] {
+        let mut client = Client::in_lost_block();
+        assert_eq!(client.ask_router(&rollback), answer);
+        assert_eq!(client.ask_router(&query("commit")), "...");
+    }
+    for text in [
+        "ROLLBACK; RESET ALL".to_owned(),
+        format!("ROLLBACK; {}", long_insert()),
+    ] {
+        let mut client = Client::in_lost_block();
+        assert_eq!(client.ask_router(&query(&text)), "...");
+        client.attach(Some(TRAIL));
+        assert!(client.send(&query(&text)) == [query("BEGIN"), query(&text)].concat());
     }
 }

@@ -405,7 +405,12 @@ impl Client {
             .is_some_and(|checkout| matches!(checkout.stage, Stage::Running));
         if begins {
             let need;
-            (used, need) = self.session.advance(input, &mut context.to_client)?;
+            (used, need) = self.session.advance(
+                &context.shared.statements,
+                input,
+                context.now,
+                &mut context.to_client,
+            )?;
             let is_ready = match need {
                 Need::Input => {
                     self.stand_down(context);

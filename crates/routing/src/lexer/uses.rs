@@ -19,7 +19,7 @@ pub enum Verb {
 pub type Use = (Verb, Vec<u8>);
 
 /// `part` is in lower case, and begins with a letter.
-fn contains(text: &[u8], part: &[u8]) -> bool {
+pub(super) fn contains(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len())
         .any(|window| window[0] | 0x20 == part[0] && window.eq_ignore_ascii_case(part))
 }

@@ -98,9 +98,11 @@ impl Flight {
     pub(super) fn note_execution(&mut self, kind: Kind, status: u8) {
         self.purpose = match (self.purpose, kind, status == IDLE) {
             (Purpose::Prepare, Kind::Begin, true) => Purpose::Begin,
-            (Purpose::Prepare, Kind::Read | Kind::Plain, true) => Purpose::Single,
-            (Purpose::Prepare, Kind::Read | Kind::Plain, false) if !self.begin.is_empty() => Purpose::First,
-            (Purpose::Begin | Purpose::First, Kind::Read | Kind::Plain, _) => Purpose::First,
+            (Purpose::Prepare, Kind::Read | Kind::Write | Kind::Session, true) => Purpose::Single,
+            (Purpose::Prepare, Kind::Read | Kind::Write | Kind::Session, false) if !self.begin.is_empty() => {
+                Purpose::First
+            }
+            (Purpose::Begin | Purpose::First, Kind::Read | Kind::Write | Kind::Session, _) => Purpose::First,
             (Purpose::Prepare, Kind::Commit, false) => Purpose::Commit,
             (Purpose::Prepare, Kind::Rollback, false) => Purpose::Rollback,
             _ => return self.phase = Phase::Opaque,

@@ -10,6 +10,7 @@ use pg_ha_router_api::standalone::{SERVER_REPORT, ServerReport};
 use super::Preferences;
 use super::copies::Copies;
 use super::flight::Tags;
+use crate::lexer::Syntax;
 use crate::wire::{self, SqlError};
 
 /// These describe a server. A client keeps the values that it got at its login.
@@ -25,6 +26,7 @@ pub struct Parameters {
     digest: u64,
     is_standby: bool,
     is_read_only: bool,
+    pub(super) syntax: Syntax,
 }
 
 impl Parameters {
@@ -52,6 +54,10 @@ impl Parameters {
             Some((_, known)) => *known = value.to_vec(),
             None => values.push((name.to_vec(), value.to_vec())),
         }
+        self.syntax = Syntax::new(
+            self.get(b"standard_conforming_strings"),
+            self.get(b"client_encoding"),
+        );
     }
 
     /// Writes a ParameterStatus message for each.

@@ -192,7 +192,8 @@ impl Session {
                 ),
                 _ => None,
             });
-            let is_begin = |text: &&[u8]| crate::lexer::kind_of_query(text) == crate::lexer::Kind::Begin;
+            let is_begin =
+                |text: &&[u8]| crate::lexer::kind_of_query(text, self.syntax()) == crate::lexer::Kind::Begin;
             self.flight.lost_begin = text.filter(is_begin).map(Box::from);
         }
         self.flight.lost_begin.is_some()

@@ -218,6 +218,7 @@ impl Session {
                     self.flight.end(self.status);
                     if self.status == IDLE {
                         self.deallocating.clear();
+                        self.portals.clear();
                     }
                 } else {
                     self.flight.phase = Phase::Opaque;

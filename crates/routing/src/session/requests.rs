@@ -3,15 +3,16 @@
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
 use super::aliases::{Mentions, References};
+use super::long_text::{LongText, Purpose};
 use super::statements::{PLACEHOLDER, text_of};
 use super::type_oids::TypeUse;
-use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo};
-use crate::lexer::{self, Kind};
+use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo, lost_transaction};
+use crate::lexer::{self, Kind, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
 /// The names in a message must lie within this many bytes.
 pub(super) const MAX_NAMES: usize = 4096;
-/// A longer simple query passes unread.
+/// A longer simple query is only [scanned](super::long_text) as it passes.
 const MAX_QUERY: usize = 32 << 10;
 /// A longer unnamed statement passes without being kept.
 const MAX_UNNAMED: usize = 1 << 20;
@@ -30,6 +31,8 @@ pub(super) struct Request<'a> {
     pub(super) length: usize,
     /// The start of the body.
     pub(super) head: &'a [u8],
+    /// The same, but of a long query more than nothing.
+    pub(super) start: &'a [u8],
 }
 
 impl<'a> Request<'a> {
@@ -56,7 +59,17 @@ impl<'a> Request<'a> {
             }
             _ => return Err(SqlError::protocol(format!("invalid frontend message type {tag}"))),
         };
-        Ok(body.get(..needed).map(|head| Request { tag, length, head }))
+        let wanted = if tag == b'Q' && needed < length {
+            MAX_NAMES
+        } else {
+            needed
+        };
+        Ok(body.get(..wanted).map(|start| Request {
+            tag,
+            length,
+            head: &start[..needed],
+            start,
+        }))
     }
 
     pub(super) fn is_whole(&self) -> bool {
@@ -86,11 +99,15 @@ impl Session {
         now: u64,
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
+        if self.is_block_lost {
+            // The client has got a backend for a ROLLBACK, and then canceled that.
+            return Err(lost_transaction());
+        }
         self.type_oids.enter(link.catalog)?;
         self.begin_again(to_server);
         let mut rest = input;
         loop {
-            rest = self.request.pass(rest, to_server);
+            rest = self.pass_request(rest, to_server);
             self.put_owed_sync(to_server);
             if self.is_congested() {
                 // The server may be holding back the replies that would make room.
@@ -228,12 +245,10 @@ impl Session {
             (b'B', head) => {
                 let (portal, rest) = string(head)?;
                 let (name, parameters) = string(rest)?;
-                let (target, kind) = self.resolve(link, name, now, out)?;
+                let (target, statement) = self.resolve(link, name, now, out)?;
                 self.type_oids.note_parameters(parameters);
                 self.unnamed.awaits_bind &= !name.is_empty();
-                if portal.is_empty() {
-                    self.portal = kind;
-                }
+                self.portals.bind(portal, statement);
                 wire::put_header(out, b'B', request.length - name.len() + target.name().len());
                 for part in [portal, b"\0", target.name()] {
                     out.extend_from_slice(part);
@@ -257,16 +272,13 @@ impl Session {
                 UNCHANGED
             }
             (b'C', [b'S', name @ ..]) => self.send_close(link, string(name)?.0, out),
-            (b'C', _) => {
+            (b'C', target) => {
+                self.portals.close(text_of(target.get(1..).unwrap_or_default()));
                 self.expect(Reply::Closed, true, Undo::Nothing);
                 UNCHANGED
             }
             (_, portal) => {
-                self.note_execution(if portal.starts_with(b"\0") {
-                    self.portal
-                } else {
-                    Kind::Other
-                });
+                self.note_execution(self.portals.get(text_of(portal)));
                 self.expect(Reply::Executed, true, Undo::Nothing);
                 UNCHANGED
             }
@@ -274,17 +286,28 @@ impl Session {
     }
 
     /// Keeps track of whether the loss of the backend would leave a commit in doubt.
-    fn note_execution(&mut self, kind: Kind) {
-        self.flight.note_execution(kind, self.status);
-        match kind {
+    pub(super) fn note_execution(&mut self, statement: Statement) {
+        self.flight.note_execution(statement.kind, self.status);
+        match statement.kind {
             Kind::Begin => self.has_begun = true,
-            Kind::Read | Kind::Plain if self.status != IDLE || self.has_begun => {}
+            Kind::Read | Kind::Write | Kind::Session if self.status != IDLE || self.has_begun => {}
             _ => self.may_commit = true,
         }
     }
 
     fn send_query(&mut self, request: &Request<'_>) -> Option<usize> {
-        self.note_execution(lexer::kind_of_query(text_of(request.head)));
+        let mut syntax = self.syntax();
+        if self.has_open_request() {
+            syntax.is_conforming = None;
+        }
+        if request.tag == b'F' {
+            self.note_execution(Statement::of(Kind::Other));
+        } else if request.is_whole() {
+            self.note_execution(Statement::of(lexer::kind_of_query(text_of(request.head), syntax)));
+        } else {
+            self.flight.phase = super::flight::Phase::Opaque;
+            self.long_text = Some(LongText::new(HEADER, syntax, Purpose::Query));
+        }
         self.is_unsynced = false;
         if request.tag == b'Q' {
             self.unnamed.clear();
@@ -323,7 +346,11 @@ impl Session {
         self.type_oids.note_statement(self.unnamed.type_use)?;
         self.expect(Reply::Parsed, true, Undo::UnnamedParse(self.unnamed.serial));
         (self.unnamed.awaits_bind, self.unnamed.is_unused) = (!request.is_whole(), true);
-        self.unnamed.kind = lexer::kind_of_statement(text_of(definition));
+        if request.is_whole() {
+            self.unnamed.statement = Statement::parse(text_of(definition), self.syntax());
+        } else {
+            self.long_text = Some(LongText::new(HEADER + 1, self.syntax(), Purpose::Parse(None)));
+        }
         self.unnamed.definition.extend_from_slice(definition);
         Ok(Some(0))
     }

@@ -19,7 +19,7 @@ use super::aliases::Mentions;
 use super::shape::{Shape, SharedShape};
 use super::type_oids::TypeUse;
 use super::{Link, Reply, Session, Undo};
-use crate::lexer::{self, Kind};
+use crate::lexer::{self, Kind, Syntax};
 use crate::wire::{self, SqlError};
 
 /// A name that stands for no client's statement.
@@ -35,7 +35,7 @@ pub(super) struct Statement {
     /// The part of Parse after the name: the text and the parameter types.
     pub(super) definition: Box<[u8]>,
     text_length: usize,
-    pub(super) kind: Kind,
+    pub(super) summary: lexer::Statement,
     pub(super) mentions: Mentions,
     pub(super) type_use: TypeUse,
     /// A server has accepted it.
@@ -69,7 +69,7 @@ pub(super) struct Named {
 pub(super) struct Unnamed {
     /// As in [`Statement`]; empty if there is none, or it was too large to keep.
     pub(super) definition: Vec<u8>,
-    pub(super) kind: Kind,
+    pub(super) statement: lexer::Statement,
     mentions: OnceCell<Mentions>,
     pub(super) type_use: TypeUse,
     pub(super) shape: Shape,
@@ -95,7 +95,8 @@ impl Unnamed {
         self.mentions.take();
         self.type_use = TypeUse::default();
         self.shape.clear();
-        (self.kind, self.serial) = (Kind::Other, self.serial + 1);
+        self.statement = lexer::Statement::default();
+        self.serial += 1;
         (self.is_on_backend, self.awaits_bind, self.is_unused) = (true, false, false);
     }
 }
@@ -116,7 +117,7 @@ struct Interned {
 }
 
 impl Registry {
-    fn intern(&self, id: StatementId, definition: &[u8]) -> Arc<Statement> {
+    fn intern(&self, id: StatementId, definition: &[u8], syntax: Syntax) -> Arc<Statement> {
         let lock = || self.interned.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = lock().get(&id) {
             return known;
@@ -127,7 +128,7 @@ impl Registry {
             id,
             definition: definition.into(),
             text_length: text.len(),
-            kind: lexer::kind_of_statement(text),
+            summary: lexer::Statement::parse(text, syntax),
             mentions: Mentions::of(text),
             type_use: TypeUse::of(definition),
             is_valid: AtomicBool::new(false),
@@ -216,7 +217,11 @@ impl Session {
             .chain_update(context)
             .chain_update(definition)
             .finalize();
-        registry.intern(std::array::from_fn(|index| digest[index]), definition)
+        registry.intern(
+            std::array::from_fn(|index| digest[index]),
+            definition,
+            self.syntax(),
+        )
     }
 
     /// The meaning that a Parse of this statement gives its name.
@@ -342,21 +347,21 @@ impl Session {
         name: &'a [u8],
         now: u64,
         out: &mut Vec<u8>,
-    ) -> Result<(Target<'a>, Kind), SqlError> {
+    ) -> Result<(Target<'a>, lexer::Statement), SqlError> {
         if name.is_empty() {
             self.type_oids.note_statement(self.unnamed.type_use)?;
             self.unnamed.is_unused = false;
             if !std::mem::replace(&mut self.unnamed.is_on_backend, true) {
                 self.restore_unnamed(link, out);
             }
-            return Ok((Target::Literal(name), self.unnamed.kind));
+            return Ok((Target::Literal(name), self.unnamed.statement));
         }
         let Some(named) = self.names.get_mut(name) else {
             // A statement made by PREPARE, or none at all; but never one of another client.
             let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
             return Ok((
                 Target::Literal(if is_reserved { PLACEHOLDER } else { name }),
-                Kind::Other,
+                lexer::Statement::of(Kind::Other),
             ));
         };
         self.type_oids.note_statement(named.statement.type_use)?;
@@ -370,13 +375,14 @@ impl Session {
         {
             named.shape = SharedShape::default();
         }
-        let (id, kind) = (named.statement.id, named.statement.kind);
+        let id = named.statement.id;
+        let summary = named.statement.summary;
         if !link.copies.reuse(named, has_shapes) {
             let named = named.clone();
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);
         }
-        Ok((Target::Shared(ServerName::of(&id)), kind))
+        Ok((Target::Shared(ServerName::of(&id)), summary))
     }
 
     /// Takes back a request. Those before it must have been completed or taken back.

@@ -6,8 +6,8 @@ use pg_ha_router_api::directive::digest;
 
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, Registry, Session, lost_transaction};
-use crate::lexer::{self, Kind, uses};
+use super::{FAILED, IDLE, Registry, Session};
+use crate::lexer::{self, Kind, Statement, uses};
 use crate::wire::{self, HEADER, SqlError};
 
 /// A longer request is not tried on a standby, because it must be kept for a second attempt.
@@ -33,11 +33,17 @@ pub struct ReadRequest {
 
 impl Session {
     /// Takes bytes from the client while it has no backend. Returns how many it has consumed.
-    pub fn advance(&mut self, input: &[u8], to_client: &mut Vec<u8>) -> Result<(usize, Need), SqlError> {
+    pub fn advance(
+        &mut self,
+        registry: &Registry,
+        input: &[u8],
+        now: u64,
+        to_client: &mut Vec<u8>,
+    ) -> Result<(usize, Need), SqlError> {
         let mut rest = input;
         let need = loop {
             self.request.is_forwarded = false;
-            rest = self.request.pass(rest, to_client);
+            rest = self.pass_request(rest, to_client);
             let Some(request) = Request::read(rest)?.filter(|_| !self.is_terminated) else {
                 break Need::Input;
             };
@@ -49,25 +55,11 @@ impl Session {
                 }
                 b'H' | b'd' | b'c' | b'f' => {}
                 _ if self.is_skipping => {}
+                _ if self.refusal.is_some() => self.answer_refused(&request, to_client)?,
+                _ if !self.is_block_lost => break Need::Backend,
                 _ => {
-                    let Some(error) = self.refusal.take().or_else(|| self.repeated_loss(&request)) else {
+                    if self.answer_in_lost_block(registry, &request, now, to_client)? == Need::Backend {
                         break Need::Backend;
-                    };
-                    if self.flight.lost_begin.is_some() {
-                        self.status = FAILED;
-                    }
-                    self.flight.end(FAILED);
-                    match self.text(&request, None).map(lexer::kind_of_query) {
-                        Some(Kind::Rollback) if self.status == FAILED && error.code == "40001" => {
-                            break Need::Backend;
-                        }
-                        Some(Kind::Commit) => self.status = IDLE,
-                        _ => {}
-                    }
-                    error.put(to_client);
-                    match request.tag {
-                        b'Q' | b'F' => wire::put_ready(to_client, self.status),
-                        _ => self.is_skipping = true,
                     }
                 }
             }
@@ -76,11 +68,18 @@ impl Session {
         Ok((input.len() - rest.len(), need))
     }
 
-    /// The error for a request that would save a lost transaction, or a part of it. The client may not have heard of the
-    /// loss, since drivers ignore errors of `ROLLBACK TO`. A backend would answer `COMMIT` without an error.
-    fn repeated_loss(&self, request: &Request<'_>) -> Option<SqlError> {
-        let text = self.text(request, None).filter(|_| self.status == FAILED)?;
-        (lexer::kind_of_query(text) == Kind::Commit || lexer::is_rollback_to(text)).then(lost_transaction)
+    /// Answers a message with the error of [`Session::refuse`]. A block that no backend has begun yet is lost then.
+    fn answer_refused(&mut self, request: &Request<'_>, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
+        self.is_block_lost |= self.flight.lost_begin.is_some();
+        self.flight.end(FAILED);
+        let kind = match request.tag {
+            b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),
+            _ => self.statement_in(request)?.kind,
+        };
+        if let Some(error) = self.refusal.take() {
+            self.fail(request.tag, &error, kind.commits_block(), to_client);
+        }
+        Ok(())
     }
 
     /// The SQL text that a message holds or names. `parse` is the Parse message before it.
@@ -117,10 +116,11 @@ impl Session {
                 tag,
                 length: body.len(),
                 head: body,
+                start: body,
             };
             length += HEADER + body.len();
             match (previous, tag) {
-                (0, b'Q') if lexer::kind_of_query(text_of(body)) == Kind::Read => {
+                (0, b'Q') if lexer::kind_of_query(text_of(body), self.syntax()) == Kind::Read => {
                     text = Some(text_of(body));
                     break;
                 }
@@ -135,7 +135,7 @@ impl Session {
         }
         let text = text.filter(|text| {
             length.max(text.len()) <= MAX_READ_REQUEST
-                && lexer::kind_of_statement(text) == Kind::Read
+                && Statement::parse(text, self.syntax()).kind == Kind::Read
                 && !uses::lists_statements(text)
                 && !uses::may_have_uses(text)
         })?;

@@ -182,7 +182,7 @@ fn fail_over(cluster: &Cluster) -> Result<()> {
     ensure!(committing.check("COMMIT", "ERROR 40001")?.status == Some('I'));
     open.check("INSERT INTO t VALUES (4)", "ERROR 40001")?;
     for client in [&mut open, &mut busy] {
-        client.check("INSERT INTO t VALUES (5)", "ERROR 25P02")?;
+        client.check("INSERT INTO t VALUES (5)", "ERROR 40001")?;
         client.check("ROLLBACK", "")?;
         client.check("SELECT array_agg(a) FROM t", "{3}")?;
     }
