@@ -17,7 +17,7 @@ use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, lag_control, sequence};
 use crate::pg::{access_changes, xact};
-use crate::router::session::tags;
+use crate::router::session::{self, tags};
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
 /// guard, and perhaps twice: they must not raise or panic.
@@ -111,6 +111,9 @@ extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) 
     // The floor is raised before anything else can follow the commit.
     if event == XACT_EVENT_COMMIT {
         clock::after_commit();
+        if session::is_active() {
+            session::after_commit();
+        }
     }
     let mut is_due = false;
     each_due(event, |_| is_due = true);

@@ -52,6 +52,8 @@ const LOCKS: u8 = 4;
 const TEMPORARY: u8 = 8;
 const START: u8 = 16;
 static CHANGED: AtomicU8 = AtomicU8::new(START);
+/// The part of that which a transaction has committed since the backend was idle.
+static COMMITTED: AtomicU8 = AtomicU8::new(0);
 
 /// For a router of release 0.2.0, which then discards the sequences before the next client.
 static USED_SEQUENCES: AtomicBool = AtomicBool::new(false);
@@ -321,6 +323,56 @@ pub(crate) fn exempt_from_drain() {
     }
 }
 
+/// Reports a pin that a rollback would leave, ahead of the statement's result. Otherwise a client that loses its backend
+/// within the transaction would go on as if it still had that state. The next idle report tells whether it has lasted.
+fn report_pin(pin: Pin) {
+    let changed = REPORTED.with_borrow_mut(|reported| {
+        let lasting = reported.lasting.as_mut().filter(|it| !it.pins.has(pin))?;
+        lasting.pins.set(pin, true);
+        Some(*lasting)
+    });
+    if let Some(report) = changed {
+        send(&report);
+    }
+}
+
+fn alter_process() {
+    IS_ALTERED.store(true, Relaxed);
+    report_pin(Pin::Process);
+}
+
+/// A transaction has committed. If another begins before the backend is idle, its changes cannot be examined. Raises nothing.
+#[inline]
+pub(crate) fn after_commit() {
+    let mut committed = 0;
+    if tags::has_changed_session() {
+        committed |= SETTINGS;
+    }
+    if tags::has_used_temporary_schema() {
+        committed |= TEMPORARY;
+    }
+    if committed != 0 {
+        COMMITTED.fetch_or(committed, Relaxed);
+    }
+}
+
+/// Pins a session within a block for what has changed for good since it was idle, as after `COMMIT AND CHAIN`.
+fn pin_committed_changes(pins: &mut Pins) {
+    let committed = COMMITTED.load(Relaxed);
+    if CHANGED.load(Relaxed) & LISTENS != 0 {
+        pins.set(Pin::Listen, true);
+    }
+    if committed & SETTINGS != 0 {
+        pins.set(Pin::Settings, true);
+    }
+    if committed & TEMPORARY != 0 {
+        pins.set(Pin::Temporary, true);
+    }
+    if committed != 0 {
+        note(committed);
+    }
+}
+
 /// Sends the report, if there is anything new.
 #[pg_guard]
 extern "C-unwind" fn report() {
@@ -343,10 +395,10 @@ extern "C-unwind" fn report() {
         tags::end_transaction();
         statements::unlist(None);
         changes = examine(&mut pins);
+        COMMITTED.store(0, Relaxed);
         shared_listener::report();
-    } else if CHANGED.load(Relaxed) & LISTENS != 0 {
-        // After COMMIT AND CHAIN the channels may have changed for good, and the router must not go on with the old ones.
-        pins.set(Pin::Listen, true);
+    } else {
+        pin_committed_changes(&mut pins);
     }
     let Changes { state, channels } = changes;
     let state = state.filter(|state| state != reported.state.as_deref().unwrap_or(EMPTY_STATE));
@@ -374,6 +426,7 @@ extern "C-unwind" fn report() {
             .lasting
             .map_or_else(|| Some(guc::router_pool_limit()), |report| report.pool_limit),
         answers_questions: true,
+        reports_pins_at_once: true,
         retry: guc::router_retry() && !tags::acts_elsewhere(),
         acts_elsewhere: tags::acts_elsewhere(),
         ..BackendReport::default()
@@ -496,8 +549,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
                 channels::unmute();
             }
             NodeTag::T_UnlistenStmt => note(LISTENS),
-            NodeTag::T_LoadStmt => IS_ALTERED.store(true, Relaxed),
-            NodeTag::T_PrepareStmt => pins::watch_statement((*node.cast::<pg_sys::PrepareStmt>()).name),
+            NodeTag::T_LoadStmt => alter_process(),
+            NodeTag::T_PrepareStmt => {
+                pins::watch_statement((*node.cast::<pg_sys::PrepareStmt>()).name);
+                report_pin(Pin::Prepare);
+            }
             NodeTag::T_DeclareCursorStmt => {
                 let cursor = &*node.cast::<pg_sys::DeclareCursorStmt>();
                 if cursor.options & pg_sys::CURSOR_OPT_HOLD as c_int != 0 {
@@ -551,6 +607,7 @@ enum CallEffect {
     AltersProcess,
     UsesSequence,
     TakesLock,
+    ReleasesLock,
     /// The function is not built in.
     Unknown,
 }
@@ -564,8 +621,15 @@ impl CallEffect {
             pg_sys::F_PG_NOTIFY => CallEffect::Notifies,
             pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => CallEffect::AltersProcess,
             other if sequences::is_wrapped(other) => CallEffect::UsesSequence,
-            // All functions for session-level advisory locks have consecutive numbers.
-            pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL => CallEffect::TakesLock,
+            // The functions for session-level advisory locks have consecutive numbers.
+            pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_TRY_ADVISORY_LOCK_SHARED_INT8
+            | pg_sys::F_PG_ADVISORY_LOCK_INT4_INT4..=pg_sys::F_PG_TRY_ADVISORY_LOCK_SHARED_INT4_INT4 => {
+                CallEffect::TakesLock
+            }
+            pg_sys::F_PG_ADVISORY_UNLOCK_INT8..=pg_sys::F_PG_ADVISORY_UNLOCK_SHARED_INT8
+            | pg_sys::F_PG_ADVISORY_UNLOCK_INT4_INT4..=pg_sys::F_PG_ADVISORY_UNLOCK_ALL => {
+                CallEffect::ReleasesLock
+            }
             pg_sys::FirstNormalObjectId.. => CallEffect::Unknown,
             _ => return None,
         })
@@ -595,7 +659,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
             }
         }
         Some(CallEffect::Notifies) => tags::note_notification(),
-        Some(CallEffect::AltersProcess) => IS_ALTERED.store(true, Relaxed),
+        Some(CallEffect::AltersProcess) => alter_process(),
         Some(CallEffect::UsesSequence) => {
             USED_SEQUENCES.store(true, Relaxed);
             // Compiled expressions would bypass the wrapper.
@@ -603,7 +667,11 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
                 large_object::disable_jit();
             }
         }
-        Some(CallEffect::TakesLock) => note(LOCKS),
+        Some(CallEffect::TakesLock) => {
+            note(LOCKS);
+            report_pin(Pin::AdvisoryLock);
+        }
+        Some(CallEffect::ReleasesLock) => note(LOCKS),
         // Such as set_limit() of pg_trgm, which changes a setting without any statement.
         Some(CallEffect::Unknown)
             if PgProc::new(function).is_some_and(|function| {

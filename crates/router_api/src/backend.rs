@@ -247,6 +247,8 @@ pub struct BackendReport<'a> {
     pub acts_elsewhere: bool,
     /// It tags its commits from the next request on. Sent once, and again when the WAL has moved far.
     pub trail: Option<Trail>,
+    /// It reports a pin that a rollback would leave as that arises, within a block too. False before release 0.7.0.
+    pub reports_pins_at_once: bool,
 }
 
 impl<'a> BackendReport<'a> {
@@ -265,6 +267,7 @@ impl<'a> BackendReport<'a> {
             self.answers_questions,
             self.retry,
             self.acts_elsewhere,
+            self.reports_pins_at_once,
         ];
         let flags = flags
             .iter()
@@ -341,6 +344,7 @@ impl<'a> BackendReport<'a> {
             retry: flags & 1024 != 0,
             acts_elsewhere: flags & 2048 != 0,
             trail: marked('!').and_then(Trail::decode),
+            reports_pins_at_once: flags & 4096 != 0,
         })
     }
 }

@@ -519,6 +519,11 @@ impl Session {
         self.flight.held = Vec::new();
     }
 
+    /// Whether the client may have heard of a session lock that its backend would only report after the transaction.
+    fn may_have_unreported_pins(&self, link: &Link) -> bool {
+        !link.reports_pins_at_once && (self.status != IDLE || self.is_unsynced || self.is_skipping)
+    }
+
     /// Tells the client of the loss of the backend, without knowing more. An error ends its connection.
     fn lose(&mut self, link: &mut Link, loss: Loss, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
         let is_unaffected = self.is_idle() && !link.pins.any();
@@ -540,6 +545,11 @@ impl Session {
         }
         if let Some(pins) = link.pins.describe() {
             return Err(unmovable(&pins));
+        }
+        if self.may_have_unreported_pins(link) {
+            return Err(lost_transaction().detail(
+                "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock.",
+            ));
         }
         let is_open = self.is_unsynced || self.is_skipping;
         if owed + usize::from(is_open) > 1

@@ -26,6 +26,7 @@ fn report(trail: Option<Trail>, position: u64) -> String {
         catalog: 1,
         pool_limit: Some(0),
         retry: true,
+        reports_pins_at_once: true,
         position,
         trail,
         ..BackendReport::default()
@@ -355,5 +356,17 @@ fn a_rollback_ends_a_lost_block() {
         assert_eq!(client.ask_router(&query(&text)), "...");
         client.attach(Some(TRAIL));
         assert!(client.send(&query(&text)) == [query("BEGIN"), query(&text)].concat());
+    }
+}
+
+#[test]
+fn a_block_on_a_backend_that_hides_its_locks_ends_with_its_connection() {
+    for in_flight in [Vec::new(), query("select 1"), query("rollback")] {
+        let mut client = Client::new(Some(TRAIL));
+        let earlier_release = format!("{REPORT}\x000 600 0  1 0 0  0 0\0");
+        client.send(&query("begin; select pg_advisory_lock(1)"));
+        client.receive(&messages(&[(b'S', &earlier_release), (b'Z', "T")]));
+        client.send(&in_flight);
+        assert_eq!(code(client.lose()), "40001");
     }
 }

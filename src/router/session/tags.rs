@@ -89,6 +89,19 @@ pub(super) fn note_session_change() {
     note(Tag::CHANGED_SESSION);
 }
 
+#[inline]
+pub(super) fn has_changed_session() -> bool {
+    STATE.flags.load(Relaxed) & Tag::CHANGED_SESSION != 0
+}
+
+/// Whether the open transaction may have made a temporary object.
+#[inline]
+pub(super) fn has_used_temporary_schema() -> bool {
+    // SAFETY: a plain global of this process.
+    let flags = unsafe { pg_sys::MyXactFlags };
+    flags & pg_sys::XACT_FLAGS_ACCESSEDTEMPNAMESPACE as i32 != 0
+}
+
 pub(super) fn note_notification() {
     note(NOTIFIES);
 }
@@ -233,10 +246,9 @@ pub(crate) fn write(awaits_groups: bool) {
     }
     let noted = STATE.flags.load(Relaxed);
     STATE.flags.store(noted & !NOTIFIES, Relaxed);
-    // SAFETY: a plain global of this process.
-    let has_temporary = unsafe { pg_sys::MyXactFlags } & pg_sys::XACT_FLAGS_ACCESSEDTEMPNAMESPACE as i32 != 0;
-    let is_changed =
-        has_temporary || CHANGED.load(Relaxed) & (LISTENS | LOCKS) != 0 || IS_ALTERED.load(Relaxed);
+    let is_changed = has_used_temporary_schema()
+        || CHANGED.load(Relaxed) & (LISTENS | LOCKS) != 0
+        || IS_ALTERED.load(Relaxed);
     let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
     let tag = Tag {
         token: STATE.token.load(Relaxed),

@@ -93,6 +93,8 @@ pub struct Link {
     pub pid: u32,
     /// What ties a client to it.
     pub pins: Pins,
+    /// [`BackendReport::reports_pins_at_once`].
+    pub(super) reports_pins_at_once: bool,
     /// It must not serve another client.
     pub is_tainted: bool,
     /// It runs split reads.
@@ -139,6 +141,7 @@ impl Default for Link {
             parameters: Parameters::default(),
             pid: 0,
             pins: Pins::default(),
+            reports_pins_at_once: false,
             is_tainted: false,
             is_guarded: false,
             needs_primary: false,
@@ -188,6 +191,7 @@ impl Link {
         let report = BackendReport::decode(value).ok_or_else(invalid)?;
         (self.pins, self.catalog) = (report.pins, report.catalog);
         (self.used_sequences, self.pool_limit) = (report.used_sequences, report.pool_limit);
+        self.reports_pins_at_once = report.reports_pins_at_once;
         self.is_terminated |= report.is_terminated;
         self.needs_primary |= report.needs_primary;
         self.preferences = Preferences {

@@ -120,7 +120,10 @@ impl Session {
         }
         match (self.flight.purpose, link.question()) {
             (Purpose::Rollback, _)
-                if !(link.pins.any() || self.reply.length > 0 || self.flight.has_failed) =>
+                if !(link.pins.any()
+                    || self.may_have_unreported_pins(link)
+                    || self.reply.length > 0
+                    || self.flight.has_failed) =>
             {
                 self.acknowledge(link, "ROLLBACK", to_client);
                 Ok(Recovery::Done)
@@ -251,7 +254,7 @@ impl Session {
             return Ok(Recovery::Resend(request));
         }
         // A COMMIT that fails ends its block.
-        if self.flight.purpose == Purpose::Commit {
+        if self.flight.purpose == Purpose::Commit && link.reports_pins_at_once {
             self.status = IDLE;
         }
         (link.fatal, self.may_commit) = (None, false);

@@ -4,6 +4,7 @@
 //! This is the oracle. Its writes are not idempotent, and its clients never repeat one.
 
 mod drivers;
+mod lost_blocks;
 mod questions;
 mod traps;
 
@@ -46,6 +47,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .needs(POINTS)
         .full_only(),
     Scenario::new("router_outcome_killed", WRONG, |stage| oracle(stage, Fault::Kill)).needs(POINTS),
+    Scenario::new(
+        "router_outcome_lost_blocks",
+        "after the loss of an open transaction its COMMIT succeeds, or its client goes on without its lock or its settings",
+        lost_blocks::scenario,
+    ),
     Scenario::new(
         "router_outcome_traps",
         "a router names an outcome that it cannot prove, or goes on with a session whose state is stale",
