@@ -169,10 +169,10 @@ pub fn run(options: &Options) -> Result<(), String> {
     let start = || {
         signals.thread_block()?;
         app::prepare_to_serve()?;
-        Proxy::start(Arc::clone(&host))
+        Proxy::start_standalone(Arc::clone(&host), seeds)
     };
-    let proxy = Arc::new(start().map_err(|error| format!("could not start the router: {error}"))?);
-    proxy.stand_alone(seeds);
+    let (proxy, members) = start().map_err(|error| format!("could not start the router: {error}"))?;
+    let proxy = Arc::new(proxy);
 
     let ListenAddress(address, port) = &options.listen;
     let mut ports = open(address, *port, |socket| proxy.listen(socket, PortKind::ReadWrite))?;
@@ -191,7 +191,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let default = ListenAddress("127.0.0.1".to_owned(), port + 2);
     let ListenAddress(address, port) = options.http.as_ref().unwrap_or(&default);
     let _http = match open(address, *port, |socket| {
-        http::standalone::serve(&host, &proxy, socket)
+        http::standalone::serve(&host, &proxy, &members, socket)
     }) {
         Err(problem) if options.http.is_some() => return Err(problem),
         opened => announce("HTTP", address, *port, opened),

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::topology::{Member, Moved, Role, Topology};
 
-/// Added to the value of [`crate::backend::MARKER`]. Alone it marks an *inquiry*, a backend that only reports. Releases
-/// before 0.6.0 refuse these values.
+/// Added to the value of [`crate::backend::MARKER`]. Alone it marks a *check connection*, a backend that only
+/// reports. Releases before 0.6.0 refuse these values.
 pub const STANDALONE: u8 = 4;
 /// The name of the ParameterStatus message that carries a [`ServerReport`].
 pub const SERVER_REPORT: &str = "ha.router_server";
@@ -105,7 +105,7 @@ pub struct ServerState {
     pub has_moved: bool,
     /// The backend has run nothing since its last ReadyForQuery, and exits.
     pub has_refused: bool,
-    /// Only in the first report of an inquiry.
+    /// Only in the first report of a check connection.
     pub login: Option<LoginFacts>,
 }
 

@@ -6,9 +6,11 @@
 pub mod absence;
 pub mod authentication;
 pub mod balance;
+pub mod client;
 pub mod console;
 pub mod discovery;
 pub mod lexer;
+pub mod login;
 pub mod pool;
 pub mod proxy_header;
 pub mod scram;

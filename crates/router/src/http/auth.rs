@@ -60,11 +60,11 @@ fn read(path: &str) -> Result<String, String> {
 /// Whether the header names one of the `user:password` lines.
 pub(super) fn matches(lines: &str, authorization: Option<&[u8]>) -> bool {
     let header = authorization.and_then(|header| str::from_utf8(header).ok()?.split_once(' '));
-    let Some((_, token)) = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
+    let Some((_, credentials)) = header.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
         return false;
     };
     // Comparing digests reveals nothing about the password through timing.
-    let offered = sha256(token.trim().as_bytes());
+    let offered = sha256(credentials.trim().as_bytes());
     lines
         .lines()
         .filter(|line| {

@@ -8,27 +8,32 @@ use super::request::{Method, Request};
 use super::response::Response;
 use super::{Server, Transport, metrics};
 use crate::host::{Host, lock};
-use crate::proxy::Proxy;
+use crate::proxy::{Members, Proxy};
 use crate::{app, listeners};
 
 /// Accepts clients from this socket until it is shut down.
-pub(crate) fn serve(host: &Arc<Host>, proxy: &Arc<Proxy>, listener: Arc<TcpListener>) -> io::Result<()> {
+pub(crate) fn serve(
+    host: &Arc<Host>,
+    proxy: &Arc<Proxy>,
+    members: &Arc<Members>,
+    listener: Arc<TcpListener>,
+) -> io::Result<()> {
     let (host, proxy, server) = (Arc::clone(host), Arc::clone(proxy), Server::default());
+    let members = Arc::clone(members);
     *lock(&server.transport) = Transport::Plain;
     app::spawn("listener", move || {
         listeners::accept_all(&listener, |client| {
             let (host, proxy) = (Arc::clone(&host), Arc::clone(&proxy));
+            let members = Arc::clone(&members);
             server.accept(client, move |request| {
-                respond(&host, &proxy, request).encode(request.method == Method::Get)
+                respond(&host, &proxy, &members, request).encode(request.method == Method::Get)
             });
         });
     })
 }
 
-fn respond(host: &Host, proxy: &Proxy, request: &Request) -> Response {
-    let Some(health) = proxy.health() else {
-        return Response::empty(503);
-    };
+fn respond(host: &Host, proxy: &Proxy, members: &Members, request: &Request) -> Response {
+    let health = members.health();
     match request.path.as_str() {
         "/liveness" => Response::empty(200),
         "/readiness" | "/health" => {

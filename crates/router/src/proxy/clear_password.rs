@@ -4,22 +4,25 @@
 //! whichever pool needs it, and only a client's login tries a rejected one again.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use pg_ha_routing::authentication::{Credentials, PasswordCheck};
-use pg_ha_routing::startup;
+use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::wire::SqlError;
 
-use super::directory::{self, Way};
-use super::shared::{Address, ClientEvent, Shared};
+use super::peer::Address;
 use crate::host::lock;
 
 /// How long an attempt waits for the outcome of another, whose server may hang.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often, and after what pause, a check is tried on a server that takes no connection.
-const CHECK_ATTEMPTS: usize = 50;
-const CHECK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+/// The connection to which `pg_hba.conf` applies the same method and options as to the client.
+#[derive(Clone, Copy)]
+pub(super) struct Way {
+    pub(super) address: IpAddr,
+    pub(super) uses_tls: bool,
+}
 
 /// The passwords that clients or pools still hold.
 #[derive(Default)]
@@ -52,8 +55,8 @@ impl ClearPasswords {
 }
 
 pub(super) struct ClearPassword {
-    user: Vec<u8>,
-    credentials: Credentials,
+    pub(super) user: Vec<u8>,
+    pub(super) credentials: Credentials,
     state: Mutex<State>,
     turn_ended: Condvar,
 }
@@ -109,55 +112,20 @@ impl ClearPassword {
         Ok(Turn(self))
     }
 
-    /// Asks the directory whether the password still holds. The client gets the result of a check that begins after this call.
-    pub(super) fn recheck(
-        self: &Arc<Self>,
-        shared: &Arc<Shared>,
-        way: Way,
-        database: &[u8],
-        client: Address,
-    ) {
+    /// Queues a client for the next check. Returns whether the caller must start a thread for the checks.
+    pub(super) fn queue(&self, client: Address, way: Way, database: &[u8]) -> bool {
         let mut state = lock(&self.state);
         state.waiting.push((client, way, database.to_vec()));
-        if !std::mem::replace(&mut state.is_checking, true) {
-            let password = Arc::clone(self);
-            shared.spawn(move |shared| while password.check_next(shared) {});
-        }
+        !std::mem::replace(&mut state.is_checking, true)
     }
 
-    /// Checks for the waiting clients of one database. False means that none was left.
-    fn check_next(&self, shared: &Shared) -> bool {
+    /// The waiting clients of one database. After None, the thread for the checks must end.
+    pub(super) fn next_waiting(&self) -> Option<(Way, Vec<u8>, Vec<Address>)> {
         let mut state = lock(&self.state);
-        let Some((_, way, database)) = state.waiting.first().cloned() else {
-            state.is_checking = false;
-            return false;
-        };
+        state.is_checking = !state.waiting.is_empty();
+        let (_, way, database) = state.waiting.first().cloned()?;
         let served = state.waiting.extract_if(.., |(_, _, other)| *other == database);
-        let clients: Vec<Address> = served.map(|(client, ..)| client).collect();
-        drop(state);
-        let check = || {
-            let hello = startup::startup_message(&[("user", &self.user), ("database", &database)]);
-            let (port, password) = (
-                shared.host.config().server_port,
-                PasswordCheck::new(&self.credentials),
-            );
-            let turn = self.take_turn(None)?;
-            directory::check(way, port, hello, password).map_err(|error| turn.fail(None, error))
-        };
-        let mut result = check();
-        for _ in 1..CHECK_ATTEMPTS {
-            if !result
-                .as_ref()
-                .is_err_and(|error| ["53300", "57P03"].contains(&&*error.code))
-            {
-                break;
-            }
-            std::thread::sleep(CHECK_AGAIN_AFTER);
-            result = check();
-        }
-        for client in clients {
-            shared.send(client, ClientEvent::Checked(result.clone()));
-        }
-        true
+        let clients = served.map(|(client, ..)| client).collect();
+        Some((way, database, clients))
     }
 }

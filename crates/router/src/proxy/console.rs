@@ -5,15 +5,19 @@ use std::time::Duration;
 
 use pg_ha_router_api::login::ConsoleAccess;
 use pg_ha_routing::console::{self, ConsoleCommand, MAX_COMMAND};
+use pg_ha_routing::login;
 use pg_ha_routing::pool::SubpoolKey;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 use super::admission::Admission;
-use super::client;
 use super::connection::{Connection, Received};
-use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{Address, ClientEvent, Eviction, Mail, Shared, State, lossy};
+use super::context::{Cause, Context};
+use super::mail::{ClientEvent, Eviction, Mail};
+use super::peer::{Address, lossy};
+use super::pool::PoolState;
+use super::shared::Shared;
 use super::statistics;
+use crate::host::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a command waits for the verdict on its client. The console must work while the server hangs.
@@ -35,8 +39,8 @@ impl Console {
         access: ConsoleAccess,
         admission: Admission,
         mut out: Vec<u8>,
-        context: &mut EventLoop,
-    ) -> Slot {
+        context: &mut Context,
+    ) -> Option<Box<Console>> {
         for (name, value) in console::parameters(&context.config) {
             wire::put_parameter(&mut out, &name, &value);
         }
@@ -53,35 +57,35 @@ impl Console {
         .serve(Cause::Event(ClientEvent::Output(out)), context)
     }
 
-    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
+    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut Context) -> Option<Box<Console>> {
         let mut out = Vec::new();
         match cause {
             Cause::Socket(_, has_hung_up) => self.connection.wake(has_hung_up),
             Cause::Event(ClientEvent::Output(output)) => (out, self.is_busy) = (output, false),
             Cause::Event(ClientEvent::Evict) => {
-                client::lapsed().put_fatal(&mut out);
+                login::lapsed().put_fatal(&mut out);
                 _ = self.connection.send(&out);
-                return Slot::Empty;
+                return None;
             }
             _ => {}
         }
         if !self.connection.flush() || self.connection.send(&out).is_err() {
-            return Slot::Empty;
+            return None;
         }
         match self.read_command(context) {
-            Ok(true) if self.connection.update_interest(context.registry()).is_ok() => Slot::Console(self),
-            Ok(_) => Slot::Empty,
+            Ok(true) if self.connection.update_interest(context.registry()).is_ok() => Some(self),
+            Ok(_) => None,
             Err(error) => {
                 out.clear();
                 error.put_fatal(&mut out);
                 _ = self.connection.send(&out);
-                Slot::Empty
+                None
             }
         }
     }
 
     /// Starts the next command. Returns whether the client is still there.
-    fn read_command(&mut self, context: &mut EventLoop) -> Result<bool, SqlError> {
+    fn read_command(&mut self, context: &mut Context) -> Result<bool, SqlError> {
         while !self.is_busy && !self.connection.is_stalled() {
             match wire::message(&self.connection.input, MAX_COMMAND)? {
                 Some((b'Q', body)) => {
@@ -90,15 +94,13 @@ impl Console {
                     self.is_busy = true;
                     let (address, access) = (self.address, self.access);
                     let admission = Arc::clone(&self.admission);
+                    let authority = Arc::clone(&context.authority);
                     context.shared.spawn(move |shared| {
                         // It has no backend, so pg_terminate_backend() cannot end it.
-                        let verdict = match shared.standalone.get().zip(admission.claim.as_ref()) {
-                            Some((standalone, claim)) => claim.decide(standalone, VERDICT_TIMEOUT),
-                            None => shared.host.decide(&admission.question, VERDICT_TIMEOUT),
-                        };
+                        let verdict = authority.decide(&admission, VERDICT_TIMEOUT);
                         if verdict
                             .as_ref()
-                            .is_some_and(|verdict| admission.has_lapsed(verdict))
+                            .is_some_and(|verdict| admission.grounds.has_lapsed(verdict))
                         {
                             return shared.send(address, ClientEvent::Evict);
                         }
@@ -126,7 +128,7 @@ impl Console {
 }
 
 fn run(
-    shared: &Arc<Shared>,
+    shared: &Shared,
     command: ConsoleCommand,
     access: ConsoleAccess,
     out: &mut Vec<u8>,
@@ -181,10 +183,7 @@ fn run(
             log("reconnecting", &database);
             shared.with_state(|state| {
                 state.pools.reconnect(database.as_deref(), shared.now());
-                state
-                    .data
-                    .values()
-                    .for_each(|pool| crate::host::lock(&pool.greetings).clear());
+                state.data.values().for_each(|pool| lock(&pool.greetings).clear());
             });
             b"RECONNECT"
         }
@@ -213,19 +212,19 @@ fn run(
 }
 
 /// Returns when the clients are disconnected.
-fn evict(shared: &Arc<Shared>, eviction: &Eviction) {
+fn evict(shared: &Shared, eviction: &Eviction) {
     shared.broadcast(|| Mail::Evict(eviction.clone()));
     // Each event loop reads its mail in order.
     statistics::statistics(shared);
 }
 
 /// Returns when no transaction is open.
-fn pause(shared: &Arc<Shared>, database: &Option<Vec<u8>>) -> Result<(), SqlError> {
+fn pause(shared: &Shared, database: &Option<Vec<u8>>) -> Result<(), SqlError> {
     shared.with_state(|state| {
         state.pools.paused.insert(database.clone());
         state.pools.maintain(shared.now());
     });
-    let is_drained = |state: &mut State| {
+    let is_drained = |state: &mut PoolState| {
         let includes = |subpool: SubpoolKey| {
             database.is_none()
                 || state.data.get(&subpool.pool).map(|pool| &pool.database) == database.as_ref()

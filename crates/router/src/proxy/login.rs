@@ -1,94 +1,37 @@
-//! A client's login: TLS, the startup packet, the agent's verdict, and the password.
+//! A client's login: TLS, the startup packet, the authority's verdict, and the password.
 //!
 //! No pool is touched before the verdict for the client's real address has been fulfilled.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, SystemTime};
 
 use openssl::ssl::Ssl;
 use pg_ha_router_api::login::{CONSOLE_DATABASE, LoginQuestion, LoginVerdict, Method};
 use pg_ha_router_api::statistics::ClientRow;
 use pg_ha_routing::authentication::{self, Challenge, Credentials};
-use pg_ha_routing::pool::{ConnectionLimits, Pool};
+use pg_ha_routing::login::{self, Awaited};
+use pg_ha_routing::pool::ConnectionLimits;
 use pg_ha_routing::proxy_header;
 use pg_ha_routing::startup::{self, Packet, Startup};
-use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
-use socket2::Socket;
 
 use super::admission::Admission;
-use super::clear_password::ClearPassword;
-use super::client::Client;
+use super::authority::{Asked, Begun, Verification};
+use super::clear_password::{ClearPassword, Way};
+use super::client::{Admitted, Client};
 use super::connection::{Connection, Received};
 use super::console::Console;
-use super::directory::{self, Way};
-use super::event_loop::{Cause, EventLoop, Slot};
-use super::shared::{self, Address, ClientEvent, Eviction, Mail, PoolData, State, lossy};
-use super::standalone::{self, Verification};
-use super::{cancel, certificate, other_group};
-use crate::host::{Host, PortKind, lock};
+use super::context::{Cause, Context};
+use super::mail::{ClientEvent, Eviction, Mail};
+use super::peer::{Arrival, Peer, Ticket, lossy};
+use super::pool::{PoolData, PoolState};
+use super::{cancel_request, certificate, dial, directory, other_group};
+use crate::host::lock;
 use crate::tls;
 
-/// The connections that may be logging in beyond `ha.router_max_clients`, which leaves room for cancel requests.
-const EXTRA_LOGINS: usize = 256;
-/// A program sends its startup packet at once; only the password can take `authentication_timeout`.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// More than any packet or message of a login.
 const MAX_INPUT: usize = 16 << 10;
-
-/// Who is at the other end of a connection.
-#[derive(Clone, Copy)]
-pub(super) struct Peer {
-    pub(super) address: Address,
-    /// Its real address.
-    pub(super) remote: SocketAddr,
-    pub(super) is_read_only: bool,
-    pub(super) connected_at: SystemTime,
-}
-
-impl Peer {
-    /// Its row of `ha.status_router_clients`, as far as it is known before the login.
-    pub(super) fn row(&self, connection: &Connection) -> ClientRow {
-        let connected_at = self
-            .connected_at
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default();
-        ClientRow {
-            id: self.address.id,
-            client_addr: self.remote.ip().to_string(),
-            client_port: self.remote.port(),
-            read_only: self.is_read_only,
-            ssl: connection.tls().is_some(),
-            state: "login".to_owned(),
-            connected_at_us: connected_at.as_micros() as u64,
-            ..ClientRow::default()
-        }
-    }
-}
-
-/// A client's pool and cancel key.
-pub(super) type Admitted = (Arc<PoolData>, Vec<u8>);
-
-/// Counts a connection while it logs in.
-struct Ticket(Arc<AtomicUsize>);
-
-impl Drop for Ticket {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
-}
-
-/// A question to the agent. It ends with its connection, so that questions cannot pile up while there is no agent.
-struct Asked(Arc<Host>, u64);
-
-impl Drop for Asked {
-    fn drop(&mut self) {
-        self.0.withdraw(self.1);
-    }
-}
 
 enum Stage {
     ProxyHeader,
@@ -102,8 +45,8 @@ enum Stage {
     Directory(Box<LoginVerdict>, Box<Credentials>, Option<Way>),
     /// The group that the clients were moved to checks the login too; true while that is under way.
     OtherGroup(Box<LoginVerdict>, Box<Credentials>, bool),
-    /// The router has no server, and the primary checks the login.
-    Standalone(Box<Verification>),
+    /// The authority checks the password.
+    Verification(Box<dyn Verification>),
 }
 
 /// The result of a step.
@@ -117,6 +60,14 @@ enum Step {
     /// So does the group that serves it.
     Accepted(Box<LoginVerdict>, Credentials),
     Close,
+}
+
+/// What a connection is after a turn of its login.
+pub(super) enum Next {
+    Login(Box<Login>),
+    Client(Box<Client>),
+    Console(Box<Console>),
+    Closed,
 }
 
 pub(super) struct Login {
@@ -133,61 +84,35 @@ pub(super) struct Login {
     _ticket: Ticket,
 }
 
-/// Hands a new connection to an event loop.
-pub(super) fn accept(context: &mut EventLoop, client: Socket, remote: SocketAddr, port: PortKind) {
-    let mut connection = Connection::new(client);
-    let (shared, config) = (&context.shared, &context.config);
-    let ticket = Ticket(Arc::clone(&shared.logging_in));
-    if shared.logging_in.fetch_add(1, Relaxed) >= config.max_clients as usize + EXTRA_LOGINS {
-        let mut out = Vec::new();
-        too_many_clients().put_fatal(&mut out);
-        _ = connection.send(&out);
-        return;
-    }
-    let is_balancer = |network: &String| proxy_header::is_in_network(remote.ip(), network) == Some(true);
-    let address = shared.new_address(connection.fd());
-    let login = Login {
-        connection,
-        peer: Peer {
-            address,
-            remote,
-            is_read_only: port == PortKind::Read,
-            connected_at: SystemTime::now(),
-        },
-        stage: if config.proxy_networks.iter().any(is_balancer) {
-            Stage::ProxyHeader
-        } else {
-            Stage::Startup
-        },
-        startup: Startup::default(),
-        asked_for_ssl: false,
-        asked_for_gss: false,
-        is_direct_tls: false,
-        began: shared.now(),
-        _ticket: ticket,
-    };
-    context.post(address.thread, Mail::Accept(Box::new(login)));
-}
-
 /// None if the router has no TLS.
-fn accept_tls(context: &EventLoop) -> Option<Ssl> {
+fn accept_tls(context: &Context) -> Option<Ssl> {
     let mut ssl = Ssl::new(&*context.shared.tls_context()?).ok()?;
     ssl.set_accept_state();
     Some(ssl)
 }
 
-fn too_many_clients() -> SqlError {
-    SqlError::new("53300", "sorry, too many clients already")
-        .hint("The router's limit is \"ha.router_max_clients\".")
-}
-
-pub(super) fn cut_off() -> SqlError {
-    SqlError::new("57P03", "the router is cut off from its group")
-        .detail("It has not reached a majority or the primary for \"ha.router_refuse_after\".")
-        .hint("Connect to another member.")
-}
-
 impl Login {
+    pub(super) fn new(arrival: Arrival, context: &Context) -> Login {
+        let mut balancers = context.config.proxy_networks.iter();
+        let has_header = balancers
+            .any(|network| proxy_header::is_in_network(arrival.peer.remote.ip(), network) == Some(true));
+        Login {
+            connection: Connection::new(arrival.socket),
+            peer: arrival.peer,
+            stage: if has_header {
+                Stage::ProxyHeader
+            } else {
+                Stage::Startup
+            },
+            startup: Startup::default(),
+            asked_for_ssl: false,
+            asked_for_gss: false,
+            is_direct_tls: false,
+            began: arrival.accepted_at,
+            _ticket: arrival.ticket,
+        }
+    }
+
     pub(super) fn row(&self) -> ClientRow {
         ClientRow {
             database: lossy(&self.startup.database),
@@ -196,7 +121,7 @@ impl Login {
         }
     }
 
-    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut EventLoop) -> Slot {
+    pub(super) fn serve(mut self: Box<Self>, cause: Cause, context: &mut Context) -> Next {
         let mut out = Vec::new();
         let mut step = match cause {
             Cause::Socket(_, has_hung_up) => {
@@ -213,24 +138,24 @@ impl Login {
                 Ok(Step::Wait) => {
                     let is_alive = self.connection.flush() && self.connection.send(&out).is_ok();
                     let is_alive = is_alive && self.connection.update_interest(context.registry()).is_ok();
-                    return if is_alive { Slot::Login(self) } else { Slot::Empty };
+                    return if is_alive { Next::Login(self) } else { Next::Closed };
                 }
                 Ok(Step::StartTls(ssl)) => {
                     if self.connection.send(&std::mem::take(&mut out)).is_err()
                         || self.connection.is_stalled()
                     {
-                        return Slot::Empty;
+                        return Next::Closed;
                     }
                     let Ok(connection) = self.connection.with_tls(ssl) else {
-                        return Slot::Empty;
+                        return Next::Closed;
                     };
                     (self.connection, self.stage) = (connection, Stage::Handshake);
                     Ok(Step::Continue)
                 }
                 Ok(Step::Cancel(pid, key)) => {
                     self.connection.deregister(context.registry());
-                    cancel::receive(&context.shared, pid, key, self.connection);
-                    return Slot::Empty;
+                    cancel_request::receive(&context.shared, pid, key, self.connection);
+                    return Next::Closed;
                 }
                 Ok(Step::Authenticated(verdict, credentials))
                     if verdict.refusal.is_none()
@@ -248,7 +173,7 @@ impl Login {
                             self.log_connection(context);
                             let mut admission =
                                 Admission::new(self.question(context), &verdict, password, context.now);
-                            if let Stage::Standalone(verification) = &self.stage {
+                            if let Stage::Verification(verification) = &self.stage {
                                 admission.claim = Some(verification.claim());
                             }
                             let Login {
@@ -260,24 +185,26 @@ impl Login {
                             return match (admitted, verdict.console) {
                                 (Some(admitted), _) => Client::start(
                                     connection, peer, startup, admitted, admission, out, context,
-                                ),
+                                )
+                                .map_or(Next::Closed, Next::Client),
                                 (None, Some(access)) => {
                                     Console::start(connection, peer.address, access, admission, out, context)
+                                        .map_or(Next::Closed, Next::Console)
                                 }
-                                (None, None) => Slot::Empty,
+                                (None, None) => Next::Closed,
                             };
                         }
                         Err(error) => Err(error),
                     }
                 }
-                Ok(Step::Close) => return Slot::Empty,
+                Ok(Step::Close) => return Next::Closed,
                 Err(error) => {
                     context.shared.login_failures.fetch_add(1, Relaxed);
                     let line = format!("refused client {}: {}", self.peer.remote, error.message);
                     context.shared.host.log(line.replace(char::is_control, " "));
                     error.put_fatal(&mut out);
                     _ = self.connection.send(&out);
-                    return Slot::Empty;
+                    return Next::Closed;
                 }
             };
         }
@@ -285,11 +212,11 @@ impl Login {
 
     fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<Step, SqlError> {
         match (&mut self.stage, result) {
-            (Stage::Standalone(verification), result) => Ok(match verification.on_checked(result)? {
+            (Stage::Verification(verification), result) => Ok(match verification.on_checked(result)? {
                 true => Step::Continue,
                 false => Step::Wait,
             }),
-            (Stage::OtherGroup(_, _, is_under_way), Err(error)) if other_group::is_transient(&error) => {
+            (Stage::OtherGroup(_, _, is_under_way), Err(error)) if login::is_server_away(&error) => {
                 // The next tick tries again.
                 *is_under_way = false;
                 Ok(Step::Wait)
@@ -310,44 +237,32 @@ impl Login {
         !self.peer.is_read_only && self.startup.database != CONSOLE_DATABASE
     }
 
-    fn check_time(&self, context: &EventLoop) -> Result<Step, SqlError> {
-        let (age, limit) = (
-            context.now.saturating_sub(self.began),
-            context.config.authentication_timeout_ms * 1000,
-        );
-        let refuse_after = context.config.refuse_after_ms * 1000;
-        let is_refused = self.wants_primary() && refuse_after > 0 && age >= refuse_after;
-        if let (Stage::Standalone(verification), Some(standalone)) =
-            (&self.stage, context.shared.standalone.get())
-        {
-            return match age >= context.config.wait_timeout_ms * 1000 {
-                true => Err(verification.timeout(standalone)),
-                false => Ok(Step::Continue),
-            };
-        }
-        match self.stage {
-            Stage::ProxyHeader | Stage::Startup | Stage::Handshake
-                if age >= limit.min(micros(STARTUP_TIMEOUT)) =>
-            {
-                Ok(Step::Close)
+    fn check_time(&self, context: &Context) -> Result<Step, SqlError> {
+        let age = context.now.saturating_sub(self.began);
+        let awaited = match &self.stage {
+            Stage::Verification(verification) if age >= context.config.wait_timeout_ms * 1000 => {
+                return Err(verification.timeout());
             }
-            Stage::Verdict { .. } if age >= limit || is_refused => Err(SqlError::new(
-                "57P03",
-                "the router's server is not accepting connections",
-            )
-            .detail("The router needs its own server to check a login.")),
-            Stage::OtherGroup(..) if age >= limit => Err(SqlError::new(
-                "57P03",
-                "the group that the clients were moved to is not accepting connections",
-            )
-            .detail("The router needs its primary to check a login.")),
-            _ if age >= limit => Err(SqlError::new("57014", "canceling authentication due to timeout")),
-            Stage::Directory(_, _, Some(_)) | Stage::OtherGroup(_, _, false) => Ok(Step::Continue),
-            _ => Ok(Step::Wait),
-        }
+            Stage::Verification(_) => return Ok(Step::Continue),
+            Stage::ProxyHeader | Stage::Startup | Stage::Handshake
+                if login::is_startup_late(age, &context.config) =>
+            {
+                return Ok(Step::Close);
+            }
+            Stage::Verdict { .. } => Awaited::Verdict {
+                wants_primary: self.wants_primary(),
+            },
+            Stage::OtherGroup(..) => Awaited::OtherGroup,
+            _ => Awaited::Password,
+        };
+        login::check_time(awaited, age, &context.config)?;
+        Ok(match self.stage {
+            Stage::Directory(_, _, Some(_)) | Stage::OtherGroup(_, _, false) => Step::Continue,
+            _ => Step::Wait,
+        })
     }
 
-    fn shake_hands(&mut self, context: &EventLoop) -> Result<Step, SqlError> {
+    fn shake_hands(&mut self, context: &Context) -> Result<Step, SqlError> {
         Ok(match self.connection.handshake() {
             Ok(false) => Step::Wait,
             Ok(true) if self.is_direct_tls && !self.connection.tls().is_some_and(tls::speaks_postgresql) => {
@@ -371,7 +286,7 @@ impl Login {
     }
 
     /// Handles what has been received, or else reads more.
-    fn step(&mut self, context: &mut EventLoop, out: &mut Vec<u8>) -> Result<Step, SqlError> {
+    fn step(&mut self, context: &mut Context, out: &mut Vec<u8>) -> Result<Step, SqlError> {
         match &mut self.stage {
             Stage::Handshake => return self.shake_hands(context),
             Stage::ProxyHeader => {
@@ -407,9 +322,8 @@ impl Login {
                     let Some(credentials) = credentials else {
                         return Ok(Step::Continue);
                     };
-                    if let Some(standalone) = context.shared.standalone.get() {
-                        let verification = Verification::begin(standalone, &self.startup, credentials);
-                        self.stage = Stage::Standalone(Box::new(verification));
+                    if let Some(verification) = context.authority.verify(&self.startup, &credentials) {
+                        self.stage = Stage::Verification(verification);
                         return Ok(Step::Continue);
                     }
                     let verdict = verdict.clone();
@@ -435,16 +349,22 @@ impl Login {
                     return Ok(Step::Accepted(verdict.clone(), (**credentials).clone()));
                 };
                 if !*is_under_way && let Some(primary) = group.primary.and_then(|id| group.member(id)) {
-                    let (shared, client) = (&context.shared, self.peer.address);
-                    *is_under_way =
-                        other_group::start_check(shared, primary, &self.startup, credentials, client);
+                    let authority = Arc::clone(&context.authority);
+                    *is_under_way = other_group::start_check(
+                        &context.shared,
+                        authority,
+                        primary,
+                        &self.startup,
+                        credentials,
+                        self.peer.address,
+                    );
                 }
                 return Ok(Step::Wait);
             }
-            Stage::Standalone(verification) => verification.step(&context.shared, self.peer.address)?,
+            Stage::Verification(verification) => verification.step(self.peer.address)?,
             Stage::Verdict { .. } => {}
         }
-        let is_waiting = matches!(self.stage, Stage::Verdict { .. } | Stage::Standalone(_));
+        let is_waiting = matches!(self.stage, Stage::Verdict { .. } | Stage::Verification(_));
         if is_waiting && self.connection.input.len() >= MAX_INPUT {
             return Ok(Step::Wait);
         }
@@ -455,32 +375,23 @@ impl Login {
         })
     }
 
-    fn on_packet(
-        &mut self,
-        packet: Packet,
-        context: &EventLoop,
-        out: &mut Vec<u8>,
-    ) -> Result<Step, SqlError> {
+    fn on_packet(&mut self, packet: Packet, context: &Context, out: &mut Vec<u8>) -> Result<Step, SqlError> {
         let is_repeated = match packet {
             Packet::Cancel(pid, key) => return Ok(Step::Cancel(pid, key)),
             Packet::Startup(startup) => {
                 startup.negotiate(out);
                 self.startup = startup;
                 if self.wants_primary() && context.topology.serving(&self.startup.database).is_cut_off {
-                    return Err(cut_off());
+                    return Err(login::cut_off());
                 }
-                if context.shared.standalone.get().is_some() {
-                    let has_tls = self.connection.tls().is_some();
-                    return self.challenge(
-                        Box::new(standalone::first_verdict(&self.startup, &self.peer, has_tls)?),
-                        out,
-                    );
+                match context.authority.begin_login(
+                    &self.question(context),
+                    &self.startup,
+                    self.peer.address,
+                )? {
+                    Begun::Known(verdict) => return self.challenge(verdict, out),
+                    Begun::Asked(asked) => self.stage = Stage::Verdict { _asked: asked },
                 }
-                let question = self.question(context);
-                if let Some(verdict) = context.shared.host.recall(&question) {
-                    return self.challenge(Box::new(verdict), out);
-                }
-                self.ask(&question, context);
                 return Ok(Step::Continue);
             }
             Packet::Ssl => std::mem::replace(&mut self.asked_for_ssl, true),
@@ -504,19 +415,8 @@ impl Login {
     }
 
     /// Where the router's own server listens. The router listens on the same addresses.
-    fn own_address(&self, context: &EventLoop) -> IpAddr {
-        let listens = |names: &[&str]| {
-            context
-                .config
-                .listen_addresses
-                .iter()
-                .any(|name| names.contains(&name.as_str()))
-        };
-        if listens(&["*", "0.0.0.0", "localhost", "127.0.0.1"]) {
-            Ipv4Addr::LOCALHOST.into()
-        } else if listens(&["::", "::1"]) {
-            Ipv6Addr::LOCALHOST.into()
-        } else {
+    fn own_address(&self, context: &Context) -> IpAddr {
+        login::loopback_of(&context.config.listen_addresses).unwrap_or_else(|| {
             let local = self
                 .connection
                 .socket()
@@ -524,11 +424,11 @@ impl Login {
                 .ok()
                 .and_then(|address| address.as_socket());
             local.map_or(Ipv4Addr::LOCALHOST.into(), |local| local.ip())
-        }
+        })
     }
 
     /// The server sees only the logins of the router's backends.
-    fn log_connection(&self, context: &EventLoop) {
+    fn log_connection(&self, context: &Context) {
         if !context.config.log_connections {
             return;
         }
@@ -553,7 +453,7 @@ impl Login {
         context.shared.host.log(line.replace(char::is_control, " "));
     }
 
-    fn question(&self, context: &EventLoop) -> LoginQuestion {
+    fn question(&self, context: &Context) -> LoginQuestion {
         let tls = self.connection.tls();
         LoginQuestion {
             address: self.peer.remote.ip(),
@@ -568,18 +468,8 @@ impl Login {
         }
     }
 
-    fn ask(&mut self, question: &LoginQuestion, context: &EventLoop) {
-        let (shared, address) = (Arc::clone(&context.shared), self.peer.address);
-        let answer = move |verdict| shared.send(address, ClientEvent::Verdict(Box::new(verdict)));
-        let host = Arc::clone(&context.shared.host);
-        let number = host.ask(question, Box::new(answer));
-        self.stage = Stage::Verdict {
-            _asked: Asked(host, number),
-        };
-    }
-
     fn challenge(&mut self, verdict: Box<LoginVerdict>, out: &mut Vec<u8>) -> Result<Step, SqlError> {
-        if let Stage::Standalone(verification) = &self.stage {
+        if let Stage::Verification(verification) = &self.stage {
             return Ok(Step::Accepted(verdict, verification.credentials()));
         }
         // It needs neither a nonce nor the certificate's hash.
@@ -591,7 +481,7 @@ impl Login {
             .tls()
             .and_then(|tls| certificate::binding(tls.certificate()?));
         Ok(
-            match Challenge::begin(&verdict, &self.startup.user, binding, shared::random()?, out)? {
+            match Challenge::begin(&verdict, &self.startup.user, binding, dial::random()?, out)? {
                 Some(challenge) => {
                     self.stage = Stage::Password(verdict, Box::new(challenge));
                     Step::Continue
@@ -607,7 +497,7 @@ impl Login {
         verdict: &LoginVerdict,
         credentials: Credentials,
         password: Option<Arc<ClearPassword>>,
-        context: &mut EventLoop,
+        context: &mut Context,
     ) -> Result<Option<Admitted>, SqlError> {
         if let Some(refusal) = &verdict.refusal {
             return Err(refusal.into());
@@ -615,7 +505,7 @@ impl Login {
         if verdict.console.is_some() {
             return Ok(None);
         }
-        let key = shared::random::<32>()?[..self.startup.cancel_key_length()].to_vec();
+        let key = dial::random::<32>()?[..self.startup.cancel_key_length()].to_vec();
         let (max_clients, now) = (context.config.max_clients, context.now);
         let (pool, is_new_role) =
             context.with_state(|state| join(state, &self.startup, verdict, max_clients, now))?;
@@ -639,7 +529,7 @@ impl Login {
         (access.local_route, access.own_address) = (verdict.local_route, self.own_address(context));
         drop(access);
         // Without a backend, pg_terminate_backend() has not reached the old password's clients. They must not gain the new one.
-        let is_out_of_reach = |state: &mut State| {
+        let is_out_of_reach = |state: &mut PoolState| {
             !state.pools.has_backends(pool.id)
                 && state
                     .pools
@@ -656,35 +546,16 @@ impl Login {
     }
 }
 
-/// The server counts its backends against connection limits. The router counts its clients as well. Also returns whether
-/// the pool was that of another role with this name.
+/// Adds a client to its pool. Also returns whether the pool was that of another role with this name.
 fn join(
-    state: &mut State,
+    state: &mut PoolState,
     startup: &Startup,
     verdict: &LoginVerdict,
     max_clients: u32,
     now: u64,
 ) -> Result<(Arc<PoolData>, bool), SqlError> {
     let Startup { user, database, .. } = startup;
-    let is_full = |limit: Option<u32>, counts: &dyn Fn(&Pool) -> bool| {
-        let pools = state.pools.pools().values().filter(|pool| counts(pool));
-        limit.is_some_and(|limit| pools.map(|pool| pool.clients).sum::<usize>() >= limit as usize)
-    };
-    if is_full(Some(max_clients), &|_| true) {
-        return Err(too_many_clients());
-    }
-    if is_full(verdict.role_limit, &|pool| pool.user == *user) {
-        return Err(SqlError::new(
-            "53300",
-            format!("too many connections for role \"{}\"", lossy(user)),
-        ));
-    }
-    if is_full(verdict.database_limit, &|pool| pool.database == *database) {
-        return Err(SqlError::new(
-            "53300",
-            format!("too many connections for database \"{}\"", lossy(database)),
-        ));
-    }
+    login::check_limits(state.pools.pools().values(), user, database, verdict, max_clients)?;
     let id = state.pools.join(user, database);
     let limits = ConnectionLimits {
         role: verdict.role_limit,

@@ -6,17 +6,27 @@
 
 mod acceptor;
 mod admission;
+mod agent;
+mod authority;
 mod backend;
 mod cancel;
+mod cancel_request;
 mod certificate;
 mod clear_password;
 mod client;
 mod connection;
 mod console;
+mod context;
+mod counts;
+mod dial;
 mod directory;
 mod event_loop;
 mod login;
+mod mail;
+mod opener;
 mod other_group;
+mod peer;
+mod pool;
 mod shared;
 mod shared_listener;
 mod standalone;
@@ -32,59 +42,74 @@ use pg_ha_routing::discovery::Seeds;
 
 use self::acceptor::Acceptor;
 pub(crate) use self::acceptor::set_client_options;
+use self::agent::Agent;
+use self::authority::Authority;
+use self::context::Context;
 use self::event_loop::EventLoop;
 use self::shared::Shared;
-use self::standalone::{Health, Standalone};
+pub(crate) use self::standalone::Members;
 use crate::host::{Host, PortKind};
 
-pub(crate) struct Proxy(Arc<Shared>);
+pub(crate) struct Proxy {
+    shared: Arc<Shared>,
+    authority: Arc<dyn Authority>,
+}
 
 impl Proxy {
+    /// Starts the proxy of a member's router.
     pub(crate) fn start(host: Arc<Host>) -> io::Result<Proxy> {
+        let (proxy, _) = Proxy::start_with(host, Agent)?;
+        Ok(proxy)
+    }
+
+    /// Starts a proxy that finds its group by itself.
+    pub(crate) fn start_standalone(host: Arc<Host>, seeds: Seeds) -> io::Result<(Proxy, Arc<Members>)> {
+        Proxy::start_with(host, |shared| Members::start(shared, seeds))
+    }
+
+    fn start_with<A: Authority + 'static>(
+        host: Arc<Host>,
+        authority: impl FnOnce(Arc<Shared>) -> A,
+    ) -> io::Result<(Proxy, Arc<A>)> {
         let polls = (0..host.config().threads.max(1))
             .map(|_| mio::Poll::new())
             .collect::<io::Result<Vec<_>>>()?;
         let shared = Arc::new(Shared::new(host, &polls)?);
         shared.refresh();
+        let authority = Arc::new(authority(Arc::clone(&shared)));
+        let proxy = Proxy {
+            shared,
+            authority: Arc::<A>::clone(&authority),
+        };
         for (index, poll) in polls.into_iter().enumerate() {
-            let event_loop = EventLoop::new(Arc::clone(&shared), index);
+            let context = Context::new(Arc::clone(&proxy.shared), Arc::clone(&proxy.authority), index);
             std::thread::Builder::new()
                 .name(format!("proxy {index}"))
-                .spawn(move || event_loop.run(poll))?;
+                .spawn(move || EventLoop::new(context).run(poll))?;
         }
-        Ok(Proxy(shared))
-    }
-
-    /// Makes it find its group by itself. Called before it has a client.
-    pub(crate) fn stand_alone(&self, seeds: Seeds) {
-        Standalone::start(&self.0, seeds);
-    }
-
-    /// None for a member's router.
-    pub(crate) fn health(&self) -> Option<Health> {
-        self.0.standalone.get().map(Standalone::health)
+        Ok((proxy, authority))
     }
 
     /// Accepts clients from this socket until it is shut down.
     pub(crate) fn listen(&self, listener: Arc<TcpListener>, port: PortKind) -> io::Result<()> {
-        Acceptor::start(&self.0, listener, port)
+        Acceptor::start(&self.shared, listener, port)
     }
 
     /// The settings or the topology have changed.
     pub(crate) fn changed(&self) {
-        self.0.refresh();
+        self.shared.refresh();
     }
 
     pub(crate) fn statistics(&self) -> Statistics {
-        statistics::statistics(&self.0)
+        statistics::statistics(&self.shared)
     }
 
     /// Why the clients of a database could not be moved to this member of another group.
     pub(crate) fn try_logins(&self, database: &[u8], member: &Member) -> Vec<String> {
-        other_group::try_logins(&self.0, database, member)
+        other_group::try_logins(&self.shared, &*self.authority, database, member)
     }
 
     pub(crate) fn clients(&self) -> Vec<ClientRow> {
-        statistics::snapshot(&self.0).clients
+        statistics::snapshot(&self.shared).clients
     }
 }

@@ -10,12 +10,17 @@ use std::time::{Duration, Instant};
 
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication::Credentials;
-use pg_ha_routing::pool;
+use pg_ha_routing::pool::Access;
 use pg_ha_routing::startup::Startup;
 use pg_ha_routing::wire::SqlError;
 
-use super::backend;
-use super::shared::{Access, Address, ClientEvent, PoolData, Shared, lossy};
+use super::authority::Authority;
+use super::backend::{Backend, Purpose};
+use super::mail::ClientEvent;
+use super::opener;
+use super::peer::{Address, lossy};
+use super::pool::{PoolData, PoolLogin};
+use super::shared::Shared;
 use crate::host::lock;
 
 /// Each check takes one of the server's connections.
@@ -24,15 +29,21 @@ static CHECKS: AtomicUsize = AtomicUsize::new(0);
 /// A trial begins no login after this time, so that its caller still gets the answer.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
 
-fn log_in(shared: &Shared, pool: &PoolData, member: &Member) -> Result<(), SqlError> {
-    backend::try_open(
+fn log_in(
+    shared: &Shared,
+    authority: &dyn Authority,
+    pool: &PoolData,
+    member: &Member,
+) -> Result<(), SqlError> {
+    opener::try_open(
         shared,
-        backend::Purpose::Clients(pool::Access::Standby),
+        authority,
+        Purpose::Clients(Access::Standby),
         pool,
         member,
         false,
     )
-    .map(backend::Backend::close)
+    .map(Backend::close)
 }
 
 /// A pool for one login, whose outcome no other login sees.
@@ -40,22 +51,18 @@ fn alone(user: &[u8], database: &[u8], credentials: Credentials) -> PoolData {
     PoolData {
         user: user.to_vec(),
         database: database.to_vec(),
-        access: Mutex::new(Access {
+        access: Mutex::new(PoolLogin {
             credentials,
-            ..Access::default()
+            ..PoolLogin::default()
         }),
         ..PoolData::default()
     }
 }
 
-/// Whether the server may answer otherwise in a moment.
-pub(super) fn is_transient(error: &SqlError) -> bool {
-    error.code.starts_with("08") || error.code.starts_with("57")
-}
-
 /// Starts the check of a client, whose result goes to it. False means that too many are under way.
 pub(super) fn start_check(
     shared: &Arc<Shared>,
+    authority: Arc<dyn Authority>,
     member: &Member,
     startup: &Startup,
     credentials: &Credentials,
@@ -68,7 +75,7 @@ pub(super) fn start_check(
     let alone = alone(&startup.user, &startup.database, credentials.clone());
     let member = member.clone();
     shared.spawn(move |shared| {
-        let result = log_in(shared, &alone, &member).map_err(|mut error| {
+        let result = log_in(shared, &*authority, &alone, &member).map_err(|mut error| {
             if error.code == "28P01" {
                 let user = lossy(&alone.user);
                 return SqlError::new(
@@ -94,7 +101,12 @@ pub(super) fn start_check(
 }
 
 /// Logs in as each role that has clients in the database. Returns a line for each failure.
-pub(super) fn try_logins(shared: &Arc<Shared>, database: &[u8], member: &Member) -> Vec<String> {
+pub(super) fn try_logins(
+    shared: &Shared,
+    authority: &dyn Authority,
+    database: &[u8],
+    member: &Member,
+) -> Vec<String> {
     let pools: Vec<Arc<PoolData>> = shared.with_state(|state| {
         let pools = state.pools.pools().iter();
         let used = pools.filter(|(_, pool)| pool.clients > 0 && pool.database == database);
@@ -105,7 +117,13 @@ pub(super) fn try_logins(shared: &Arc<Shared>, database: &[u8], member: &Member)
     in_time
         .filter_map(|pool| {
             let credentials = lock(&pool.access).credentials.clone();
-            let error = log_in(shared, &alone(&pool.user, database, credentials), member).err()?;
+            let error = log_in(
+                shared,
+                authority,
+                &alone(&pool.user, database, credentials),
+                member,
+            )
+            .err()?;
             Some(format!("role \"{}\": {}", lossy(&pool.user), error.message))
         })
         .collect()

@@ -13,15 +13,20 @@ use pg_ha_router_api::backend::SessionState;
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN};
 use pg_ha_router_api::listen::{self, LISTENER_REPORT, ListenerReport};
 use pg_ha_router_api::topology::{Member, Role, Topology};
+use pg_ha_routing::login;
 use pg_ha_routing::pool::{Access, SubpoolKey};
 use pg_ha_routing::subscribers::{Notification, Round, Subscribers, missed};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
-use super::backend::{self, Backend, Purpose};
+use super::authority::Authority;
+use super::backend::{Backend, Purpose};
 use super::connection::{READ_SIZE, Received};
-use super::other_group;
-use super::shared::{Address, ClientEvent, MAILBOX, PoolData, Shared, lossy};
+use super::mail::{ClientEvent, MAILBOX};
+use super::opener;
+use super::peer::{Address, lossy};
+use super::pool::{PoolData, SharedListener};
+use super::shared::Shared;
 use crate::host::lock;
 
 /// It ends when it has had no subscriber for this long. DROP DATABASE waits five seconds for its backend.
@@ -49,51 +54,36 @@ const SETTINGS: [(&str, &str); 4] = [
 /// The generation and the number of an epoch.
 type Epoch = (u32, u64);
 
-pub(super) struct SharedListener {
-    subscribers: Mutex<Subscribers<Address>>,
-    waker: Waker,
-}
-
-impl SharedListener {
-    /// Adds a client whose backend is on `node` to its pool's listener, which starts if there is none. None if it cannot.
-    pub(super) fn join(
-        shared: &Arc<Shared>,
-        pool: &Arc<PoolData>,
-        node: u32,
-        client: Address,
-    ) -> Option<Arc<SharedListener>> {
-        let mut current = lock(&pool.listener);
-        let joins = |listener: &Arc<SharedListener>| lock(&listener.subscribers).join(client.id, client);
-        if let Some(listener) = current.upgrade().filter(joins) {
-            return Some(listener);
-        }
-        let poll = Poll::new().ok()?;
-        let listener = Arc::new(SharedListener {
-            subscribers: Mutex::default(),
-            waker: Waker::new(poll.registry(), MAILBOX).ok()?,
-        });
-        let place = Place::reserve(shared, pool, node)?;
-        joins(&listener);
-        *current = Arc::downgrade(&listener);
-        let worker = Worker {
-            shared: Arc::clone(shared),
-            pool: Arc::clone(pool),
-            listener: Arc::clone(&listener),
-            poll,
-        };
-        shared.spawn(move |_| worker.run(place));
-        Some(listener)
+/// Adds a client whose backend is on `node` to its pool's listener, which starts if there is none. None if it cannot.
+pub(super) fn join(
+    shared: &Arc<Shared>,
+    authority: &Arc<dyn Authority>,
+    pool: &Arc<PoolData>,
+    node: u32,
+    client: Address,
+) -> Option<Arc<SharedListener>> {
+    let mut current = lock(&pool.listener);
+    let joins = |listener: &Arc<SharedListener>| lock(&listener.subscribers).join(client.id, client);
+    if let Some(listener) = current.upgrade().filter(joins) {
+        return Some(listener);
     }
-
-    /// For a client. It calls [`SharedListener::wake`] after a change that needs a round.
-    pub(super) fn with<R>(&self, work: impl FnOnce(&mut Subscribers<Address>) -> R) -> R {
-        work(&mut lock(&self.subscribers))
-    }
-
-    pub(super) fn wake(&self) {
-        // A write to an eventfd cannot fail.
-        _ = self.waker.wake();
-    }
+    let poll = Poll::new().ok()?;
+    let listener = Arc::new(SharedListener {
+        subscribers: Mutex::default(),
+        waker: Waker::new(poll.registry(), MAILBOX).ok()?,
+    });
+    let place = Place::reserve(shared, pool, node)?;
+    joins(&listener);
+    *current = Arc::downgrade(&listener);
+    let worker = Worker {
+        shared: Arc::clone(shared),
+        authority: Arc::clone(authority),
+        pool: Arc::clone(pool),
+        listener: Arc::clone(&listener),
+        poll,
+    };
+    shared.spawn(move |_| worker.run(place));
+    Some(listener)
 }
 
 /// The backend's place in the limits of its server.
@@ -246,6 +236,7 @@ fn lost(why: &str) -> SqlError {
 
 struct Worker {
     shared: Arc<Shared>,
+    authority: Arc<dyn Authority>,
     pool: Arc<PoolData>,
     listener: Arc<SharedListener>,
     poll: Poll,
@@ -301,12 +292,19 @@ impl Worker {
                 member.name
             ))
         };
-        let mut backend = backend::try_open(&self.shared, Purpose::Listener, &self.pool, member, is_local)
-            .map_err(|error| SqlError {
-                // The caller tells by the code whether to try again.
-                code: error.code,
-                ..failed(error.message)
-            })?;
+        let mut backend = opener::try_open(
+            &self.shared,
+            &*self.authority,
+            Purpose::Listener,
+            &self.pool,
+            member,
+            is_local,
+        )
+        .map_err(|error| SqlError {
+            // The caller tells by the code whether to try again.
+            code: error.code,
+            ..failed(error.message)
+        })?;
         let registered = backend.connection.register(self.poll.registry());
         registered.map_err(|error| failed(error.to_string()))?;
         self.change(Subscribers::restart);
@@ -349,7 +347,7 @@ impl Worker {
             match self.open(member, place, Some(next)) {
                 Ok(stay) => return Ok(stay),
                 Err(error) => {
-                    let is_transient = other_group::is_transient(&error);
+                    let is_transient = login::is_server_away(&error);
                     problem.detail = error.detail;
                     if group.primary.is_some() || !is_transient {
                         break;

@@ -1,45 +1,23 @@
 //! The proxy's statistics: the pools' counts, put together with what each event loop knows about its clients.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use pg_ha_router_api::config::PoolMode;
-use pg_ha_router_api::statistics::{ClientRow, Histogram, PoolRow, Statistics};
+use pg_ha_router_api::statistics::{PoolRow, Statistics};
 use pg_ha_routing::console::{PoolSummary, ServerSummary, Snapshot};
 use pg_ha_routing::pool::PoolId;
 
-use super::shared::{Mail, Shared, State, lossy};
+use super::counts::ClientCounts;
+use super::mail::Mail;
+use super::peer::lossy;
+use super::pool::PoolState;
+use super::shared::Shared;
 
 /// How long an event loop may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Clone, Default)]
-pub(super) struct Timings {
-    pub(super) wait: Histogram,
-    pub(super) query: Histogram,
-    pub(super) transaction: Histogram,
-}
-
-/// The clients of one pool that last used one server.
-#[derive(Default)]
-pub(super) struct Tally {
-    pub(super) clients: u64,
-    pub(super) waiting: u64,
-    pub(super) pinned: u64,
-    pub(super) max_wait: u64,
-}
-
-/// The clients of one event loop, or of all.
-#[derive(Default)]
-pub(super) struct ClientCounts {
-    pub(super) timings: Timings,
-    pub(super) tallies: BTreeMap<(PoolId, u32), Tally>,
-    pub(super) clients: Vec<ClientRow>,
-    pub(super) servers: Vec<ServerSummary>,
-}
 
 fn counts(shared: &Shared, with_rows: bool) -> ClientCounts {
     let (sender, receiver) = mpsc::channel();
@@ -63,7 +41,7 @@ fn counts(shared: &Shared, with_rows: bool) -> ClientCounts {
 
 /// The pools' figures, added up by the key that `group` makes of a pool and a node.
 fn summarize<K: Ord>(
-    state: &State,
+    state: &PoolState,
     counts: &ClientCounts,
     now: u64,
     group: impl Fn(PoolId, u32) -> K,
@@ -97,7 +75,7 @@ fn summarize<K: Ord>(
     summaries
 }
 
-pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
+pub(super) fn statistics(shared: &Shared) -> Statistics {
     let (counts, topology) = (counts(shared, false), shared.host.topology());
     let mode = if shared.host.config().mode == PoolMode::Session {
         "session"
@@ -136,7 +114,7 @@ pub(super) fn statistics(shared: &Arc<Shared>) -> Statistics {
 }
 
 /// Every pool, client and backend.
-pub(super) fn snapshot(shared: &Arc<Shared>) -> Snapshot {
+pub(super) fn snapshot(shared: &Shared) -> Snapshot {
     let (mut counts, topology) = (counts(shared, true), shared.host.topology());
     shared.with_state(|state| {
         let pools = summarize(state, &counts, shared.now(), |pool, _| pool)

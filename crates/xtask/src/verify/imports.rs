@@ -1,5 +1,5 @@
 //! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
-//! command, in replicated DDL and in the failover policy each module may use those that come before it.
+//! command, in replicated DDL, in the failover policy and in the proxy each module may use those that come before it.
 
 use super::source_text::mask;
 
@@ -250,6 +250,24 @@ const FAILOVER_LAYERS: &[&str] = &[
     "packet queues member request::reply request::goal request::plan request::force request::pending request",
 ];
 
+/// The layers of the router's proxy from the bottom, each with its modules in order. `client` and `standalone` come after
+/// their children.
+const PROXY_LAYERS: &[&str] = &[
+    // Sockets and data.
+    "connection certificate dial peer cancel backend clear_password counts pool mail",
+    "shared",
+    // What runs on threads that may block.
+    "admission authority opener cancel_request directory other_group shared_listener statistics",
+    // The two authorities.
+    "agent standalone::fault standalone::identity standalone::state standalone::check_connection standalone::watch \
+     standalone::login standalone",
+    // What runs in an event loop.
+    "context client::checkout client::phase client::subscription client::connected client::hold client::queue \
+     client::loss client::outcome client::attachment client::cancellation client::welcome client::notifications \
+     client::recheck client::eviction client::report client",
+    "console login acceptor event_loop",
+];
+
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.
 pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
     if let Some(module) = module_of(name, "src/") {
@@ -259,14 +277,18 @@ pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
         check_command(&module.join("::"), paths(&module, text))
     } else if let Some(module) = module_of(name, "crates/failover/src/") {
         check_failover(&module, text)
+    } else if let Some(module) =
+        module_of(name, "crates/router/src/").filter(|module| module.len() > 1 && module[0] == "proxy")
+    {
+        check_proxy(&module, text)
     } else {
         Vec::new()
     }
 }
 
-/// The place of a path's module in the order of the failover policy. A re-export has none.
-fn failover_rank(path: &str) -> Option<usize> {
-    let modules = FAILOVER_LAYERS.iter().flat_map(|layer| layer.split(' '));
+/// The place of a path's module in an order. A re-export has none, or that of the module which makes it.
+fn rank_in(layers: &[&str], path: &str) -> Option<usize> {
+    let modules = layers.iter().flat_map(|layer| layer.split(' '));
     let containing = modules.enumerate().filter(|(_, module)| contains(module, path));
     containing
         .max_by_key(|(_, module)| module.len())
@@ -281,12 +303,12 @@ fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
     let own = module.join("::");
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     let paths = paths(module, code);
-    let Some(rank) = failover_rank(&own) else {
+    let Some(rank) = rank_in(FAILOVER_LAYERS, &own) else {
         return without_row(&own, paths);
     };
     let imports = paths
         .into_iter()
-        .filter(|(_, path)| failover_rank(path).is_none_or(|other| other > rank))
+        .filter(|(_, path)| rank_in(FAILOVER_LAYERS, path).is_none_or(|other| other > rank))
         .map(|(line, path)| (line, format!("{own} may not import {path}")));
     let owners = [
         ("impl MemberView", "view"),
@@ -300,6 +322,32 @@ fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
         Some((line, format!("\"{words}\" belongs in {owner}")))
     });
     imports.chain(uses).collect()
+}
+
+/// Methods of a client in another file would be a dependency that no import shows.
+fn check_proxy(module: &[String], text: &str) -> Vec<(usize, String)> {
+    let own = module[1..].join("::");
+    let Some(rank) = PROXY_LAYERS
+        .iter()
+        .flat_map(|layer| layer.split(' '))
+        .position(|listed| listed == own)
+    else {
+        return vec![(0, format!("module {own} has no row in the import rule"))];
+    };
+    let mut found = Vec::new();
+    for (line, path) in paths(module, text) {
+        if let Some(inner) = path.strip_prefix("proxy::")
+            && rank_in(PROXY_LAYERS, inner).is_none_or(|other| other > rank)
+        {
+            found.push((line, format!("{own} may not import {inner}")));
+        }
+    }
+    if !["client", "client::connected"].contains(&own.as_str())
+        && let Some(line) = text.lines().position(|line| line.starts_with("impl Client "))
+    {
+        found.push((line, "\"impl Client\" belongs in client::connected".to_owned()));
+    }
+    found
 }
 
 /// The place of a path's module in the command's order. All subcommands have the same, so none may import another.
@@ -562,6 +610,24 @@ mod tests {
             ("unlisted.rs", "use crate::view::MemberView;", false),
         ] {
             let found = messages(&format!("crates/failover/src/{file}"), text);
+            assert_eq!(found.is_empty(), is_allowed, "{text} in {file}");
+        }
+    }
+
+    #[test]
+    fn a_module_of_the_proxy_imports_only_earlier_ones() {
+        for (file, text, is_allowed) in [
+            ("shared.rs", "use super::pool::PoolData;", true),
+            ("shared.rs", "use crate::host::Host;", true),
+            ("shared.rs", "use super::opener;", false),
+            ("opener.rs", "use super::standalone::Members;", false),
+            ("client/hold.rs", "use super::connected::Client;", true),
+            ("client/hold.rs", "use super::Client;", false),
+            ("client/hold.rs", "use super::queue;", false),
+            ("client/hold.rs", "impl Client {}", false),
+            ("client/unlisted.rs", "", false),
+        ] {
+            let found = messages(&format!("crates/router/src/proxy/{file}"), text);
             assert_eq!(found.is_empty(), is_allowed, "{text} in {file}");
         }
     }

@@ -5,147 +5,116 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use pg_ha_router_api::outcome::{Answer, Question};
+use pg_ha_routing::client::Event;
 use pg_ha_routing::pool::{Access, SubpoolKey};
-use pg_ha_routing::session::{Inquiry, Link, Recovery, in_doubt};
+use pg_ha_routing::session::{Inquiry, in_doubt};
 use pg_ha_routing::wire::SqlError;
 
 use super::checkout::Checkout;
-use super::{Client, End};
+use super::connected::{Client, End};
+use super::phase::{Phase, Sequel};
+use super::queue;
 use crate::proxy::backend::Backend;
 use crate::proxy::connection::Received;
-use crate::proxy::event_loop::{EventLoop, Slot};
-use crate::proxy::shared::{ClientEvent, Shared};
+use crate::proxy::context::Context;
+use crate::proxy::mail::ClientEvent;
+use crate::proxy::shared::Shared;
 
 /// A backend that is silent for longer is given up, and another is asked.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 
-/// What a client has yet to do after the loss of its backend. Its further requests wait.
-pub(super) enum Sequel {
-    Doubt(Box<Doubt>),
-    Resend(Vec<u8>),
-}
-
-pub(super) struct Doubt {
-    question: Question,
-    /// That of the lost backend.
-    link: Link,
-    since: u64,
-    is_asking: bool,
-}
-
-impl Sequel {
-    /// Takes the link if it needs it.
-    pub(super) fn of(recovery: Recovery, link: &mut Link, now: u64) -> Option<Sequel> {
-        match recovery {
-            Recovery::Done => None,
-            Recovery::Resend(request) => Some(Sequel::Resend(request)),
-            Recovery::Ask(question) => Some(Sequel::Doubt(Box::new(Doubt {
-                question,
-                link: std::mem::take(link),
-                since: now,
-                is_asking: false,
-            }))),
+/// The error that ends its connection. No other may stand in for 08007: the client would take it for a rollback.
+pub(super) fn last_error(client: &Client, cause: SqlError) -> SqlError {
+    match client.is_in_doubt() && cause.code != "08007" {
+        true => {
+            in_doubt(format!("No primary could be asked: {}. {}", cause.message, cause.detail).trim_end())
         }
+        false => cause,
     }
 }
 
-impl Client {
-    /// Whether its request may have committed, and it waits to hear that.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        matches!(self.sequel, Some(Sequel::Doubt(_)))
-    }
-
-    /// The error that ends its connection. No other may stand in for 08007: the client would take it for a rollback.
-    pub(super) fn last_error(&self, cause: SqlError) -> SqlError {
-        match self.is_in_doubt() && cause.code != "08007" {
-            true => {
-                in_doubt(format!("No primary could be asked: {}. {}", cause.message, cause.detail).trim_end())
-            }
-            false => cause,
-        }
-    }
-
-    /// Takes the next step after the loss of a backend. Returns whether anything has happened.
-    #[cold]
-    pub(super) fn pursue(&mut self, context: &mut EventLoop) -> Result<bool, End> {
-        let doubt = match &mut self.sequel {
-            Some(Sequel::Doubt(doubt)) if !doubt.is_asking => doubt,
-            Some(Sequel::Resend(request)) => {
-                self.connection.input.splice(..0, std::mem::take(request));
-                self.sequel = None;
-                return Ok(true);
-            }
-            _ => return Ok(false),
-        };
-        let (question, since) = (doubt.question, doubt.since);
-        if context.shared.host.is_closing() {
-            return Err(in_doubt("The router is stopping.").into());
-        }
-        if let Some(checkout) = self.checkout.take() {
-            (doubt.is_asking, self.wait) = (true, None);
-            self.ask(checkout, question, context);
+/// Takes the next step after the loss of a backend. Returns whether anything has happened.
+#[cold]
+pub(super) fn continue_recovery(client: &mut Client, context: &mut Context) -> Result<bool, End> {
+    let doubt = match &mut client.phase {
+        Phase::Recovering(Sequel::Doubt(doubt)) if !doubt.is_asking => doubt,
+        Phase::Recovering(Sequel::Resend(request)) => {
+            client.connection.input.splice(..0, std::mem::take(request));
+            client.phase = Phase::Serving;
             return Ok(true);
         }
-        if self.wait.is_some_and(|wait| !wait.is_over) {
-            return Ok(false);
-        }
-        let limit = context.config.wait_timeout_ms * 1000;
-        if limit > 0 && context.now >= since + limit {
-            return Err(in_doubt("No primary could tell within \"ha.router_wait_timeout\".").into());
-        }
-        let primary = context.topology.serving(&self.pool.database).primary;
-        let subpool = primary.map(|node| SubpoolKey {
-            pool: self.pool.id,
-            node,
-            access: Access::Primary,
-        });
-        match subpool {
-            Some(subpool) => _ = self.request_backend(subpool, true, context),
-            None => self.begin_waiting(None, context),
-        }
-        if let Some(wait) = &mut self.wait {
-            wait.since = since;
-        }
-        Ok(true)
+        _ => return Ok(false),
+    };
+    let (question, since) = (doubt.question, doubt.since);
+    if context.shared.host.is_closing() {
+        return Err(in_doubt("The router is stopping.").into());
     }
+    if let Some(checkout) = client.state.step(Event::Release) {
+        doubt.is_asking = true;
+        client.state.step(Event::StopWaiting);
+        ask(client, checkout, question, context);
+        return Ok(true);
+    }
+    if client.state.wait().is_some_and(|wait| !wait.is_over) {
+        return Ok(false);
+    }
+    let limit = context.config.wait_timeout_ms * 1000;
+    if limit > 0 && context.now >= since + limit {
+        return Err(in_doubt("No primary could tell within \"ha.router_wait_timeout\".").into());
+    }
+    let primary = context.topology.serving(&client.pool.database).primary;
+    let subpool = primary.map(|node| SubpoolKey {
+        pool: client.pool.id,
+        node,
+        access: Access::Primary,
+    });
+    match subpool {
+        Some(subpool) => _ = queue::request_backend(client, subpool, true, context),
+        None => queue::begin_waiting(client, None, context),
+    }
+    client.state.step(Event::Backdate(since));
+    Ok(true)
+}
 
-    /// Asks on a thread of its own, which gives the backend back.
-    fn ask(&self, checkout: Checkout, question: Question, context: &mut EventLoop) {
-        context.set_slot(checkout.backend.connection.fd(), Slot::Empty);
-        let (client, pool) = (self.peer.address, Arc::clone(&self.pool));
-        context.shared.spawn(move |shared| {
-            let (mut backend, subpool) = (checkout.backend, checkout.subpool);
-            let is_primary = || shared.host.topology().serving(&pool.database).primary == Some(subpool.node);
-            let result = inquire(shared, &mut backend, question, is_primary);
-            if let Ok(Answer::Committed(_, position)) = result {
-                // Before the client hears of its commit, so that its next read on any connection waits for it.
-                pool.last_commit.fetch_max(position, Relaxed);
-            }
-            let backend = result.is_ok().then_some(backend);
-            shared.with_state(|state| {
-                let (hold, usage) = (checkout.hold, checkout.usage);
-                state.pools.release(subpool, hold, backend, usage, shared.now())
-            });
-            shared.send(
-                client,
-                ClientEvent::Outcome(result.unwrap_or_else(|answer| answer)),
-            );
-        });
-    }
-
-    pub(super) fn on_outcome(&mut self, answer: &Answer, context: &mut EventLoop) -> Result<(), End> {
-        let Some(Sequel::Doubt(mut doubt)) = self.sequel.take() else {
-            return Ok(());
-        };
-        if *answer == Answer::Later {
-            doubt.is_asking = false;
-            self.sequel = Some(Sequel::Doubt(doubt));
-            return Ok(());
+/// Asks on a thread of its own, which gives the backend back.
+fn ask(client: &Client, checkout: Checkout, question: Question, context: &mut Context) {
+    context.set_holder(checkout.backend.connection.fd(), None);
+    let address = client.peer.address;
+    let pool = Arc::clone(&client.pool);
+    context.shared.spawn(move |shared| {
+        let (mut backend, subpool) = (checkout.backend, checkout.subpool);
+        let is_primary = || shared.host.topology().serving(&pool.database).primary == Some(subpool.node);
+        let result = inquire(shared, &mut backend, question, is_primary);
+        if let Ok(Answer::Committed(_, position)) = result {
+            // Before the client hears of its commit, so that its next read on any connection waits for it.
+            pool.last_commit.fetch_max(position, Relaxed);
         }
-        let recovery = (self.session).conclude(&mut doubt.link, answer, &mut context.to_client)?;
-        self.sequel = Sequel::of(recovery, &mut doubt.link, context.now);
-        self.send_to_client(context)
+        let backend = result.is_ok().then_some(backend);
+        shared.with_state(|state| {
+            let (hold, usage) = (checkout.hold, checkout.usage);
+            state.pools.release(subpool, hold, backend, usage, shared.now())
+        });
+        shared.send(
+            address,
+            ClientEvent::Outcome(result.unwrap_or_else(|answer| answer)),
+        );
+    });
+}
+
+pub(super) fn on_outcome(client: &mut Client, answer: &Answer, context: &mut Context) -> Result<(), End> {
+    let Some(Sequel::Doubt(mut doubt)) = client.phase.end_recovery() else {
+        return Ok(());
+    };
+    if *answer == Answer::Later {
+        doubt.is_asking = false;
+        client.phase = Phase::Recovering(Sequel::Doubt(doubt));
+        return Ok(());
     }
+    let recovery = (client.session).conclude(&mut doubt.link, answer, &mut context.to_client)?;
+    client
+        .phase
+        .recover(Sequel::of(recovery, &mut doubt.link, context.now));
+    client.send_to_client(context)
 }
 
 /// Asks one backend. After an `Err` it is of no further use.
@@ -155,7 +124,7 @@ fn inquire(
     question: Question,
     is_primary: impl Fn() -> bool,
 ) -> Result<Answer, Answer> {
-    backend.detach(shared).map_err(|_| Answer::Later)?;
+    backend.detach(shared.registries()).map_err(|_| Answer::Later)?;
     let (mut bytes, began) = (Vec::new(), Instant::now());
     let answer = match backend.link.answers_questions() {
         false => Answer::Unknown("The primary runs a release of pg_ha before 0.6.0.".to_owned()),

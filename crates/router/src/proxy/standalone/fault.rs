@@ -8,8 +8,8 @@ use pg_ha_routing::discovery::Fault;
 use pg_ha_routing::wire::SqlError;
 use socket2::SockAddr;
 
-use crate::proxy::backend::{self, unreachable};
 use crate::proxy::connection::Received;
+use crate::proxy::dial::{self, closed, unreachable};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// GSSENCRequest. Each server answers it with one byte, and logs nothing if the connection then ends.
@@ -25,16 +25,6 @@ pub(super) fn no_view() -> (Fault, SqlError) {
         Fault::Down,
         SqlError::new("57P03", "the server's controller has not started"),
     )
-}
-
-/// Such a rule would admit the router's host or its user, whatever the client has proved.
-pub(in crate::proxy) fn not_asked() -> SqlError {
-    SqlError::new(
-        "28000",
-        "the router does not support authentication methods \"trust\", \"peer\" and \"ident\"",
-    )
-    .detail("The server has admitted the router without asking for the password.")
-    .hint("Give the router's host a line of pg_hba.conf with the method scram-sha-256.")
 }
 
 /// For the error of a login.
@@ -59,7 +49,7 @@ pub(super) fn classify(member: &Member, error: SqlError) -> (Fault, SqlError) {
             "the server does not support SSL, but \"sslmode\" requires it",
             "Run \"pg_ha tls enable\" on a member.",
         ),
-        "08001" if backend::resolve(member, member.port).is_err() => (Fault::Unresolved, error),
+        "08001" if dial::resolve(member, member.port).is_err() => (Fault::Unresolved, error),
         code if code.starts_with("08") || code.starts_with("57") => (Fault::Down, error),
         _ => (Fault::Refused, error),
     }
@@ -71,17 +61,17 @@ pub(super) fn probe(member: &Member) -> Result<(), (Fault, SqlError)> {
         true => {
             SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port)).map(|address| vec![address])
         }
-        false => backend::resolve(member, member.port),
+        false => dial::resolve(member, member.port),
     };
     let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
     for address in addresses.map_err(|error| (Fault::Unresolved, unreachable(error)))? {
-        connected = connected.or_else(|_| backend::connect(&address));
+        connected = connected.or_else(|_| dial::connect(&address));
     }
     let mut connection = connected.map_err(|error| (Fault::Down, unreachable(error)))?;
     let is_sent =
         connection.socket().set_read_timeout(Some(PROBE_TIMEOUT)).is_ok() && connection.send(&PROBE).is_ok();
     if !(is_sent && matches!(connection.fill_blocking(), Received::Bytes(_))) {
-        return Err((Fault::Down, backend::closed()));
+        return Err((Fault::Down, closed()));
     }
     match connection.input[..] {
         // The error of a server that could not start a process.

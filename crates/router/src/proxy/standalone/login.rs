@@ -1,78 +1,31 @@
 //! Logins through a standalone router. The client gives its password in clear, and the router logs in to the primary with it.
 //! So that server's `pg_hba.conf` decides, for the router's address, and no pool is touched before it has.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use pg_ha_router_api::backend::MARKER;
-use pg_ha_router_api::login::{CONSOLE_DATABASE, ConsoleAccess, LocalRoute, LoginVerdict, Method, Secret};
-use pg_ha_router_api::standalone::{LoginFacts, ServerReport};
+use pg_ha_router_api::login::{LoginVerdict, Secret};
+use pg_ha_router_api::standalone::LoginFacts;
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::discovery::Endpoint;
+use pg_ha_routing::login::standalone::{
+    console_access, is_about_login, is_over_limit, is_transient, not_now, verdict,
+};
 use pg_ha_routing::startup::Startup;
-use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
-use super::{Standalone, watch};
+use super::check_connection::{self, CheckConnection};
+use super::identity::{Identity, Status, Waiter};
+use super::state::Standalone;
+use super::watch;
 use crate::host::lock;
-use crate::proxy::backend::{self, Backend, Purpose};
-use crate::proxy::clear_password::{ClearPassword, ClearPasswords};
-use crate::proxy::login::Peer;
-use crate::proxy::shared::{Access, Address, ClientEvent, PoolData, Shared, lossy};
+use crate::proxy::authority::Verification;
+use crate::proxy::mail::ClientEvent;
+use crate::proxy::peer::{Address, Ticket};
+use crate::proxy::pool::PoolData;
 
 /// Each check takes one of the server's connections, for a client that is not authenticated yet.
 const MAX_CHECKS: usize = 8;
-/// When the watch tries again at a member that has failed it for another reason than the login.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The console is no database, so its clients' attributes are read in this one.
-const CONSOLE_SUBSTITUTE: &[u8] = b"postgres";
-
-/// A role, a database and a password, which clients have claimed.
-pub(super) struct Identity {
-    user: Vec<u8>,
-    pub(super) database: Vec<u8>,
-    created_at: u64,
-    claims: AtomicUsize,
-    status: Mutex<Status>,
-}
-
-#[derive(Default)]
-struct Status {
-    credentials: Credentials,
-    /// Set while it counts as accepted: a member has let it in, and the primary has not rejected it since.
-    password: Option<Arc<ClearPassword>>,
-    /// When a client last began a login with it.
-    claimed_at: u64,
-    /// The primary's rejection since then.
-    rejection: Option<SqlError>,
-    /// The members that have failed the watch.
-    refusals: BTreeMap<Endpoint, Refusal>,
-    /// The addresses at which a check is under way, with the clients that wait for the next one.
-    checks: BTreeMap<Endpoint, Vec<Waiter>>,
-}
-
-struct Refusal {
-    at: u64,
-    /// If it is about the login: the count of outages at that time.
-    outages: Option<u64>,
-}
-
-#[derive(Clone, Copy)]
-enum Waiter {
-    Login(Address),
-    /// A connected client, with the OID that its role had.
-    Recheck(Address, u32),
-}
-
-/// A session that has logged in, and its first report.
-pub(super) struct Inquiry {
-    pub(super) backend: Box<Backend>,
-    pub(super) report: ServerReport,
-    is_console: bool,
-}
 
 /// The outcome of a check.
 enum Checked {
@@ -82,159 +35,7 @@ enum Checked {
     Failed(SqlError),
 }
 
-fn is_about_login(error: &SqlError) -> bool {
-    error.code.starts_with("28")
-}
-
-/// Whether a role or database has reached its own limit. Other errors with that code mean a full server.
-fn is_over_limit(error: &SqlError) -> bool {
-    error.code == "53300" && error.message.starts_with("too many connections for ")
-}
-
-/// Whether the login waits on after this error.
-fn is_transient(error: &SqlError) -> bool {
-    ["08", "53", "57"]
-        .iter()
-        .any(|class| error.code.starts_with(class))
-        && !is_over_limit(error)
-}
-
-fn not_now(message: &str) -> SqlError {
-    SqlError::new("57P03", message)
-}
-
-/// The verdict that asks a client for its password.
-pub(in crate::proxy) fn first_verdict(
-    startup: &Startup,
-    peer: &Peer,
-    has_tls: bool,
-) -> Result<LoginVerdict, SqlError> {
-    // As from a member's router. Otherwise a router that was given its own address would call itself without end.
-    if startup.settings.iter().any(|(name, _)| name == MARKER.as_bytes()) {
-        return Err(SqlError::new(
-            "55P02",
-            format!("parameter \"{MARKER}\" cannot be set through a router"),
-        ));
-    }
-    if !(has_tls || peer.remote.ip().to_canonical().is_loopback()) {
-        return Err(SqlError::new(
-            "28000",
-            "the router takes a password only on a loopback address or over TLS",
-        )
-        .detail("It must have the password in clear text, because a server checks it.")
-        .hint(
-            "Run the router on this client's host, or start it with --ssl-cert-file and set \"sslmode\".",
-        ));
-    }
-    Ok(verdict(LoginFacts::default(), None))
-}
-
-fn verdict(facts: LoginFacts, console: Option<ConsoleAccess>) -> LoginVerdict {
-    LoginVerdict {
-        method: Method::Directory { uses_tls: false },
-        secret: Secret::default(),
-        mock_seed: Secret::default(),
-        refusal: None,
-        role_id: facts.role_id,
-        is_connect_unchecked: false,
-        role_limit: facts.role_limit,
-        database_limit: facts.database_limit,
-        local_route: LocalRoute::default(),
-        console,
-        reusable_until: None,
-    }
-}
-
 impl Identity {
-    pub(super) fn is_claimed(&self) -> bool {
-        self.claims.load(Relaxed) > 0
-    }
-
-    pub(super) fn is_accepted(&self) -> bool {
-        lock(&self.status).password.is_some()
-    }
-
-    /// Whether the watch may log in at this address. A standby that had not replayed the role yet must not stay out of reach
-    /// for good, so a rejection there is tried once more in each outage.
-    pub(super) fn may_ask(&self, endpoint: &Endpoint, outages: u64, now: u64) -> bool {
-        let status = lock(&self.status);
-        status
-            .refusals
-            .get(endpoint)
-            .is_none_or(|refusal| match refusal.outages {
-                Some(then) => then != outages || refusal.at < status.claimed_at,
-                None => now >= refusal.at + micros(RETRY_AFTER),
-            })
-    }
-
-    pub(super) fn note_refusal(
-        &self,
-        standalone: &Standalone,
-        endpoint: &Endpoint,
-        error: &SqlError,
-        outages: u64,
-        at: u64,
-    ) {
-        if is_transient(error) {
-            return;
-        }
-        let outages = is_about_login(error).then_some(outages);
-        let is_news = lock(&self.status)
-            .refusals
-            .insert(endpoint.clone(), Refusal { at, outages })
-            .is_none();
-        if is_news && outages.is_some() {
-            let (user, message) = (lossy(&self.user), &error.message);
-            standalone.shared.host.log(format!(
-                "could not watch {endpoint} as role \"{user}\": {message}"
-            ));
-        }
-    }
-
-    /// Logs in. Only a client's own login sends a password that a directory has rejected.
-    pub(super) fn inquire(
-        &self,
-        standalone: &Standalone,
-        endpoint: &Endpoint,
-        is_login: bool,
-    ) -> Result<Inquiry, SqlError> {
-        let mut member = lock(&standalone.state).discovery.member_at(endpoint);
-        member.name = endpoint.to_string();
-        let open = |database: &[u8]| {
-            let status = lock(&self.status);
-            let shared = status.password.clone().filter(|_| !is_login);
-            let access = Access {
-                credentials: status.credentials.clone(),
-                password: shared
-                    .or_else(|| ClearPasswords::default().accept(&self.user, &status.credentials)),
-                ..Access::default()
-            };
-            drop(status);
-            let alone = PoolData {
-                user: self.user.clone(),
-                database: database.to_vec(),
-                access: Mutex::new(access),
-                ..PoolData::default()
-            };
-            let backend = backend::try_open(&standalone.shared, Purpose::Inquiry, &alone, &member, false)?;
-            // They now have the key of SCRAM, which takes milliseconds to derive.
-            lock(&self.status).credentials = lock(&alone.access).credentials.clone();
-            Ok::<_, SqlError>(backend)
-        };
-        let (mut backend, is_console) = match open(&self.database) {
-            Err(error) if error.code == "3D000" && self.database == CONSOLE_DATABASE => {
-                (open(CONSOLE_SUBSTITUTE)?, true)
-            }
-            opened => (opened?, false),
-        };
-        let report = *backend.link.server_report.take().unwrap_or_default();
-        Ok(Inquiry {
-            backend,
-            report,
-            is_console,
-        })
-    }
-
     /// The free backends of this router may be what fills the server, or the limit of the role or database.
     fn free_connection(&self, standalone: &Standalone, error: &SqlError) -> bool {
         let idle = standalone.shared.with_state(|state| {
@@ -247,8 +48,12 @@ impl Identity {
                 !backend.link.is_standby() && state.data.get(&backend.pool).is_some_and(|pool| counts(pool))
             })
         });
-        idle.map(|mut backend| backend.detach(&standalone.shared).map(|()| backend.close()))
-            .is_some()
+        idle.map(|mut backend| {
+            backend
+                .detach(standalone.shared.registries())
+                .map(|()| backend.close())
+        })
+        .is_some()
     }
 
     fn check(
@@ -272,17 +77,17 @@ impl Identity {
         if !is_primary() && !watch::probe(standalone, endpoint) {
             return Err(not_now("no server answers"));
         }
-        let inquiry = match self.inquire(standalone, endpoint, is_login) {
+        let opened = match check_connection::open(self, standalone, endpoint, is_login) {
             Err(error) if error.code == "53300" && self.free_connection(standalone, &error) => {
-                self.inquire(standalone, endpoint, is_login)
+                check_connection::open(self, standalone, endpoint, is_login)
             }
             other => other,
         };
-        let Inquiry {
+        let CheckConnection {
             backend,
             report,
             is_console,
-        } = inquiry.map_err(|error| self.on_error(standalone, endpoint, error))?;
+        } = opened.map_err(|error| self.on_error(standalone, endpoint, error))?;
         backend.close();
 
         let is_first = {
@@ -309,17 +114,7 @@ impl Identity {
                 Err(not_now("the server is not the primary"))
             };
         };
-        let console = match () {
-            () if !is_console => None,
-            () if facts.is_superuser => Some(ConsoleAccess::Admin),
-            () if facts.is_monitor => Some(ConsoleAccess::Monitor),
-            () => {
-                return Err(
-                    SqlError::new("42501", "permission denied for database \"pgbouncer\"")
-                        .hint("The console is for superusers and members of pg_monitor."),
-                );
-            }
-        };
+        let console = is_console.then(|| console_access(facts)).transpose()?;
         Ok(Checked::Admitted(Box::new(LoginVerdict {
             // It tells the pool whether this is another password.
             secret: Secret(self.created_at.to_string()),
@@ -410,69 +205,59 @@ impl Identity {
     }
 }
 
-/// A client's use of an identity. The router forgets the password with the last one.
-pub(in crate::proxy) struct Claim(Arc<Identity>);
-
-impl Claim {
-    fn new(identity: &Arc<Identity>) -> Claim {
-        identity.claims.fetch_add(1, Relaxed);
-        Claim(Arc::clone(identity))
-    }
-
-    /// The verdict on a client of the console, for a thread that may block. None if the primary does not answer in time.
-    pub(in crate::proxy) fn decide(&self, standalone: &Standalone, limit: Duration) -> Option<LoginVerdict> {
-        let primary = lock(&standalone.state)
-            .discovery
-            .primary(&self.0.database)
-            .and_then(Endpoint::of)?;
-        let (identity, (sender, receiver)) = (Arc::clone(&self.0), mpsc::channel());
-        standalone.spawn(move |standalone| _ = sender.send(identity.check(standalone, &primary, false)));
-        match receiver.recv_timeout(limit).ok()? {
-            Ok(Checked::Admitted(verdict)) => Some(*verdict),
-            Err(SqlError {
-                code, message, hint, ..
-            }) if code.starts_with("28") || code == "42501" => Some(LoginVerdict {
-                refusal: Some(pg_ha_router_api::login::Refusal { code, message, hint }),
-                ..verdict(LoginFacts::default(), None)
-            }),
-            _ => None,
-        }
-    }
-
-    /// Asks the primary whether a connected client could log in now. While there is none, the client gets no answer.
-    pub(in crate::proxy) fn recheck(&self, standalone: &Standalone, client: Address, role_id: u32) {
-        let primary = lock(&standalone.state)
-            .discovery
-            .primary(&self.0.database)
-            .and_then(Endpoint::of);
-        if let Some(endpoint) = primary {
-            self.0
-                .enqueue(standalone, &endpoint, Waiter::Recheck(client, role_id));
-        }
+/// The verdict on a client of the console, for a thread that may block. None if the primary does not answer in time.
+pub(super) fn decide(
+    identity: &Arc<Identity>,
+    standalone: &Standalone,
+    limit: Duration,
+) -> Option<LoginVerdict> {
+    let primary = lock(&standalone.state)
+        .discovery
+        .primary(&identity.database)
+        .and_then(Endpoint::of)?;
+    let (sender, receiver) = mpsc::channel();
+    let identity = Arc::clone(identity);
+    standalone.spawn(move |standalone| _ = sender.send(identity.check(standalone, &primary, false)));
+    match receiver.recv_timeout(limit).ok()? {
+        Ok(Checked::Admitted(verdict)) => Some(*verdict),
+        Err(SqlError {
+            code, message, hint, ..
+        }) if code.starts_with("28") || code == "42501" => Some(LoginVerdict {
+            refusal: Some(pg_ha_router_api::login::Refusal { code, message, hint }),
+            ..verdict(LoginFacts::default(), None)
+        }),
+        _ => None,
     }
 }
 
-impl Drop for Claim {
-    fn drop(&mut self) {
-        self.0.claims.fetch_sub(1, Relaxed);
+/// Asks the primary whether a connected client could log in now. While there is none, the client gets no answer.
+pub(super) fn recheck(identity: &Arc<Identity>, standalone: &Standalone, client: Address, role_id: u32) {
+    let primary = lock(&standalone.state)
+        .discovery
+        .primary(&identity.database)
+        .and_then(Endpoint::of);
+    if let Some(endpoint) = primary {
+        identity.enqueue(standalone, &endpoint, Waiter::Recheck(client, role_id));
     }
 }
 
 /// A login between the client's password and the primary's answer.
-pub(in crate::proxy) struct Verification {
-    claim: Claim,
+pub(super) struct PrimaryCheck {
+    standalone: Arc<Standalone>,
+    identity: Arc<Identity>,
+    _claim: Ticket,
     since: u64,
     /// Where a check is under way.
     asked: Option<Endpoint>,
     last_error: Option<SqlError>,
 }
 
-impl Verification {
-    pub(in crate::proxy) fn begin(
-        standalone: &Standalone,
+impl PrimaryCheck {
+    pub(super) fn begin(
+        standalone: &Arc<Standalone>,
         startup: &Startup,
         claimed: Credentials,
-    ) -> Verification {
+    ) -> PrimaryCheck {
         let (mut state, now) = (lock(&standalone.state), standalone.shared.now());
         let is_same = |known: &&Arc<Identity>| {
             (&known.user, &known.database) == (&startup.user, &startup.database)
@@ -484,7 +269,7 @@ impl Verification {
                 user: startup.user.clone(),
                 database: startup.database.clone(),
                 created_at: now,
-                claims: AtomicUsize::new(0),
+                claims: Arc::default(),
                 status: Mutex::new(Status {
                     credentials: claimed.into_standalone(&startup.user),
                     ..Status::default()
@@ -494,24 +279,28 @@ impl Verification {
             identity
         });
         lock(&identity.status).claimed_at = now;
-        let claim = Claim::new(&identity);
+        let claim = Ticket::take(&identity.claims);
         if !state.is_settled() {
             standalone.wake(&mut state);
         }
-        Verification {
-            claim,
+        PrimaryCheck {
+            standalone: Arc::clone(standalone),
+            identity,
+            _claim: claim,
             since: now,
             asked: None,
             last_error: None,
         }
     }
+}
 
-    /// Starts a check, unless one is under way where it should be. Only a new primary is asked beside a silent server.
-    pub(in crate::proxy) fn step(&mut self, shared: &Shared, client: Address) -> Result<(), SqlError> {
-        let Some(standalone) = shared.standalone.get() else {
-            return Ok(());
-        };
-        let (identity, state) = (&self.claim.0, lock(&standalone.state));
+impl Verification for PrimaryCheck {
+    /// Only a new primary is asked beside a silent server.
+    fn step(&mut self, client: Address) -> Result<(), SqlError> {
+        let PrimaryCheck {
+            standalone, identity, ..
+        } = &*self;
+        let state = lock(&standalone.state);
         let next = state
             .discovery
             .next_check(&identity.database, self.since, standalone.shared.now());
@@ -525,8 +314,7 @@ impl Verification {
         Ok(())
     }
 
-    /// Takes the end of a check that has not admitted the client. Returns whether the next may begin at once.
-    pub(in crate::proxy) fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<bool, SqlError> {
+    fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<bool, SqlError> {
         self.asked = None;
         match result {
             Err(error) if !is_transient(&error) => Err(error),
@@ -537,24 +325,22 @@ impl Verification {
         }
     }
 
-    pub(in crate::proxy) fn timeout(&self, standalone: &Standalone) -> SqlError {
+    fn timeout(&self) -> SqlError {
         if let Some(full) = self.last_error.clone().filter(|error| error.code == "53300") {
             return full;
         }
         let mut lines = vec!["The router needs the primary to check a login.".to_owned()];
-        lines.extend(lock(&standalone.state).problems());
+        lines.extend(lock(&self.standalone.state).problems());
         not_now("the router has found no primary")
             .detail(lines.join("\n"))
             .hint("Check its option --from, and the group.")
     }
 
-    /// What the admitted client keeps.
-    pub(in crate::proxy) fn claim(&self) -> Claim {
-        Claim::new(&self.claim.0)
+    fn claim(&self) -> Ticket {
+        Ticket::take(&self.identity.claims)
     }
 
-    /// What its pool logs in with.
-    pub(in crate::proxy) fn credentials(&self) -> Credentials {
-        lock(&self.claim.0.status).credentials.clone()
+    fn credentials(&self) -> Credentials {
+        lock(&self.identity.status).credentials.clone()
     }
 }

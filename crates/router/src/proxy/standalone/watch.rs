@@ -11,11 +11,14 @@ use pg_ha_routing::discovery::{Endpoint, Fault};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER};
 
-use super::login::Identity;
-use super::{Standalone, fault};
+use super::check_connection::{self, CheckConnection};
+use super::fault;
+use super::identity::Identity;
+use super::state::Standalone;
 use crate::host::lock;
-use crate::proxy::backend::{self, Backend};
+use crate::proxy::backend::Backend;
 use crate::proxy::connection::Received;
+use crate::proxy::dial::closed;
 
 /// Between two questions, and after a failure: while a client has no primary, and otherwise. A shared listener must hear of
 /// a switchover within a second.
@@ -133,11 +136,12 @@ fn open(
     plan: &Plan,
 ) -> Option<Session> {
     let began = standalone.shared.now();
-    let inquiry = identity.inquire(standalone, endpoint, false);
-    let (backend, report) = inquiry
-        .inspect_err(|error| identity.note_refusal(standalone, endpoint, error, plan.outages, began))
-        .ok()
-        .map(|inquiry| (inquiry.backend, inquiry.report))?;
+    let CheckConnection { backend, report, .. } =
+        check_connection::open(&identity, standalone, endpoint, false)
+            .inspect_err(|error| {
+                check_connection::note_refusal(&identity, standalone, endpoint, error, plan.outages, began)
+            })
+            .ok()?;
     // The session could take the last connection that the role's own clients are waiting for.
     let is_limited = report
         .state
@@ -163,7 +167,7 @@ fn open(
 fn ask(standalone: &Standalone, endpoint: &Endpoint, backend: &mut Backend) -> Option<bool> {
     let noted = match exchange(backend)? {
         Some(report) => standalone.note_answer(endpoint, Some(&report)),
-        None => Err((Fault::Down, backend::closed())),
+        None => Err((Fault::Down, closed())),
     };
     Some(
         noted
