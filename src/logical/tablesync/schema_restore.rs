@@ -74,8 +74,20 @@ pub(crate) fn restore(script: &str, extensions: Vec<Extension>) -> SqlResult<()>
     restore_parts(&dump_script::adapt(script, &subscriber))
 }
 
+/// Runs a statement for the command. Its tables may have rows, for which the server evaluates the owner's expressions. So
+/// the owner is the session user, as in a join's refresh of a materialized view.
+pub(crate) fn restore_statement(part: Part) -> SqlResult<()> {
+    let owner = part.owner.as_deref().map(role_oid).transpose()?;
+    let scope = match owner.filter(|owner| !session::is_superuser(*owner)) {
+        // The server tries a routine's SET ROLE as the session user, and runs nothing of it.
+        Some(owner) if !dump_script::sets_user(&part.text) => Scope::unchanged().session_of((owner, false)),
+        _ => Scope::unchanged(),
+    };
+    scope.run(|| restore_parts(&[part]))
+}
+
 /// Runs parts of a dump in the current transaction.
-pub(crate) fn restore_parts(parts: &[Part]) -> SqlResult<()> {
+fn restore_parts(parts: &[Part]) -> SqlResult<()> {
     let run = || server::with_settings_restored(|| run_parts(parts));
     // pg_dump wrote the script's constants under the canonical settings.
     server::with_canonical(|| search_path::with_default(user_path::of_new_session, run))
