@@ -1,5 +1,6 @@
 //! Access to the extension's tables: only their owner and superusers may change them or read connection strings. Values
-//! of users' rows are kept from roles that row security may hide them from.
+//! of users' rows are kept from roles that row security may hide them from. During an import, the connection strings in
+//! `pg_subscription` are closed too.
 //!
 //! No grant can say so, because `pg_read_all_data` and `pg_write_all_data` override grants. Row security would not hold
 //! for roles with BYPASSRLS, which backup roles have.
@@ -13,7 +14,14 @@ use pgrx::pg_sys::Oid;
 use super::redaction;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::permissions::{self, Access};
-use crate::pg::{inval, server};
+use crate::pg::{inval, server, session};
+
+/// The role that exists while `pg_ha import` is under way. The command creates it under this name.
+pub(crate) const IMPORT_ROLE: &str = "ha_import";
+
+/// `pg_subscription` and its TOAST table.
+const SUBSCRIPTIONS: Oid = Oid::from_u32(6100);
+const SUBSCRIPTIONS_TOAST: Oid = Oid::from_u32(4183);
 
 /// The upgrade script turns statistics off for the same columns.
 fn holds_passwords(table: &str, column: &str) -> bool {
@@ -68,6 +76,9 @@ pub(crate) fn is_unrelated(relation: Oid) -> bool {
 
 /// Refuses an access that the server's own check has allowed.
 pub(crate) fn check(access: &Access) -> SqlResult<()> {
+    if [SUBSCRIPTIONS, SUBSCRIPTIONS_TOAST].contains(&access.relation) {
+        return check_subscriptions(access);
+    }
     inval::register();
     let (place, entry) = cache_entry(access.relation);
     let Some(relation) = permissions::relation_in(c"ha", access.relation) else {
@@ -113,6 +124,21 @@ pub(crate) fn check(access: &Access) -> SqlResult<()> {
     Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
         .detail(detail)
         .hint(hint))
+}
+
+/// An import's subscription has the password of the source's administrator.
+fn check_subscriptions(access: &Access) -> SqlResult<()> {
+    let reads_passwords = access.relation == SUBSCRIPTIONS_TOAST
+        || access.columns().iter().any(|column| column == "subconninfo");
+    if !reads_passwords || session::is_superuser(access.role()) || session::find_role(IMPORT_ROLE).is_none() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+        "permission denied for table pg_subscription",
+    )
+    .detail("During an import, only superusers can read column \"subconninfo\".")
+    .hint("Select the other columns."))
 }
 
 /// Refuses a change by the current user that is no query, such as `setval`.

@@ -3,12 +3,10 @@
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::NodeTag;
 
+use crate::node::catalog_access::IMPORT_ROLE;
 use crate::pg::error::Report;
 use crate::pg::session;
 use crate::pg::utility::{AfterStep, Statement};
-
-/// The command creates it under this name.
-const ROLE: &str = "ha_import";
 
 /// Refuses the utility statements of a function that runs as that role. Any role may change its own password and alter its
 /// subscriptions, which would take an owner's code into the other databases.
@@ -18,12 +16,12 @@ pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             statement.node_tag(),
             NodeTag::T_VariableSetStmt | NodeTag::T_VariableShowStmt
         );
-    if !is_harmless && session::is_current_user(ROLE) {
+    if !is_harmless && session::is_current_user(IMPORT_ROLE) {
         Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             format!("cannot run {} in a function during an import", statement.tag()),
         )
-        .detail(format!("The function runs as role \"{ROLE}\"."))
+        .detail(format!("The function runs as role \"{IMPORT_ROLE}\"."))
         .hint("Change the function on the source, and run \"pg_ha import\" again.")
         .raise();
     }
