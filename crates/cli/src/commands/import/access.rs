@@ -25,11 +25,13 @@ pub(super) fn read(connection: &Connection, database: &str) -> Result<Access> {
 }
 
 /// The roles here that the source must neither change nor join: superusers, pg_ha's own, those that reach the server's
-/// files, and the members of all these.
+/// files or were granted a function of pg_ha, and the members of all these.
 pub(super) fn reserved_roles(here: &Connection) -> Result<Vec<String>> {
     let query = "SELECT DISTINCT r.rolname FROM pg_roles r, pg_roles p \
                   WHERE (p.rolsuper OR p.rolname IN ('ha_replication', 'pg_execute_server_program', 'pg_read_server_files', \
-                                                     'pg_write_server_files')) \
+                                                     'pg_write_server_files') \
+                         OR p.rolname <> 'pg_monitor' AND p.oid IN (SELECT grantee FROM pg_proc, aclexplode(proacl) \
+                                                                     WHERE pronamespace = to_regnamespace('ha'))) \
                     AND pg_has_role(r.oid, p.oid, 'MEMBER') \
                  UNION SELECT $1";
     here.column(query, &[&ROLE])

@@ -7,6 +7,7 @@ use pg_ha_model::sql::quote_identifier;
 use super::group::{self, Group};
 use super::publication::Publication;
 use super::record::{CopyState, Record, Stage};
+use super::selection::Selection;
 use super::source::Source;
 use super::{ImportOptions, access, lockout, sql, stream};
 use crate::cluster::roles;
@@ -21,7 +22,7 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
             restore_source(
                 group,
                 &source,
-                &source.select(&options.choices.databases)?.imported,
+                &Selection::read(&source, &options.choices.databases)?.imported,
             )?;
         }
         say!("No import is under way.");
@@ -51,7 +52,7 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
             .map_err(|error| error.hint("Run this command again. If the source is gone, add --force."))?,
     }
     restore_group(group, &mut record)?;
-    say!("The import is canceled.");
+    say!("The import is canceled. {}", stream::PASSWORD_ADVICE);
     Ok(())
 }
 

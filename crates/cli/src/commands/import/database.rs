@@ -125,6 +125,7 @@ impl<'a> Database<'a> {
 
     /// Adds the source's new objects to a copy, or discards a copy that cannot become complete.
     fn update(&self, mut copy: CopyState, history: History) -> Result<Option<CopyState>> {
+        stream::empty_unsubscribed(&self.here)?;
         let now = self.observe(&copy, history)?;
         let Some(staleness) = now.staleness else {
             copy.history = history;

@@ -13,6 +13,7 @@ use super::passwords::Passwords;
 use super::publication::Publication;
 use super::record::{CopyState, Record, Stage};
 use super::report::Report;
+use super::selection::{self, Selection};
 use super::source::Source;
 use super::staleness::{History, Staleness};
 use super::tables::{self, Kind, Relation};
@@ -63,7 +64,7 @@ pub(super) fn run(session: &mut Session, options: &ImportOptions) -> Result<()> 
 
 fn release_all(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
     let mut record = Record::load(&group.first)?.ok_or_else(start::no_import)?;
-    start::require_copying(&record, options)?;
+    start::resume(&mut record, options)?;
     let source = Source::of(&mut record, options.from.as_deref())?;
     release(&source, &record.databases, &group.id)
 }
@@ -95,10 +96,15 @@ fn not_moved(error: Error, is_released: bool) -> Error {
 /// All up to the decision. `None` if an earlier run has made it.
 fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Option<Attempt>> {
     let mut record = Record::load(&group.first)?.ok_or_else(start::no_import)?;
+    if record.stage == Stage::Finished
+        && !selection::is_covered(group, &record, options.from.as_deref(), &options.choices)?
+    {
+        return Err(start::no_import());
+    }
     if record.stage >= Stage::Decided {
         return Ok(None);
     }
-    start::require_copying(&record, options)?;
+    start::resume(&mut record, options)?;
     if !record.is_prepared {
         return Err(incomplete());
     }
@@ -189,7 +195,7 @@ fn prepare<'a>(
     output::step("- check both servers");
     group.require_plain()?;
     let (mut report, mut moves) = (Report::default(), Vec::new());
-    start::report_left_out(&report, &source.select(&record.databases)?.left_out);
+    Selection::read(source, &record.databases)?.report(source, &report);
     for (database, writer) in databases.iter().zip(group.log_in_as_role(&record.databases)?) {
         report.database = Some(database.name.clone());
         let check = || {
@@ -197,6 +203,7 @@ fn prepare<'a>(
                 .filter(|copy| copy.is_subscribed)
                 .ok_or_else(incomplete)?;
             survey::database(group, database.there(), &record.choices, &mut report)?;
+            schema::check_reach(database.there(), &database.here, &record.choices, &mut report)?;
             lockout::check(database.there(), &mut report)?;
             let relations = require_current(database, &copy, group.history()?)?.relations;
             database.report_differences(&copy);
@@ -338,11 +345,13 @@ fn complete(
             stage: Stage::Finished,
             address: record.address.clone(),
             databases: record.databases.clone(),
+            earlier_databases: record.earlier_databases.clone(),
             ..Record::default()
         };
         group.drop_role(&record.databases, || record.save(&group.first))?;
+        say!("{}", stream::PASSWORD_ADVICE);
     }
-    say!("The import of {names} from {} is finished.", record.address);
+    start::say_finished(record);
     Ok(())
 }
 
@@ -411,7 +420,8 @@ fn tidy_source(
                 .changes()?
                 .and_then(|changes| changes.lockout)
                 .into_iter()
-                .flat_map(|(_, statements)| statements),
+                .flat_map(|(_, steps)| steps)
+                .map(String::from),
         );
         publications.push(publication);
     }

@@ -69,7 +69,8 @@ pub(super) fn connect(base: &Connection, database: &str) -> Result<Connection> {
     let settings = "SELECT set_config(name, value, false) FROM (VALUES \
                         ('log_statement', 'none'), ('log_min_error_statement', 'panic'), ('log_min_duration_statement', '-1'), \
                         ('log_min_duration_sample', '-1'), ('log_transaction_sample_rate', '0'), ('track_activities', 'off'), \
-                        ('pg_stat_statements.track_utility', 'off'), ('client_connection_check_interval', '1s'), \
+                        ('pg_stat_statements.track_utility', 'off'), ('pgaudit.log', 'none'), ('auto_explain.log_min_duration', '-1'), \
+                        ('client_connection_check_interval', '1s'), \
                         ('client_min_messages', 'error'), ('synchronous_commit', 'on'), ('jit', 'off')) AS setting (name, value) \
                      WHERE current_setting(name, true) IS NOT NULL";
     here.execute(settings, &[]).map(|()| here)

@@ -14,6 +14,7 @@ use pg_ha_model::sql::{quote_identifier, quote_literal};
 
 use super::access::{self, Closing};
 use super::publication::{Changes, Publication};
+use super::reopening::Reopening;
 use super::report::Report;
 use super::sql;
 use super::tables::{self, Kind, Relation};
@@ -78,13 +79,15 @@ pub(super) fn check(there: &Connection, report: &mut Report) -> Result<()> {
 
 /// The statement that ends the lockout which these changes describe, and no later one.
 fn release_statement(publication: &Publication, changes: &Changes) -> Option<String> {
-    let (_, statements) = changes.lockout.as_ref()?;
+    let (attempt, steps) = changes.lockout.as_ref()?;
+    let database = publication.there.database();
+    let statements: Vec<String> = steps.iter().map(|step| step.statement(&database)).collect();
     let mut after = changes.clone();
     after.lockout = None;
     let body = format!(
-        "BEGIN PERFORM pg_advisory_xact_lock({LOCK}); IF {} = {} THEN {}; {}; END IF; END",
+        "BEGIN PERFORM pg_advisory_xact_lock({LOCK}); IF {}::json #>> '{{lockout, 0}}' = {} THEN {}; {}; END IF; END",
         publication.comment(),
-        quote_literal(&sql::json(changes)),
+        quote_literal(attempt),
         statements.join("; "),
         publication.note(&after)
     );
@@ -142,9 +145,13 @@ impl Lockout {
     ) -> Result<Lockout> {
         let there = &publication.there;
         let (closings, mut changes) = (closings(there)?, publication.changes()?.unwrap_or_default());
+        let steps = closings
+            .iter()
+            .map(|closing| Reopening::try_from(closing.open.clone()));
+        let steps = steps.collect::<std::result::Result<_, _>>();
         changes.lockout = Some((
             password::generate()?,
-            closings.iter().map(|closing| closing.open.clone()).collect(),
+            steps.context(|| "could not prepare the lockout".to_owned())?,
         ));
         let mut shell = programs::command(Path::new("/bin/sh"));
         shell

@@ -8,22 +8,26 @@ use pg_ha_model::sql::quote_literal;
 use serde::{Deserialize, Serialize};
 
 use super::record::Choices;
+use super::reopening::Reopening;
 use super::sql;
 use super::tables::{self, Kind, Relation, Route};
 use crate::cluster::connection::Connection;
-use crate::terminal::error::{Error, Result};
+use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
 
 /// How long a table may stay too busy for a lock, or a slot in use.
 const BUSY_LIMIT: Duration = Duration::from_secs(60);
+
+pub(super) const FOREIGN_ADVICE: &str =
+    "If an import has created it, log in as that role. Otherwise drop the publication on the source.";
 
 /// The publication's comment.
 #[derive(Default, Clone, Serialize, Deserialize)]
 pub(super) struct Changes {
     /// The tables that have REPLICA IDENTITY FULL instead of DEFAULT.
     full_identity: Vec<u32>,
-    /// While the writers are kept out: a value that no other attempt has, and the statements that let them in.
-    pub(super) lockout: Option<(String, Vec<String>)>,
+    /// While the writers are kept out: a value that no other attempt has, and the steps that let them in.
+    pub(super) lockout: Option<(String, Vec<Reopening>)>,
 }
 
 pub(super) struct Publication {
@@ -57,10 +61,30 @@ impl Publication {
         )
     }
 
+    /// The publication's owner, if that lacks the rights of the import's role. Any owner of the database can create a
+    /// publication of this name.
+    pub(super) fn foreign_owner(&self) -> Result<Option<String>> {
+        let query = "SELECT pg_get_userbyid(pubowner) FROM pg_publication \
+                      WHERE pubname = $1 AND NOT pg_has_role(pubowner, session_user, 'USAGE')";
+        self.there.value(query, &[&self.name])
+    }
+
     /// `None` if the publication does not exist.
     pub(super) fn changes(&self) -> Result<Option<Changes>> {
-        let comment = self.there.value(&format!("SELECT {}", self.comment()), &[])?;
-        comment.map(|comment| sql::parse(&comment)).transpose()
+        let query = "SELECT obj_description(oid, 'pg_publication') FROM pg_publication \
+                      WHERE pubname = $1 AND pg_has_role(pubowner, session_user, 'USAGE')";
+        if let Some(comment) = self.there.value(query, &[&self.name])? {
+            return serde_json::from_str(&comment)
+                .context(|| format!("could not read the comment of publication \"{}\"", self.name));
+        }
+        let Some(owner) = self.foreign_owner()? else {
+            return Ok(None);
+        };
+        let message = format!(
+            "publication \"{}\" on the source belongs to role \"{owner}\"",
+            self.name
+        );
+        Err(Error::new(output::printable(&message)).hint(FOREIGN_ADVICE))
     }
 
     /// The statement that stores them.

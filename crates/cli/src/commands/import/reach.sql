@@ -1,9 +1,9 @@
--- The roles whose code role $1 would run, each with an object that this opens to it. $2 lists the trusted roles.
+-- The roles whose code role $1 might run, each with an object that this opens to it. $2 lists the trusted roles.
 WITH schemas AS (
     SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'ha')),
 tables AS (
     SELECT oid, relowner FROM pg_class WHERE relnamespace IN (TABLE schemas) AND relkind IN ('r', 'p')),
--- What the server evaluates to write or read a row. pg_depend would not show the built-in functions.
+-- What the server evaluates to write or read a row.
 expressions (owner, class, object, tree) AS (
     SELECT relowner, e.class, e.object, e.tree
       FROM (SELECT conrelid, tableoid, oid, conbin::text FROM pg_constraint
@@ -19,18 +19,22 @@ expressions (owner, class, object, tree) AS (
       FROM (SELECT contypid, conbin::text FROM pg_constraint
             UNION ALL SELECT rngtypid, ':funcid ' || rngsubdiff::oid FROM pg_range) AS e (type, tree)
       JOIN pg_type t ON t.oid = e.type WHERE typnamespace IN (TABLE schemas)),
--- Of the compiled and the built-in functions, only those count that may run a query.
-authors AS (
-    SELECT DISTINCT ON (r.oid) r.oid, rolname, pg_describe_object(class, object, 0) AS place, p.oid::regproc AS function
+code (author, description) AS (
+    -- Casts, operators, domains and built-in functions can all lead to a function, so any function counts.
+    SELECT proowner, format('function %s()', oid::regproc) FROM pg_proc WHERE pronamespace IN (TABLE schemas)
+    UNION ALL
+    -- A role without one can still call query_to_xml(), or another's function. Only these calls are known to be safe.
+    SELECT owner, format('the call of %s() in %s', p.oid::regproc, pg_describe_object(class, object, 0))
       FROM expressions CROSS JOIN regexp_matches(tree, ':(?:op)?funcid (\d+)', 'g') AS found
       JOIN pg_proc p ON p.oid = found[1]::oid JOIN pg_language l ON l.oid = prolang
-      JOIN pg_roles r ON r.oid IN (owner, proowner)
-     WHERE CASE WHEN p.oid < 16384 THEN provolatile = 'v' AND proname NOT IN ('clock_timestamp', 'random', 'gen_random_uuid')
-                                        OR proname ~ '_to_xml'
-                ELSE provolatile <> 'i' OR lanname NOT IN ('c', 'internal') END
-       AND NOT rolsuper AND rolname NOT IN (SELECT json_array_elements_text($2))
-     ORDER BY r.oid, place, function)
-SELECT format('%s: %s calls %s(), which could reach %s', rolname, place, function, reached)
+     WHERE NOT (provolatile = 'i' AND (p.oid < 16384 OR lanname IN ('c', 'internal'))
+                OR p.oid < 16384 AND proname ~ '^(now|clock_timestamp|random|gen_random_uuid|age|extract|to_char'
+                                               '|date(_.*)?|timestamp.*|concat(_ws)?|array_to_string)$')),
+authors AS (
+    SELECT DISTINCT ON (r.oid) r.oid, rolname, description FROM code JOIN pg_roles r ON r.oid = author
+     WHERE NOT rolsuper AND rolname NOT IN (SELECT json_array_elements_text($2))
+     ORDER BY r.oid, description)
+SELECT format('%s: %s could reach %s', rolname, description, reached)
   FROM authors a,
        LATERAL (SELECT format('table %s of %s', oid::regclass, relowner::regrole) FROM tables
                  WHERE NOT pg_has_role(a.oid, relowner, 'USAGE')

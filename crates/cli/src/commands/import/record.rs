@@ -54,6 +54,9 @@ pub(super) struct Record {
     pub(super) source_dsn: Option<String>,
     pub(super) choices: Choices,
     pub(super) databases: Vec<String>,
+    /// Those that earlier imports have moved from the same address.
+    #[serde(default)]
+    pub(super) earlier_databases: Vec<String>,
     pub(super) created_databases: Vec<String>,
     pub(super) created_roles: Vec<String>,
     /// Whether the databases exist, and are closed.
@@ -115,6 +118,12 @@ impl Record {
 
     pub(super) fn save(&self, first: &Connection) -> Result<()> {
         save(first, "import", sql::json(self), self.source_dsn.as_deref())
+    }
+
+    /// The databases that this finished import and those before it have moved from a source.
+    pub(super) fn moved_from(&self, address: &str) -> Vec<String> {
+        let all = self.earlier_databases.iter().chain(&self.databases);
+        all.filter(|_| self.address == address).cloned().collect()
     }
 
     pub(super) fn remove(first: &Connection) -> Result<()> {

@@ -185,8 +185,8 @@ pub(super) fn check_reach(
     report.obstacle(
         "The code of these roles could use what belongs to others in this database",
         &here.column(include_str!("reach.sql"), &[&ROLE, &sql::json(&trusted)])?,
-        "One role writes all rows during the copy, and runs their checks and index functions. Pass --trust-role for each \
-         role whose functions you trust, or drop those objects on the source until after the cut-over.",
+        "One role writes all rows during the copy, and runs the code that their checks and indexes lead to. Pass \
+         --trust-role for each role whose code you trust, or drop that code on the source until after the cut-over.",
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The source: the foreign server, the login to it, and which of its databases are imported.
+//! The source: the foreign server, and the login to it.
 
 use pg_ha_model::Conninfo;
 
@@ -20,13 +20,6 @@ const VARIABLES: [(&str, &str); 5] = [
 pub(super) struct Source {
     /// Complete, with the password, so that any member can use them.
     parameters: Conninfo,
-}
-
-/// The source's databases.
-#[derive(Default)]
-pub(super) struct Selection {
-    pub(super) imported: Vec<String>,
-    pub(super) left_out: Vec<String>,
 }
 
 impl Source {
@@ -67,15 +60,20 @@ impl Source {
 
     /// The source of an import that is under way. With `from`, the record gets that login, such as a new password.
     pub(super) fn of(record: &mut Record, from: Option<&str>) -> Result<Source> {
+        let stored = Source {
+            parameters: connection::parse(record.source_dsn.as_deref().unwrap_or_default())?,
+        };
         let Some(from) = from else {
-            return Ok(Source {
-                parameters: connection::parse(record.source_dsn.as_deref().unwrap_or_default())?,
-            });
+            return Ok(stored);
         };
         let source = Source::log_in(from, &record.choices)?;
-        if source.address() != record.address {
+        let database = source.first_database();
+        let is_known = ["postgres", stored.first_database()].contains(&database)
+            || record.databases.iter().any(|name| name == database);
+        if source.address() != record.address || !is_known {
             return Err(
                 Error::new(format!("an import from {} is under way", record.address))
+                    .detail(format!("Its databases are: {}.", record.databases.join(", ")))
                     .hint("End it with \"pg_ha import --finish\" or \"pg_ha import --cancel\"."),
             );
         }
@@ -125,51 +123,8 @@ impl Source {
         self.connect(self.first_database())
     }
 
-    fn first_database(&self) -> &str {
+    pub(super) fn first_database(&self) -> &str {
         self.parameters.get("dbname").unwrap_or_default()
-    }
-
-    /// The `named` databases. Without any: those that the role owns, and that of the login.
-    pub(super) fn select(&self, named: &[String]) -> Result<Selection> {
-        let query = "SELECT datname, datallowconn AND NOT datistemplate AND has_database_privilege(oid, 'CONNECT') AS is_open, \
-                            pg_has_role(datdba, 'USAGE') AS is_owned \
-                       FROM pg_database WHERE datname NOT IN ('template0', 'template1') ORDER BY datname";
-        let mut selection = Selection::default();
-        for row in self.connect_first()?.query(query, &[])?.iter() {
-            let (name, is_open) = (row.text("datname").to_owned(), row.text("is_open") == "t");
-            let is_own = is_open
-                && (row.text("is_owned") == "t" || name == self.first_database() && name != "postgres");
-            if named.contains(&name) {
-                selection.imported.push(name);
-            } else if name == "postgres" && is_open && self.is_unused(&name) {
-                continue;
-            } else if named.is_empty() && is_own {
-                selection.imported.push(name);
-            } else {
-                selection.left_out.push(name);
-            }
-        }
-        if let Some(name) = named.iter().find(|name| !selection.imported.contains(name)) {
-            return Err(Error::new(format!(
-                "database \"{name}\" does not exist on the source"
-            )));
-        }
-        if selection.imported.is_empty() {
-            return Err(Error::new("the source has no database to import")
-                .detail("Its role owns none, neither itself nor as a member of the owner.")
-                .hint("Log in as the owner, or grant the owner's role to this one."));
-        }
-        Ok(selection)
-    }
-
-    fn is_unused(&self, database: &str) -> bool {
-        let query = "SELECT FROM (SELECT tableoid, oid FROM pg_class WHERE relkind IN ('r', 'p', 'm', 'S') AND relpersistence <> 't' \
-                                  UNION ALL SELECT tableoid, oid FROM pg_proc) object \
-                      WHERE oid >= 16384 AND NOT EXISTS (SELECT FROM pg_depend \
-                                                          WHERE (classid, objid, deptype) = (object.tableoid, object.oid, 'e'))";
-        self.connect(database)
-            .and_then(|there| there.exists(query, &[]))
-            .is_ok_and(|is_used| !is_used)
     }
 }
 

@@ -9,6 +9,7 @@ use super::group::Group;
 use super::passwords::Passwords;
 use super::record::{Choices, Record, Stage};
 use super::report::Report;
+use super::selection::{self, Selection};
 use super::source::Source;
 use super::{ImportOptions, access, rehearsal, sql, survey};
 use crate::cluster::roles;
@@ -24,14 +25,17 @@ pub(super) fn no_import() -> Error {
     Error::new("no import is under way").hint("Begin one with \"pg_ha import --from DSN\".")
 }
 
-/// Fails unless the import is still copying, and these options are those that it began with.
-pub(super) fn require_copying(record: &Record, options: &ImportOptions) -> Result<()> {
+/// Fails unless the import is still copying, and these options are those that it began with. Adds their trusted roles.
+pub(super) fn resume(record: &mut Record, options: &ImportOptions) -> Result<()> {
     let fixed = |choices: &Choices| Choices {
         trusted_roles: Vec::new(),
         ..choices.clone()
     };
     match record.stage {
         Stage::Copying if [Choices::default(), fixed(&record.choices)].contains(&fixed(&options.choices)) => {
+            let trusted = &mut record.choices.trusted_roles;
+            trusted.retain(|role| !options.choices.trusted_roles.contains(role));
+            trusted.extend(options.choices.trusted_roles.iter().cloned());
             Ok(())
         }
         Stage::Copying => Err(Error::new("the import has begun with other options")
@@ -43,38 +47,76 @@ pub(super) fn require_copying(record: &Record, options: &ImportOptions) -> Resul
     }
 }
 
-pub(super) fn report_left_out(report: &Report, left_out: &[String]) {
-    let advice = "An import takes the databases that its role owns when it begins, or those of --database.";
-    report.note("These databases are left out", left_out, advice);
+pub(super) fn say_finished(record: &Record) {
+    let names = output::printable(&record.databases.join(", "));
+    say!("The import of {names} from {} is finished.", record.address);
 }
 
-/// Surveys and rehearses an import, and returns its record.
-fn plan(group: &Group<'_>, source: &Source, options: &ImportOptions, report: &mut Report) -> Result<Record> {
-    group.require_plain()?;
-    let (programs, selection) = (
-        programs(group, options)?,
-        source.select(&options.choices.databases)?,
-    );
+/// The record of a new import, with the databases that are still to be moved. It has none if there is nothing to do.
+fn select(
+    group: &Group<'_>,
+    source: &Source,
+    options: &ImportOptions,
+    finished: Option<&Record>,
+    report: &mut Report,
+) -> Result<Record> {
     let mut record = Record {
         address: source.address(),
         source_dsn: Some(source.dsn()),
         choices: options.choices.clone(),
-        databases: selection.imported,
+        earlier_databases: finished.map_or_else(Vec::new, |old| old.moved_from(&source.address())),
         ..Record::default()
     };
+    let selection = Selection::read(source, &options.choices.databases)?;
+    selection.report(source, report);
+    let mut moved = Vec::new();
+    let mut closed = Vec::new();
+    for name in selection.imported {
+        if record.earlier_databases.contains(&name) {
+            if selection::is_still_moved(group, source, &name)? {
+                moved.push(name);
+                continue;
+            }
+            if selection::is_closed(&source.connect_first()?, &name)? {
+                closed.push(name.clone());
+            }
+        }
+        record.databases.push(name);
+    }
+    record
+        .earlier_databases
+        .retain(|name| !record.databases.contains(name));
+    report.note("An earlier import has moved these databases", &moved, "");
+    report.obstacle(
+        "An earlier cut-over has closed these databases on the source",
+        &closed,
+        "They would be closed here too. Open them with the statements that the cut-over has printed.",
+    );
+    Ok(record)
+}
+
+/// Surveys and rehearses an import, and completes its record.
+fn plan(
+    group: &Group<'_>,
+    source: &Source,
+    record: &mut Record,
+    options: &ImportOptions,
+    report: &mut Report,
+) -> Result<()> {
+    group.require_plain()?;
+    let programs = programs(group, options)?;
     output::step(&output::printable(&format!(
         "- check {} at {}",
         record.databases.join(", "),
         record.address
     )));
-    report_left_out(report, &selection.left_out);
     for name in &record.databases {
         if !roles::has_database(&group.first, name)? {
             record.created_databases.push(name.clone());
         }
     }
-    survey::before_start(group, source, &record, &programs, report)?;
-    rehearsal::run(group, source, &record, &programs, options.dry_run, report)?;
+    survey::before_start(group, source, record, &programs, report)?;
+    rehearsal::run(group, source, record, &programs, options.dry_run, report)?;
     let file = options.passwords.as_deref();
     let mut passwords = Passwords::collect(
         &source.connect_first()?,
@@ -85,12 +127,12 @@ fn plan(group: &Group<'_>, source: &Source, options: &ImportOptions, report: &mu
     if file.is_none() && !options.dry_run && report.obstacles == 0 {
         passwords.ask()?;
     }
-    passwords.report(report)?;
-    Ok(record)
+    passwords.report(report)
 }
 
 pub(super) fn dry_run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
-    if let Some(record) = Record::load(&group.first)?.filter(|record| record.stage != Stage::Finished) {
+    let earlier = Record::load(&group.first)?;
+    if let Some(record) = earlier.as_ref().filter(|record| record.stage != Stage::Finished) {
         return Err(
             Error::new(format!("an import from {} is under way", record.address))
                 .hint("\"pg_ha import\" shows its progress."),
@@ -98,7 +140,12 @@ pub(super) fn dry_run(group: &Group<'_>, options: &ImportOptions) -> Result<bool
     }
     let source = Source::log_in(options.from.as_deref().unwrap_or_default(), &options.choices)?;
     let mut report = Report::default();
-    plan(group, &source, options, &mut report)?;
+    let mut record = select(group, &source, options, earlier.as_ref(), &mut report)?;
+    if record.databases.is_empty() {
+        say!("No database is left to import.");
+        return Ok(true);
+    }
+    plan(group, &source, &mut record, options, &mut report)?;
     match report.obstacles {
         0 => say!("Nothing is in the way. Without --dry-run, the command begins the import."),
         obstacles => say!(
@@ -109,15 +156,12 @@ pub(super) fn dry_run(group: &Group<'_>, options: &ImportOptions) -> Result<bool
     Ok(report.obstacles == 0)
 }
 
-/// The import that is under way, or a new one. `None` if the one that is asked for is finished.
+/// The import that is under way, or a new one. `None` if the one that is asked for is finished, which it says.
 fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, Source)>> {
     let finished = match Record::load(&group.first)? {
         Some(mut record) if record.stage != Stage::Finished => {
-            require_copying(&record, options)?;
+            resume(&mut record, options)?;
             group.require_plain()?;
-            let trusted = &mut record.choices.trusted_roles;
-            trusted.retain(|role| !options.choices.trusted_roles.contains(role));
-            trusted.extend(options.choices.trusted_roles.iter().cloned());
             let source = Source::of(&mut record, options.from.as_deref())?;
             Passwords::collect(
                 &source.connect_first()?,
@@ -131,22 +175,21 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         finished => finished,
     };
     let Some(from) = &options.from else {
-        return finished.map(|_| None).ok_or_else(no_import);
+        let finished = finished.ok_or_else(no_import)?;
+        if !selection::is_covered(group, &finished, None, &options.choices)? {
+            return Err(no_import());
+        }
+        say_finished(&finished);
+        return Ok(None);
     };
     let source = Source::log_in(from, &options.choices)?;
-    let is_same = |old: Record| {
-        old.address == source.address()
-            && options
-                .choices
-                .databases
-                .iter()
-                .all(|name| old.databases.contains(name))
-    };
-    if finished.is_some_and(is_same) {
+    let mut report = Report::default();
+    let mut record = select(group, &source, options, finished.as_ref(), &mut report)?;
+    if record.databases.is_empty() {
+        say!("The import is finished.");
         return Ok(None);
     }
-    let mut report = Report::default();
-    let record = plan(group, &source, options, &mut report)?;
+    plan(group, &source, &mut record, options, &mut report)?;
     report.require_none("import")?;
     group.begin(&record).map(|()| Some((record, source)))
 }
@@ -163,7 +206,6 @@ pub(super) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Recor
 
 pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
     let Some((mut record, source)) = begin(group, options)? else {
-        say!("The import is finished.");
         return Ok(());
     };
     interrupt::RESUMABLE.store(true, SeqCst);

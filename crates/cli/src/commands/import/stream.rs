@@ -6,7 +6,7 @@ use pg_ha_model::Conninfo;
 use pg_ha_model::sql::quote_literal;
 use serde::Deserialize;
 
-use super::group::ROLE;
+use super::group::{self, ROLE};
 use super::publication::Publication;
 use super::sql;
 use crate::cluster::connection::Connection;
@@ -23,6 +23,17 @@ const FAILURES: i64 = 3;
 /// How long the subscription may be without its worker.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
+pub(super) const PASSWORD_ADVICE: &str =
+    "Change the password of the import's role on the source: it stays in this group's WAL and backups.";
+
+/// ANALYZE keeps no longer value in `pg_statistic`, which `pg_read_all_data` can read.
+const SAMPLED_WIDTH: usize = 1024;
+
+/// The subscription's connection string, padded with spaces so that no statistics have it.
+fn conninfo(source: &Conninfo) -> String {
+    format!("{:<width$}", source.to_conninfo(), width = SAMPLED_WIDTH + 1)
+}
+
 pub(super) fn exists(here: &Connection) -> Result<bool> {
     here.exists(&format!("SELECT FROM {OWN}"), &[])
 }
@@ -37,7 +48,7 @@ fn creation(here: &Connection, source: &Conninfo, publication: &str, options: &s
     format!(
         "CREATE SUBSCRIPTION {NAME} CONNECTION {} PUBLICATION {publication} \
            WITH (create_slot = false, synchronous_commit = on, {options}{newer})",
-        quote_literal(&source.to_conninfo())
+        quote_literal(&conninfo(source))
     )
 }
 
@@ -48,6 +59,25 @@ pub(super) fn objection(here: &Connection, source: &Conninfo) -> Result<Option<E
         .execute(&creation(here, source, NAME, "enabled = false"), &[])
         .err();
     here.execute("ROLLBACK", &[]).map(|()| failure)
+}
+
+/// Removes the rows that a failed cut-over has copied. A table may yet join the subscription, whose copy only adds rows.
+pub(super) fn empty_unsubscribed(here: &Connection) -> Result<()> {
+    let query = "SELECT c.oid::regclass AS name, relowner::regrole AS owner FROM pg_class c \
+                  WHERE relkind = 'r' AND c.oid >= 16384 AND relpersistence <> 't' AND pg_relation_size(c.oid) > 0 \
+                    AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = c.oid) \
+                    AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))";
+    sql::transaction(here, || {
+        // TRUNCATE would refuse a table that a foreign key refers to.
+        here.execute("SET LOCAL session_replication_role = replica", &[])?;
+        here.query(query, &[])?.iter().try_for_each(|table| {
+            group::as_restore(
+                here,
+                &format!("DELETE FROM ONLY {}", table.text("name")),
+                table.get("owner"),
+            )
+        })
+    })
 }
 
 /// Subscribes to all that is published.
@@ -73,7 +103,7 @@ pub(super) fn subscribe(here: &Connection, publication: &Publication, source: &C
 
 /// Gives the subscription another login, such as a new password.
 pub(super) fn set_login(here: &Connection, source: &Conninfo) -> Result<()> {
-    let dsn = source.to_conninfo();
+    let dsn = conninfo(source);
     match here.exists(&format!("SELECT FROM {OWN} AND subconninfo <> $1"), &[&dsn])? {
         true => here.execute(
             &format!("ALTER SUBSCRIPTION {NAME} CONNECTION {}", quote_literal(&dsn)),

@@ -1,6 +1,7 @@
 //! The survey: what in the source or in the group is in the way of an import, and what it leaves out. It changes nothing.
 
 use super::group::Group;
+use super::publication::{self, Publication};
 use super::record::{Choices, Record};
 use super::report::Report;
 use super::source::Source;
@@ -78,7 +79,13 @@ const DATABASE_OBSTACLES: [Check; 4] = [
     ),
 ];
 
-const DATABASE_NOTES: [Check; 3] = [
+const DATABASE_NOTES: [Check; 4] = [
+    (
+        "The database is read-only by default, and will be so here",
+        "If a cut-over to another group has left it so, open it on the source first.",
+        "SELECT item FROM pg_db_role_setting JOIN pg_database d ON (setdatabase, setrole) = (d.oid, 0), unnest(setconfig) item \
+          WHERE datname = current_database() AND item = 'default_transaction_read_only=on'",
+    ),
     (
         "These are left out",
         "Create those that you need after the cut-over.",
@@ -87,6 +94,13 @@ const DATABASE_NOTES: [Check; 3] = [
          UNION ALL SELECT 'PUBLICATION ' || pubname FROM pg_publication WHERE pubname !~ '^pg_ha_import_' \
          UNION ALL SELECT 'SUBSCRIPTION ' || subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
                     WHERE datname = current_database() \
+         UNION ALL SELECT 'invalid index ' || indexrelid::regclass FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+                    WHERE NOT indisvalid AND relkind = 'i' \
+         UNION ALL SELECT pg_describe_object(classid, objid, 0) || ', which is in a system schema' \
+                     FROM (SELECT tableoid, oid, pronamespace FROM pg_proc UNION ALL SELECT tableoid, oid, oprnamespace FROM pg_operator \
+                           UNION ALL SELECT tableoid, oid, relnamespace FROM pg_class WHERE relkind <> 'i') o (classid, objid, schema) \
+                    WHERE objid >= 16384 AND schema = 'pg_catalog'::regnamespace \
+                      AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.deptype) = (o.classid, o.objid, 'e')) \
          UNION ALL SELECT 'replication slot ' || slot_name FROM pg_replication_slots \
                     WHERE database = current_database() AND slot_name !~ '^pg_(ha_import|[0-9]+_sync)_'",
     ),
@@ -139,6 +153,15 @@ pub(super) fn before_start(
         let granted = there.column("SELECT parname FROM pg_parameter_acl", &[])?;
         report.note("The privileges on these settings are left out", &granted, "");
     }
+    note_roles(&group.first, &there, report)?;
+    note_settings(&group.session.connection, &there, report)?;
+    if there.password().is_some() {
+        report.note(
+            "The group stores the password of this role, also in a dry run",
+            &[there.user()],
+            "It stays in the WAL and in backups. Change it on the source when the import has ended.",
+        );
+    }
     check_replication(group, source, record, report)?;
     for name in &record.databases {
         report.database = Some(name.clone());
@@ -156,8 +179,45 @@ pub(super) fn before_start(
                 check_existing(programs, &there, &group.connect(name)?, report),
             )?;
         }
+        let publication = Publication::new(there, &group.id)?;
+        let foreign = publication.foreign_owner()?;
+        report.obstacle(
+            &format!("Publication {} belongs to another role", publication.name),
+            foreign.as_slice(),
+            publication::FOREIGN_ADVICE,
+        );
     }
     report.database = None;
+    Ok(())
+}
+
+fn note_roles(here: &Connection, there: &Connection, report: &Report) -> Result<()> {
+    if here.major() >= 16 {
+        return Ok(());
+    }
+    let query = "SELECT rolname FROM pg_roles r WHERE NOT rolsuper AND rolname NOT IN (SELECT json_array_elements_text($1)) \
+                    AND EXISTS (SELECT FROM pg_roles WHERE rolcreaterole AND NOT rolsuper AND pg_has_role(r.oid, oid, 'MEMBER')) \
+                  ORDER BY 1";
+    report.note(
+        "These roles have CREATEROLE, or are members of a role that has it",
+        &there.column(query, &[&sql::json(&access::reserved_roles(here)?)])?,
+        "On PostgreSQL 15 they can grant themselves any role but a superuser, also pg_execute_server_program and pg_ha's \
+         own. Trust them like superusers, or use ALTER ROLE ... NOCREATEROLE here after the cut-over.",
+    );
+    Ok(())
+}
+
+/// Names the settings of the source's configuration that applications may rely on.
+fn note_settings(here: &Connection, there: &Connection, report: &Report) -> Result<()> {
+    let configured = "SELECT coalesce(json_object_agg(name, reset_val), '{}') FROM pg_settings \
+                       WHERE context = 'user' AND source IN ('configuration file', 'command line') AND name !~ '[.]'";
+    let differing = "SELECT format('%s = %s', name, concat(value, ' ' || unit)) \
+                       FROM json_each_text($1) JOIN pg_settings ON name = key WHERE reset_val <> value ORDER BY 1";
+    report.note(
+        "These settings of the source's server are not copied, and have other values here",
+        &here.column(differing, &[&there.value(configured, &[])?])?,
+        "Set those that you need with ha.parameter_set().",
+    );
     Ok(())
 }
 
@@ -254,6 +314,13 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
         &names(&|relation| relation.has_hidden_rows),
         "Give the role BYPASSRLS. Or make it a member of the owner, and use NO FORCE ROW LEVEL SECURITY until after the cut-over.",
     );
+    report.obstacle(
+        "Reading these extensions' tables would run an index's function as the import's role",
+        &names(&|relation| {
+            relation.has_planned_code && relation.condition.as_ref().is_some_and(|text| !text.is_empty())
+        }),
+        "Drop their indexes and statistics on expressions until after the cut-over.",
+    );
     report.note(
         "These tables get REPLICA IDENTITY FULL on the source until the import ends",
         &names(&|relation| relation.kind == Kind::Table && relation.route(choices) == Route::StreamWholeRows),
@@ -300,7 +367,8 @@ fn check_existing(
     report.obstacle(
         "The database is not empty here",
         &objects,
-        "Drop these objects, or import other databases with --database.",
+        "Drop these objects, or import other databases with --database. If an earlier import has brought them, and the \
+         source was opened since, the two sides may each have writes that the other lacks.",
     );
     let [wanted, present] = there
         .value_beside(here, PROPERTIES)?

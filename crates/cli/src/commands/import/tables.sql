@@ -9,7 +9,8 @@ SELECT format('"%s"."%s"', replace(n.nspname, '"', '""'), replace(c.relname, '"'
        EXISTS (SELECT FROM (SELECT c.tableoid, indexrelid FROM pg_index WHERE indrelid = c.oid
                             UNION ALL SELECT tableoid, oid FROM pg_statistic_ext WHERE stxrelid = c.oid) AS part (class, object)
                  JOIN pg_depend ON (classid, objid) = (class, object)
-                WHERE refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass, 'pg_type'::regclass)) AS has_planned_code,
+                WHERE refclassid <> ALL ('{pg_class, pg_constraint, pg_namespace, pg_collation, pg_opclass, pg_am, pg_ts_config,
+                                           pg_extension}'::regclass[])) AS has_planned_code,
        configuration.condition, key.indkey IS NOT NULL AS has_key,
        a.columns, a.stored_columns, a.types, a.has_generated_identity,
        -- A rewrite by ALTER COLUMN TYPE is not replicated, and need not show in a dump. It does write the column's row.

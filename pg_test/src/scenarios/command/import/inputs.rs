@@ -242,3 +242,41 @@ pub(super) fn obstacles(stage: &Stage) -> Result<()> {
     source.ensure_same(&servers.source_schemas(&DATABASES)?)?;
     servers.ensure_no_slots()
 }
+
+/// What stays behind is named.
+pub(super) fn left_behind(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::with_shop(stage, &user, false)?;
+    servers.restart_source(&[
+        "shared_preload_libraries = pg_cron",
+        "default_statistics_target = 77",
+    ])?;
+    servers.load(
+        "postgres",
+        "CREATE EXTENSION pg_cron; SELECT cron.schedule_in_database('nightly', '0 3 30 2 *', 'SELECT', 'shop', 'shop');
+         ALTER DATABASE postgres OWNER TO admin;
+         \\connect template1
+         CREATE VIEW in_every_database AS SELECT;
+         \\connect shop
+         CREATE FUNCTION pg_catalog.shim() RETURNS int RETURN 1;",
+    )?;
+    ensure!(
+        servers
+            .in_shop("CREATE UNIQUE INDEX CONCURRENTLY broken ON orders (item)")
+            .is_err()
+    );
+    let named = [
+        "     postgres\n",
+        "     template1\n",
+        "postgres: extension pg_cron, in cron.job",
+        "invalid index public.broken",
+        "function shim(), which is in a system schema",
+    ];
+    expect(&mut servers.import(&["--dry-run"])?, true, &named)?;
+    expect(
+        &mut servers.import(&[])?,
+        true,
+        &["default_statistics_target = 77"],
+    )?;
+    expect(&mut servers.command(&["--finish"])?, true, &named).map(drop)
+}

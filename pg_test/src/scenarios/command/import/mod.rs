@@ -1,5 +1,6 @@
 //! `pg_ha import`. Every scenario ends with the [oracle].
 
+mod attempts;
 mod guide;
 mod inputs;
 mod interruptions;
@@ -77,6 +78,19 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         |stage| inputs::changes(stage, true),
     )
     .needs(&[Need::OldServer])
+    .full_only(),
+    Scenario::new(
+        "import_attempts",
+        "a second import says that it is finished, keeps a failed cut-over's rows, or runs an owner's stored statement",
+        attempts::run,
+    )
+    .full_only(),
+    Scenario::new(
+        "import_left_behind",
+        "pg_cron's jobs, or other things that no dump has, stay on the source without a word",
+        inputs::left_behind,
+    )
+    .needs(&[Need::Extensions])
     .full_only(),
     Scenario::new(
         "import_owners",

@@ -10,7 +10,8 @@ use crate::runner::scenario::Stage;
 const DATABASES: [&str; 2] = ["alone", "shared"];
 const REFUSAL: &str = "could use what belongs to others";
 
-const NEW_CODE: &str = "SET ROLE safe_default; CREATE INDEX ON safe_default (safe_default_f(n))";
+const NEW_CODE: &str =
+    "SET ROLE safe_built_in; CREATE INDEX new_code ON safe_built_in (in_check_f(length(t)))";
 
 pub(super) fn run(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
@@ -33,18 +34,26 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
     servers.ensure_no_slots()?;
 
     let trusted: Vec<_> = authors.lines().flat_map(|role| ["--trust-role", role]).collect();
-    let report = expect(&mut servers.import(&trusted)?, true, &[])?;
+    let report = expect(&mut servers.import(&trusted)?, true, &["It stays in the WAL"])?;
+    let can_grant_all = servers
+        .on_group("postgres", "SHOW server_version_num")?
+        .starts_with("15");
+    ensure!(
+        report.contains("members of a role that has it:\n     admin\n") == can_grant_all,
+        "a role with CREATEROLE is named on PostgreSQL 15 alone:\n{report}"
+    );
+    ensure_password_closed(&servers)?;
 
     // Code that comes later is refused too, and costs no new copy.
     user.sql(&shared, NEW_CODE)?;
-    let refusal = expect(&mut servers.command(&[])?, false, &[REFUSAL, "safe_default: "])?;
-    let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 'safe_default'";
+    let refusal = expect(&mut servers.command(&[])?, false, &[REFUSAL, "safe_built_in: "])?;
+    let indexes = "SELECT count(*) FROM pg_indexes WHERE indexname = 'new_code'";
     ensure!(
         servers.on_group("shared", indexes)? == "0",
         "the refused index exists"
     );
     let steps = expect(
-        &mut servers.command(&["--trust-role", "safe_default"])?,
+        &mut servers.command(&["--trust-role", "safe_built_in"])?,
         true,
         &[],
     )?;
@@ -52,5 +61,34 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
 
     let schemas = servers.source_schemas(&DATABASES)?;
     servers.finish()?;
+    let users = servers.on_group("alone", "SELECT name, query_to_xml ~ 'safe_alone' FROM users")?;
+    ensure!(
+        users == "safe_alone|t",
+        "a view was refreshed with {users} as the session user"
+    );
     servers.ensure_imported(&schemas, &DATABASES, &report)
+}
+
+/// `pg_read_all_data` overrides the grant that closes a subscription's connection string.
+fn ensure_password_closed(servers: &Servers<'_>) -> Result<()> {
+    servers.on_group("template1", "ANALYZE pg_subscription")?;
+    let as_reader =
+        |query: &str| servers.on_group("template1", &format!("SET ROLE pg_read_all_data; {query}"));
+    for query in [
+        "SELECT subconninfo FROM pg_subscription",
+        "SELECT s FROM pg_subscription s",
+        "SELECT FROM pg_subscription WHERE subconninfo ~ 'secret'",
+        "COPY pg_subscription TO STDOUT",
+    ] {
+        let outcome = as_reader(query);
+        ensure!(
+            outcome.is_err_and(|error| error.to_string().contains("During an import")),
+            "{query} is allowed"
+        );
+    }
+    ensure!(as_reader("SELECT count(subname) FROM pg_subscription")? == "2");
+    let sampled =
+        as_reader("SELECT count(*) FROM pg_statistic s WHERE starelid = 6100 AND s::text ~ 'long secret'")?;
+    ensure!(sampled == "0", "the statistics have the password");
+    Ok(())
 }

@@ -93,6 +93,22 @@ impl<'a> Servers<'a> {
         })
     }
 
+    /// Restarts a source of the run's version, with further settings.
+    pub(super) fn restart_source(&self, settings: &[&str]) -> Result<()> {
+        let script: String = settings
+            .iter()
+            .map(|setting| format!("ALTER SYSTEM SET {setting};"))
+            .collect();
+        self.load("postgres", &script)?;
+        let log = format!("{}.log", self.source);
+        trimmed_output(
+            self.user
+                .program("pg_ctl")
+                .args(["restart", "-D", self.source, "-l", &log]),
+        )
+        .map(drop)
+    }
+
     /// With the databases of `source.sql`, and a group of one whose first database is `shop`.
     pub(super) fn with_shop(stage: &'a Stage, user: &'a Operator<'a>, is_old: bool) -> Result<Self> {
         let servers = Self::start(stage, user, is_old)?;
