@@ -162,6 +162,13 @@ unsafe extern "C-unwind" fn on_utility(
     if !is_done {
         process(false);
     }
+    if session::is_active()
+        && original.is_top_level()
+        // SAFETY: the hook's own argument, which is null if its caller wants no tag.
+        && let Some(completion) = unsafe { completion.as_ref() }
+    {
+        session::tags::after_utility(&original, completion);
+    }
 }
 
 /// Sets the command tag of a statement that a feature has run.

@@ -17,7 +17,7 @@ use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, lag_control, sequence};
 use crate::pg::{access_changes, xact};
-use crate::router::session::{self, tags};
+use crate::router::session::{self, second_attempt, tags};
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
 /// guard, and perhaps twice: they must not raise or panic.
@@ -26,6 +26,9 @@ use crate::router::session::{self, tags};
 /// last. Only the tag follows, which must come after every write.
 #[inline(always)]
 fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && second_attempt::has_failed() {
+        run(|_| second_attempt::fail());
+    }
     // It may wait, and the fence must be checked after that.
     if commit_check::awaits(event) {
         run(|_| commit_check::check());

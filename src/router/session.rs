@@ -11,6 +11,7 @@ mod liveness;
 mod login;
 mod outcome;
 mod pins;
+pub(crate) mod second_attempt;
 mod sequences;
 mod settings;
 mod shared_listener;
@@ -27,7 +28,7 @@ use pg_ha_router_api::backend::{
     BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
 use pg_ha_router_api::directive::TEXT_BETWEEN;
-use pg_ha_router_api::outcome::is_result;
+use pg_ha_router_api::outcome::{is_completion, is_result};
 use pg_ha_router_api::standalone::STANDALONE;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
@@ -204,13 +205,14 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
         standalone::before_message(tag as u8, bytes());
         if is_result(tag as u8) {
             tags::count_result();
+        } else if is_completion(tag as u8) {
+            tags::before_completion(tag as u8, bytes());
         }
         match tag as u8 {
             b'Z' => {
                 report();
                 standalone::before_ready(bytes() == b"I");
             }
-            b'C' | b's' => tags::before_completion(bytes()),
             b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
             b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
@@ -344,6 +346,7 @@ fn alter_process() {
 /// A transaction has committed. If another begins before the backend is idle, its changes cannot be examined. Raises nothing.
 #[inline]
 pub(crate) fn after_commit() {
+    tags::after_commit();
     let mut committed = 0;
     if tags::has_changed_session() {
         committed |= SETTINGS;
@@ -391,6 +394,7 @@ extern "C-unwind" fn report() {
     let mut pins = reported.lasting.map_or_else(Pins::default, |report| report.pins);
     let mut changes = Changes::default();
     let is_idle = !IsTransactionOrTransactionBlock();
+    second_attempt::end_request(is_idle);
     if is_idle {
         tags::end_transaction();
         statements::unlist(None);
@@ -427,6 +431,7 @@ extern "C-unwind" fn report() {
             .map_or_else(|| Some(guc::router_pool_limit()), |report| report.pool_limit),
         answers_questions: true,
         reports_pins_at_once: true,
+        counts_statements: true,
         retry: guc::router_retry() && !tags::acts_elsewhere(),
         acts_elsewhere: tags::acts_elsewhere(),
         ..BackendReport::default()
@@ -446,7 +451,8 @@ extern "C-unwind" fn report() {
         was_notified,
         own_notifications,
         channels: channels.as_deref(),
-        trail: tags::end_request(is_idle),
+        bookmark: tags::end_request(is_idle),
+        server_run: reported.lasting.is_none().then(tags::server_run).flatten(),
         ..lasting
     };
     if commit > reported.commit {
@@ -532,7 +538,10 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         tags::before_utility(node);
         match (*node).type_ {
             NodeTag::T_TransactionStmt => {
-                let kind = (*node.cast::<pg_sys::TransactionStmt>()).kind;
+                let pg_sys::TransactionStmt { kind, chain, .. } = *node.cast();
+                if kind == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT && statement.is_top_level() {
+                    tags::before_commit_statement(statement, chain);
+                }
                 // The server keeps no position for this commit, but has flushed it.
                 return (kind == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED)
                     .then(|| AfterStep::new(|| POSITION.store(pg::flushed_wal(), Relaxed)));
@@ -696,12 +705,16 @@ fn keeps_session(function: pg_sys::Oid) -> bool {
         || server::is_own_schema(unsafe { pg_sys::get_func_namespace(function) })
 }
 
-/// This module's part of the executor hook: identity columns advance their sequences without a function call.
+/// This module's part of the executor hook. Identity columns advance their sequences without a function call.
 ///
 /// # Safety
 /// The plan comes from the planner.
 pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
     IS_COMPILED.store(plan.jitFlags != 0, Relaxed);
+    if second_attempt::is_running() {
+        // SAFETY: the caller's promise. Its frame and this one have nothing to drop.
+        unsafe { second_attempt::check_plan(plan) };
+    }
     // SAFETY: it reads only the plan, and calls nothing that can raise.
     if has_targets(plan) && unsafe { sequences::before_change(plan) } {
         USED_SEQUENCES.store(true, Relaxed);

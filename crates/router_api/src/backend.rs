@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Write};
 
-use crate::outcome::Trail;
+use crate::outcome::{Bookmark, ServerRun};
 
 /// The startup parameter that marks a backend as the router's.
 pub const MARKER: &str = "ha.router_backend";
@@ -246,9 +246,13 @@ pub struct BackendReport<'a> {
     /// Its transactions may commit on other servers, where they leave no tag.
     pub acts_elsewhere: bool,
     /// It tags its commits from the next request on. Sent once, and again when the WAL has moved far.
-    pub trail: Option<Trail>,
-    /// It reports a pin that a rollback would leave as that arises, within a block too. False before release 0.7.0.
+    pub bookmark: Option<Bookmark>,
+    /// It reports a pin that a rollback would leave as that arises. False before release 0.7.0, which lacks the fields below.
     pub reports_pins_at_once: bool,
+    /// Its tags count the statements of their requests, and it takes [`crate::directive::Directive::Repeat`].
+    pub counts_statements: bool,
+    /// Its server, if that is a primary. Sent once.
+    pub server_run: Option<ServerRun>,
 }
 
 impl<'a> BackendReport<'a> {
@@ -268,6 +272,7 @@ impl<'a> BackendReport<'a> {
             self.retry,
             self.acts_elsewhere,
             self.reports_pins_at_once,
+            self.counts_statements,
         ];
         let flags = flags
             .iter()
@@ -295,8 +300,11 @@ impl<'a> BackendReport<'a> {
                 if let Some(channels) = self.channels {
                     _ = write!(text, " :{channels}");
                 }
-                if let Some(trail) = self.trail {
-                    _ = write!(text, " !{trail}");
+                if let Some(run) = self.server_run {
+                    _ = write!(text, " @{run}");
+                }
+                if let Some(bookmark) = self.bookmark {
+                    _ = write!(text, " !{bookmark}");
                 }
             }
         }
@@ -343,8 +351,10 @@ impl<'a> BackendReport<'a> {
             answers_questions: flags & 512 != 0,
             retry: flags & 1024 != 0,
             acts_elsewhere: flags & 2048 != 0,
-            trail: marked('!').and_then(Trail::decode),
+            bookmark: marked('!').and_then(Bookmark::decode),
             reports_pins_at_once: flags & 4096 != 0,
+            counts_statements: flags & 8192 != 0,
+            server_run: marked('@').and_then(ServerRun::decode),
         })
     }
 }
@@ -407,7 +417,7 @@ mod tests {
         (report.pool_limit, report.was_notified, report.channels) = (Some(3), true, Some("n,"));
         assert_eq!(report.encode(), "5 102 ff  a 0 b - 3 0 :n,");
         assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
-        (report.channels, report.retry, report.trail) = (None, true, Some(Trail::default()));
+        (report.channels, report.retry, report.bookmark) = (None, true, Some(Bookmark::default()));
         assert_eq!(report.encode(), "5 502 ff  a 0 b - 3 0 !0,0,0,0,0,0");
         assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
     }

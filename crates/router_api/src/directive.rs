@@ -6,7 +6,7 @@
 use std::io::Write;
 
 use crate::backend::{Escaped, unescape};
-use crate::outcome::{Question, Trail};
+use crate::outcome::{Bookmark, Question};
 
 /// The name of the statement that carries a directive. The backend drops it at once.
 pub const CARRIER: &str = "pg_ha_router_directive";
@@ -86,6 +86,8 @@ pub enum Directive<'a> {
     Drain,
     /// Send the [answer](crate::outcome::Answer) to this question. It needs release 0.6.0.
     Outcome(Question),
+    /// The request behind this directive's Sync is a second attempt, and must meet the same data. It needs release 0.7.0.
+    Repeat,
 }
 
 /// A client's row of `pg_prepared_statements`.
@@ -140,7 +142,8 @@ impl<'a> Directive<'a> {
             Directive::Unmark { mark, is_shared } => write!(out, "unmark {mark:x} {is_shared}"),
             Directive::Listen { added, removed } => write!(out, "listen :{added} :{removed}"),
             Directive::Drain => write!(out, "drain"),
-            Directive::Outcome(Question { trail, pid }) => write!(out, "outcome {trail} {pid:x}"),
+            Directive::Repeat => write!(out, "repeat"),
+            Directive::Outcome(Question { bookmark, pid }) => write!(out, "outcome {bookmark} {pid:x}"),
         }
     }
 
@@ -246,8 +249,9 @@ impl<'a> Directive<'a> {
                 removed: words.next()?.strip_prefix(':')?,
             },
             "drain" => Directive::Drain,
+            "repeat" => Directive::Repeat,
             "outcome" => Directive::Outcome(Question {
-                trail: Trail::decode(words.next()?)?,
+                bookmark: Bookmark::decode(words.next()?)?,
                 pid: number(words.next()?)?.try_into().ok()?,
             }),
             _ => return None,
@@ -326,7 +330,7 @@ mod tests {
             },
             Directive::Drain,
             Directive::Outcome(Question {
-                trail: Trail::default(),
+                bookmark: Bookmark::default(),
                 pid: 7,
             }),
             Directive::List(vec![long.clone(), long]),

@@ -1,6 +1,7 @@
 //! The outcome of a request whose backend was lost: the tag that a commit leaves in the WAL, the router's question to the
 //! next primary, and its answer.
 
+use std::ffi::CStr;
 use std::fmt;
 
 /// The name of the ParameterStatus message that carries an [`Answer`].
@@ -10,7 +11,7 @@ const MAGIC: [u8; 3] = *b"ha1";
 
 /// What finds the tags of a backend's requests from one of them on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trail {
+pub struct Bookmark {
     /// The backend's random name. Only its router knows it.
     pub token: u64,
     /// The number that its server has drawn with its shared memory.
@@ -25,19 +26,19 @@ pub struct Trail {
     pub request: u32,
 }
 
-impl fmt::Display for Trail {
+impl fmt::Display for Bookmark {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:x},{:x},{:x},", self.token, self.instance, self.lineage)?;
         write!(out, "{:x},{:x},{:x}", self.timeline, self.position, self.request)
     }
 }
 
-impl Trail {
+impl Bookmark {
     /// The reverse of its `Display`. Later versions may add fields at the end.
-    pub fn decode(text: &str) -> Option<Trail> {
+    pub fn decode(text: &str) -> Option<Bookmark> {
         let mut fields = text.split(',');
         let mut number = || u64::from_str_radix(fields.next()?, 16).ok();
-        Some(Trail {
+        Some(Bookmark {
             token: number()?,
             instance: number()?,
             lineage: number()?,
@@ -53,56 +54,142 @@ impl Trail {
     }
 }
 
-/// The content of a CommandComplete message.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// A server between two starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServerRun {
+    /// The timeline that it writes. No other server writes the same.
+    pub timeline: u32,
+    /// The number that it has drawn with its shared memory.
+    pub instance: u64,
+}
+
+impl fmt::Display for ServerRun {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:x},{:x}", self.timeline, self.instance)
+    }
+}
+
+impl ServerRun {
+    /// The reverse of its `Display`. Later versions may add fields at the end.
+    pub fn decode(text: &str) -> Option<ServerRun> {
+        let mut fields = text.split(',');
+        Some(ServerRun {
+            timeline: u32::from_str_radix(fields.next()?, 16).ok()?,
+            instance: u64::from_str_radix(fields.next()?, 16).ok()?,
+        })
+    }
+
+    /// Whether it is a later run of the same primary.
+    pub fn is_restart_of(self, earlier: ServerRun) -> bool {
+        self.timeline == earlier.timeline && self.instance != earlier.instance
+    }
+}
+
+/// The message that ends a statement's answer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Completion {
-    /// The first letter of INSERT, UPDATE, DELETE, MERGE or SELECT; 0 for any other command, or none.
+    /// The first letter of INSERT, UPDATE, DELETE, MERGE or SELECT, or a constant of this type; 0 if it is unknown.
     pub verb: u8,
-    /// Its number of rows.
+    /// The number of rows of those five.
     pub rows: u64,
+    /// All of the text of a [named](Completion::NAMED) one.
+    pub name: String,
 }
 
 const VERBS: [&str; 5] = ["INSERT 0 ", "UPDATE ", "DELETE ", "MERGE ", "SELECT "];
+/// The server's own limit.
+const MAX_NAME: usize = 64;
 
 impl Completion {
-    /// Reads the body of the message.
-    pub fn parse(body: &[u8]) -> Completion {
-        let read = |verb: &str| {
-            let digits = body.strip_prefix(verb.as_bytes())?.strip_suffix(b"\0")?;
-            Some(Completion {
-                verb: verb.as_bytes()[0],
-                rows: str::from_utf8(digits).ok()?.parse().ok()?,
-            })
-        };
-        VERBS.into_iter().find_map(read).unwrap_or_default()
+    /// The verb of COMMIT.
+    pub const COMMIT: u8 = b'C';
+    /// The verb of PortalSuspended.
+    pub const SUSPENDED: u8 = b'P';
+    /// The verb of any other command.
+    pub const NAMED: u8 = b'N';
+
+    /// The completion of COMMIT.
+    pub fn commit() -> Completion {
+        Completion::of(Completion::COMMIT, 0)
     }
 
-    /// The text of the message, if it is known.
-    pub fn text(self) -> Option<String> {
-        let verb = VERBS.iter().find(|verb| verb.as_bytes()[0] == self.verb)?;
-        Some(format!("{verb}{}", self.rows))
+    /// One without a name.
+    pub fn of(verb: u8, rows: u64) -> Completion {
+        Completion {
+            verb,
+            rows,
+            name: String::new(),
+        }
+    }
+
+    /// Reads the body of a CommandComplete message. An empty one stands for PortalSuspended.
+    pub fn parse(body: &[u8]) -> Completion {
+        if body.is_empty() {
+            return Completion::of(Completion::SUSPENDED, 0);
+        }
+        let text = body
+            .strip_suffix(b"\0")
+            .and_then(|text| str::from_utf8(text).ok());
+        let Some(text) = text.filter(|text| text.len() <= MAX_NAME) else {
+            return Completion::default();
+        };
+        let counted = VERBS.into_iter().find_map(|verb| {
+            let rows = text.strip_prefix(verb)?.parse().ok()?;
+            Some(Completion::of(verb.as_bytes()[0], rows))
+        });
+        match counted {
+            Some(completion) => completion,
+            None if text == "COMMIT" => Completion::commit(),
+            None => Completion {
+                verb: Completion::NAMED,
+                rows: 0,
+                name: text.to_owned(),
+            },
+        }
+    }
+
+    /// The tag and body of the message, if it is known.
+    pub fn message(&self) -> Option<(u8, Vec<u8>)> {
+        let text = match self.verb {
+            Completion::SUSPENDED => return Some((b's', Vec::new())),
+            Completion::COMMIT => "COMMIT\0".to_owned(),
+            Completion::NAMED if !self.name.is_empty() => format!("{}\0", self.name),
+            letter => {
+                let verb = VERBS.iter().find(|verb| verb.as_bytes()[0] == letter)?;
+                format!("{verb}{}\0", self.rows)
+            }
+        };
+        Some((b'C', text.into_bytes()))
     }
 }
 
 /// What a transaction writes into the WAL just before its commit record.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tag {
-    /// [`Trail::token`].
+    /// [`Bookmark::token`].
     pub token: u64,
-    /// [`Trail::request`].
+    /// [`Bookmark::request`].
     pub request: u32,
-    /// The request's completion.
+    /// The completion of the statement that commits, or after which a Sync does.
     pub completion: Completion,
     /// How many [results](is_result) the backend has sent for the request.
     pub results: u32,
     /// A sum of the constants of this type.
     pub flags: u8,
+    /// How many [completions](is_completion) it has sent. None if release 0.6.0 has written the tag, or passed it on.
+    pub statements: Option<u32>,
 }
 
-/// Whether a message is one that only the backend could write: a row, or the description of rows or parameters.
+/// Whether a message is one that only the backend could write: a row, a description of rows or parameters, or a part of COPY.
 #[inline]
 pub fn is_result(message: u8) -> bool {
-    matches!(message, b'D' | b'T' | b't')
+    matches!(message, b'D' | b'T' | b't' | b'G' | b'H' | b'd' | b'c')
+}
+
+/// Whether a message ends the answer to a statement.
+#[inline]
+pub fn is_completion(message: u8) -> bool {
+    matches!(message, b'C' | b's' | b'I')
 }
 
 impl Tag {
@@ -114,18 +201,39 @@ impl Tag {
     pub const CHANGED_SESSION: u8 = 4;
     /// The same for the values of `currval` and `lastval`.
     pub const DREW_VALUES: u8 = 8;
-    /// The length of the encoded form.
-    pub const LENGTH: usize = 29;
+    /// The request goes on after this commit: it is within a statement, before the last of a text, or chained.
+    pub const PARTIAL: u8 = 16;
+    /// The length of the fields that release 0.6.0 has.
+    const FIXED_LENGTH: usize = 29;
+    /// In place of a count, says that four bytes with it follow. A usual tag so takes no more WAL than its fixed fields.
+    const LONG_COUNT: u8 = u8::MAX;
 
     /// The data of its WAL record.
-    pub fn encode(&self) -> [u8; Tag::LENGTH] {
-        let mut bytes = [0; Tag::LENGTH];
-        bytes[..3].copy_from_slice(&MAGIC);
-        (bytes[3], bytes[4]) = (self.flags, self.completion.verb);
-        bytes[5..13].copy_from_slice(&self.token.to_le_bytes());
-        bytes[13..17].copy_from_slice(&self.request.to_le_bytes());
-        bytes[17..21].copy_from_slice(&self.results.to_le_bytes());
-        bytes[21..].copy_from_slice(&self.completion.rows.to_le_bytes());
+    pub fn encode(&self) -> Vec<u8> {
+        let mut fixed = [0; Tag::FIXED_LENGTH];
+        fixed[..3].copy_from_slice(&MAGIC);
+        fixed[3] = self.flags;
+        fixed[4] = self.completion.verb;
+        fixed[5..13].copy_from_slice(&self.token.to_le_bytes());
+        fixed[13..17].copy_from_slice(&self.request.to_le_bytes());
+        fixed[17..21].copy_from_slice(&self.results.to_le_bytes());
+        fixed[21..].copy_from_slice(&self.completion.rows.to_le_bytes());
+        let mut bytes = Vec::with_capacity(Tag::FIXED_LENGTH + 1);
+        bytes.extend_from_slice(&fixed);
+        let Some(statements) = self.statements else {
+            return bytes;
+        };
+        match u8::try_from(statements) {
+            Ok(count) if count != Tag::LONG_COUNT => bytes.push(count),
+            _ => {
+                bytes.push(Tag::LONG_COUNT);
+                bytes.extend_from_slice(&statements.to_le_bytes());
+            }
+        }
+        if self.completion.verb == Completion::NAMED {
+            bytes.extend_from_slice(self.completion.name.as_bytes());
+            bytes.push(0);
+        }
         bytes
     }
 
@@ -135,13 +243,30 @@ impl Tag {
         let (token, rest) = rest.split_first_chunk()?;
         let (request, rest) = rest.split_first_chunk()?;
         let (results, rest) = rest.split_first_chunk()?;
-        let rows = u64::from_le_bytes(*rest.first_chunk()?);
+        let (rows, rest) = rest.split_first_chunk()?;
+        let (statements, rest) = match rest {
+            [] => (None, rest),
+            [Tag::LONG_COUNT, rest @ ..] => {
+                let (count, rest) = rest.split_first_chunk()?;
+                (Some(u32::from_le_bytes(*count)), rest)
+            }
+            [count, rest @ ..] => (Some(u32::from(*count)), rest),
+        };
+        let mut completion = Completion::of(verb, u64::from_le_bytes(*rows));
+        if verb == Completion::NAMED && statements.is_some() {
+            CStr::from_bytes_until_nul(rest)
+                .ok()?
+                .to_str()
+                .ok()?
+                .clone_into(&mut completion.name);
+        }
         Some(Tag {
             token: u64::from_le_bytes(*token),
             request: u32::from_le_bytes(*request),
-            completion: Completion { verb, rows },
+            completion,
             results: u32::from_le_bytes(*results),
             flags,
+            statements,
         })
     }
 }
@@ -149,10 +274,21 @@ impl Tag {
 /// A router's question: has the request that this backend did not answer committed?
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question {
-    /// The backend's trail, from its last ReadyForQuery that the router has received.
-    pub trail: Trail,
+    /// The backend's bookmark, from its last ReadyForQuery that the router has received.
+    pub bookmark: Bookmark,
     /// Its process id.
     pub pid: u32,
+}
+
+/// Why a primary says that a request has not committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Evidence {
+    /// Neither it nor a later request has a tag.
+    NoTag,
+    /// The transaction of the first tag has aborted, and that was the end of its request.
+    AbortedTag,
+    /// Release 0.6.0 does not say. The request may have gone on after an aborted tag.
+    Unstated,
 }
 
 /// A primary's answer to a [`Question`].
@@ -161,7 +297,7 @@ pub enum Answer {
     /// The request has committed with this tag, before this position.
     Committed(Tag, u64),
     /// It has not, and never will.
-    NotCommitted,
+    NotCommitted(Evidence),
     /// This server cannot tell yet.
     Later,
     /// No server can tell, for the reason in this sentence.
@@ -176,7 +312,9 @@ impl Answer {
                 let digits: String = tag.encode().iter().map(|byte| format!("{byte:02x}")).collect();
                 format!("committed {digits} {position:x}")
             }
-            Answer::NotCommitted => "not_committed".to_owned(),
+            Answer::NotCommitted(Evidence::NoTag) => "not_committed no_tag".to_owned(),
+            Answer::NotCommitted(Evidence::AbortedTag) => "not_committed aborted".to_owned(),
+            Answer::NotCommitted(Evidence::Unstated) => "not_committed".to_owned(),
             Answer::Later => "later".to_owned(),
             Answer::Unknown(reason) => format!("unknown {reason}"),
         }
@@ -197,7 +335,11 @@ impl Answer {
                     .collect::<Option<_>>()?;
                 Answer::Committed(Tag::decode(&bytes)?, u64::from_str_radix(words.next()?, 16).ok()?)
             }
-            ("not_committed", _) => Answer::NotCommitted,
+            ("not_committed", rest) => Answer::NotCommitted(match rest.split(' ').next() {
+                Some("no_tag") => Evidence::NoTag,
+                Some("aborted") => Evidence::AbortedTag,
+                _ => Evidence::Unstated,
+            }),
             ("later", _) => Answer::Later,
             ("unknown", reason) => Answer::Unknown(reason.to_owned()),
             _ => return None,
@@ -211,45 +353,68 @@ mod tests {
 
     #[test]
     fn a_tag_keeps_its_form() {
-        let tag = Tag {
+        let mut tag = Tag {
             token: 0x0807_0605_0403_0201,
             request: 9,
             completion: Completion::parse(b"INSERT 0 258\0"),
             results: 3,
             flags: Tag::DREW_VALUES,
+            statements: None,
         };
         let stored = b"ha1\x08I\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\x03\0\0\0\x02\x01\0\0\0\0\0\0";
-        assert_eq!(&tag.encode(), stored);
-        assert_eq!(Tag::decode(stored), Some(tag));
-        assert!((0..Tag::LENGTH).all(|length| Tag::decode(&stored[..length]).is_none()));
-        assert_eq!(tag.completion.text().unwrap(), "INSERT 0 258");
-        assert_eq!(Completion::parse(b"SET\0").text(), None);
-        let unknown = Answer::Unknown("No standby is left.".to_owned());
+        assert_eq!(tag.encode(), stored);
+        assert_eq!(Tag::decode(stored).as_ref(), Some(&tag));
+        assert!((0..stored.len()).all(|length| Tag::decode(&stored[..length]).is_none()));
+        for (statements, completion, appended) in [
+            (2, &b"INSERT 0 258\0"[..], &b"\x02"[..]),
+            (255, b"COMMIT\0", b"\xff\xff\0\0\0"),
+            (0, b"COPY 7\0", b"\0COPY 7\0"),
+            (1, b"", b"\x01"),
+        ] {
+            tag.statements = Some(statements);
+            tag.completion = Completion::parse(completion);
+            assert_eq!(tag.encode()[stored.len()..], *appended);
+            assert_eq!(Tag::decode(&tag.encode()).as_ref(), Some(&tag));
+            assert_eq!(tag.completion.message().unwrap().1, completion);
+        }
         for answer in [
             Answer::Committed(tag, 77),
-            Answer::NotCommitted,
+            Answer::NotCommitted(Evidence::NoTag),
+            Answer::NotCommitted(Evidence::AbortedTag),
+            Answer::NotCommitted(Evidence::Unstated),
             Answer::Later,
-            unknown,
+            Answer::Unknown("No standby is left.".to_owned()),
         ] {
             assert_eq!(Answer::decode(answer.encode().as_bytes()), Some(answer));
         }
     }
 
     #[test]
-    fn a_trail_has_no_earlier_tag_and_none_of_another_backend() {
-        let trail = Trail {
+    fn a_name_that_release_0_6_0_has_cut_off_is_unknown() {
+        let tag = Tag {
+            completion: Completion::parse(b"CALL\0"),
+            statements: Some(0),
+            ..Tag::default()
+        };
+        let cut = Tag::decode(&tag.encode()[..Tag::FIXED_LENGTH]).unwrap();
+        assert_eq!((cut.statements, cut.completion.message()), (None, None));
+    }
+
+    #[test]
+    fn a_bookmark_has_no_earlier_tag_and_none_of_another_backend() {
+        let bookmark = Bookmark {
             token: 5,
             request: u32::MAX,
-            ..Trail::default()
+            ..Bookmark::default()
         };
         let has = |token, request| {
-            trail.has(&Tag {
+            bookmark.has(&Tag {
                 token,
                 request,
                 ..Tag::default()
             })
         };
         assert!(has(5, u32::MAX) && has(5, 1) && !has(5, u32::MAX - 1) && !has(6, u32::MAX));
-        assert_eq!(Trail::decode(&format!("{trail},7")), Some(trail));
+        assert_eq!(Bookmark::decode(&format!("{bookmark},7")), Some(bookmark));
     }
 }

@@ -18,7 +18,7 @@ pub enum Kind {
     Session,
     /// CALL, DO, COPY, DDL and all others that cannot end a transaction block.
     Other,
-    /// One that takes effect without a commit of its own, such as ALTER SYSTEM or COMMIT PREPARED.
+    /// One that may take effect without a commit here, such as ALTER SYSTEM or COMMIT PREPARED.
     NonTransactional,
     /// BEGIN or START TRANSACTION.
     Begin,
@@ -149,6 +149,7 @@ fn kind_of_statement(text: &[u8]) -> Kind {
         b"begin" | b"start" => Kind::Begin,
         b"commit" | b"end" => kind_of_ending(rest, Kind::Commit, Kind::CommitAndChain),
         b"rollback" | b"abort" => kind_of_ending(rest, Kind::Rollback, Kind::RollbackAndChain),
+        b"load" => Kind::NonTransactional,
         b"prepare" => kind_of_prepare(rest),
         b"create" | b"alter" | b"drop" => kind_of_definition(keyword, split_word(rest).0),
         b"" => match rest {
@@ -194,10 +195,11 @@ fn kind_of_prepare(text: &[u8]) -> Kind {
     }
 }
 
-/// These change files or another server before they commit.
+/// Some change files or another server before they commit, or let the statements behind them do so.
 fn kind_of_definition(verb: &[u8], object: &[u8]) -> Kind {
     let acts_at_once = is_any(object, &["subscription"])
         || verb == b"alter" && is_any(object, &["system"])
+        || verb == b"create" && is_any(object, &["extension", "server", "language", "procedural"])
         || verb == b"drop" && is_any(object, &["database", "tablespace"]);
     if acts_at_once {
         Kind::NonTransactional

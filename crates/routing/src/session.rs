@@ -9,20 +9,23 @@
 
 mod aliases;
 mod copies;
-mod flight;
 mod link;
 mod listening;
 mod long_text;
 mod lost_block;
 mod names;
+mod outline;
+mod outstanding;
 mod portals;
 mod recovery;
 mod refusal;
 mod replies;
 mod requests;
+mod second_attempt;
 mod shape;
 mod standby;
 mod statements;
+mod tags;
 mod type_oids;
 mod unattached;
 
@@ -34,19 +37,20 @@ use pg_ha_router_api::backend::{Command, EMPTY_STATE};
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
-use self::flight::Flight;
 pub use self::link::{Link, Parameters};
 use self::listening::Listening;
 pub use self::listening::Move;
 use self::long_text::LongText;
 use self::names::{Change, Names};
+use self::outstanding::Outstanding;
 use self::portals::Portals;
-pub use self::recovery::{Inquiry, Recovery, in_doubt};
+pub use self::recovery::{Recovery, in_doubt};
 pub use self::refusal::Unanswered;
 use self::shape::{Shape, SharedShape};
 use self::standby::StandbyRead;
 pub use self::statements::Registry;
 use self::statements::{StatementId, Unnamed};
+pub use self::tags::OutcomeQuery;
 use self::type_oids::TypeOids;
 pub use self::unattached::{Need, ReadRequest};
 use crate::lexer::Syntax;
@@ -90,6 +94,16 @@ enum Reply {
     FailingCommand,
     /// ReadyForQuery, after [`Directive::Handover`]. The backend holds it back until it answers the client.
     Handover,
+}
+
+impl Reply {
+    /// Whether it is a ReadyForQuery.
+    fn is_ready(self) -> bool {
+        matches!(
+            self,
+            Reply::Synced | Reply::Ready | Reply::Command | Reply::FailingCommand | Reply::Handover
+        )
+    }
 }
 
 /// What to take back if the server fails or skips a request, or to record if it succeeds.
@@ -206,6 +220,8 @@ pub struct Session {
     status: u8,
     /// It is in a [lost block](lost_block).
     is_block_lost: bool,
+    /// The transaction of a request that it has not ended is lost, and its next message must fail.
+    is_implicit_transaction_lost: bool,
     pending: VecDeque<Pending>,
     request: Remainder,
     long_text: Option<Box<LongText>>,
@@ -219,10 +235,7 @@ pub struct Session {
     is_copying_in: bool,
     /// The server ignores a Sync that the client sent before the running COPY began.
     has_ignored_sync: bool,
-    /// Since the backend last owed nothing: a BEGIN was sent; something was sent that can commit.
-    has_begun: bool,
-    may_commit: bool,
-    flight: Flight,
+    outstanding: Outstanding,
     portals: Portals,
     /// The answer to the next request.
     refusal: Option<SqlError>,
@@ -257,6 +270,7 @@ impl Session {
             unnamed: Unnamed::default(),
             status: IDLE,
             is_block_lost: false,
+            is_implicit_transaction_lost: false,
             pending: VecDeque::new(),
             request: Remainder::default(),
             long_text: None,
@@ -266,9 +280,7 @@ impl Session {
             is_skipping: false,
             is_copying_in: false,
             has_ignored_sync: false,
-            has_begun: false,
-            may_commit: false,
-            flight: Flight::default(),
+            outstanding: Outstanding::default(),
             portals: Portals::default(),
             refusal: None,
             progress: Progress::default(),
@@ -382,7 +394,8 @@ impl Session {
         }
         (link.last_client, link.sequences) = (self.id, self.sequences_stamp());
         link.settled_batch = link.batch;
-        (self.unnamed.is_on_backend, self.flight.has_begun_again) = (false, false);
+        self.unnamed.is_on_backend = false;
+        self.outstanding.is_restored = false;
     }
 
     /// Asks a standby to wait for a position. Its answer is [`Link::position`].
@@ -409,8 +422,8 @@ impl Session {
         wire::put(to_server, b'S', &[]);
         // A `statement_timeout` that has run since the Parse is raised now.
         self.expect(Reply::FailingCommand, false, Undo::Nothing);
-        (self.is_unsynced, self.has_begun, self.may_commit) = (false, false, false);
-        self.flight.end(IDLE);
+        self.is_unsynced = false;
+        self.outstanding.end(IDLE);
     }
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
@@ -478,7 +491,9 @@ impl Session {
 
     /// Whether it is between two transactions.
     pub fn is_idle(&self) -> bool {
-        self.status == IDLE && self.is_quiet() && !self.unnamed.awaits_bind
+        self.status == IDLE
+            && self.is_quiet()
+            && !(self.unnamed.awaits_bind || self.is_implicit_transaction_lost)
     }
 
     /// Whether a command of the router's is under way, which a cancel request must not hit.
@@ -503,92 +518,33 @@ impl Session {
         self.refusal = Some(error);
     }
 
+    /// Takes back the message whose reply is owed first.
+    fn take_back_next(&mut self, link: &mut Link) {
+        if let Some(pending) = self.pending.pop_front() {
+            self.undo(link, pending.undo);
+        }
+    }
+
     /// Takes back everything that the backend has not confirmed, as if it had never been sent.
     pub fn abandon(&mut self, link: &mut Link) {
-        while let Some(pending) = self.pending.pop_front() {
-            self.undo(link, pending.undo);
+        while !self.pending.is_empty() {
+            self.take_back_next(link);
         }
         (self.request, self.reply, self.standby) = Default::default();
         self.long_text = None;
         self.is_terminated = false;
         (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
-        (self.has_ignored_sync, self.has_begun, self.may_commit) = (false, false, false);
+        self.has_ignored_sync = false;
         (self.unnamed.awaits_bind, self.awaits_replies) = (false, false);
         self.deallocating.clear();
-        self.flight.take_back();
-        self.flight.held = Vec::new();
-    }
-
-    /// Whether the client may have heard of a session lock that its backend would only report after the transaction.
-    fn may_have_unreported_pins(&self, link: &Link) -> bool {
-        !link.reports_pins_at_once && (self.status != IDLE || self.is_unsynced || self.is_skipping)
-    }
-
-    /// Tells the client of the loss of the backend, without knowing more. An error ends its connection.
-    fn lose(&mut self, link: &mut Link, loss: Loss, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        let is_unaffected = self.is_idle() && !link.pins.any();
-        if let Some(fatal) = link.fatal.take() {
-            let is_stop = matches!(&*fatal.code, "57P01" | "57P02");
-            if !(is_stop && (loss.is_server_leaving || (is_unaffected && !link.is_terminated))) {
-                return Err(fatal);
-            }
-        }
-        if is_unaffected {
-            return Ok(());
-        }
-        let ends = |pending: &&Pending| {
-            pending.is_for_client && matches!(pending.reply, Reply::Synced | Reply::Ready)
-        };
-        let owed = self.pending.iter().filter(ends).count();
-        if self.may_commit && !loss.was_standby {
-            return Err(in_doubt(""));
-        }
-        if let Some(pins) = link.pins.describe() {
-            return Err(unmovable(&pins));
-        }
-        if self.may_have_unreported_pins(link) {
-            return Err(lost_transaction().detail(
-                "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock.",
-            ));
-        }
-        let is_open = self.is_unsynced || self.is_skipping;
-        if owed + usize::from(is_open) > 1
-            || self.is_mid_reply()
-            || self.is_copying_in
-            || self.request.length > 0
-        {
-            return Err(SqlError::new("08006", "connection to the server was lost")
-                .detail("The transaction was rolled back."));
-        }
-        self.is_block_lost = self.status != IDLE || self.has_begun;
-        let has_failed = self.is_skipping;
-        self.abandon(link);
-        self.is_skipping = is_open;
-        if owed == 0 && !is_open {
-            return Ok(());
-        }
-        if self.is_block_lost {
-            self.status = FAILED;
-        }
-        if !has_failed {
-            lost_transaction().put(to_client);
-        }
-        if owed == 1 {
-            wire::put_ready(to_client, self.status);
-        }
-        Ok(())
+        self.outstanding.take_back();
+        self.outstanding.held = Vec::new();
     }
 }
 
 fn lost_transaction() -> SqlError {
     SqlError::new("40001", "transaction was rolled back because its server was lost")
         .hint("The transaction might succeed if retried.")
-}
-
-fn unmovable(state: &str) -> SqlError {
-    SqlError::new("57P01", "terminating connection because its server was lost").detail(format!(
-        "The session had state that cannot move to another server: {state}."
-    ))
 }
 
 /// Writes a directive that is a transaction of its own.

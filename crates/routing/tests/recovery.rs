@@ -1,11 +1,11 @@
 //! The loss of a backend at every byte of an answer. A client gets what a server would have sent, or an error that is true.
 
 use pg_ha_router_api::backend::{BackendReport, REPORT};
-use pg_ha_router_api::outcome::{Answer, Completion, Tag, Trail};
+use pg_ha_router_api::outcome::{Answer, Bookmark, Completion, Evidence, ServerRun, Tag};
 use pg_ha_routing::session::{Link, Loss, Need, Recovery, Registry, Session};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
-const TRAIL: Trail = Trail {
+const BOOKMARK: Bookmark = Bookmark {
     token: 7,
     instance: 1,
     lineage: 1,
@@ -14,6 +14,12 @@ const TRAIL: Trail = Trail {
     request: 1,
 };
 
+const RUN: ServerRun = ServerRun {
+    timeline: 1,
+    instance: 1,
+};
+const NO_TAG: Answer = Answer::NotCommitted(Evidence::NoTag);
+
 fn messages(all: &[(u8, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     all.iter()
@@ -21,14 +27,17 @@ fn messages(all: &[(u8, &str)]) -> Vec<u8> {
     out
 }
 
-fn report(trail: Option<Trail>, position: u64) -> String {
+fn report(bookmark: Option<Bookmark>, position: u64) -> String {
     let report = BackendReport {
         catalog: 1,
         pool_limit: Some(0),
         retry: true,
         reports_pins_at_once: true,
+        answers_questions: true,
+        counts_statements: true,
+        server_run: Some(RUN),
         position,
-        trail,
+        bookmark,
         ..BackendReport::default()
     };
     format!("{REPORT}\0{}\0", report.encode())
@@ -43,30 +52,35 @@ struct Client {
 }
 
 impl Client {
-    fn new(trail: Option<Trail>) -> Client {
+    fn new(bookmark: Option<Bookmark>) -> Client {
         let mut client = Client {
             session: Session::new(1, 1, ";".into()),
             link: Link::default(),
             registry: Registry::default(),
             got: Vec::new(),
         };
-        client.attach(trail);
+        client.attach(bookmark);
         client
     }
 
-    fn attach(&mut self, trail: Option<Trail>) {
+    fn attach(&mut self, bookmark: Option<Bookmark>) {
         self.link = Link::default();
-        assert!(self.link.note_parameter(report(trail, 0).as_bytes()).is_ok());
+        assert!(self.link.note_parameter(report(bookmark, 0).as_bytes()).is_ok());
         self.link.note_ready();
         self.session.attach(&mut self.link, &mut Vec::new());
         self.receive(&messages(&[(b'1', ""), (b'Z', "I")]));
     }
 
     /// Returns what the backend gets.
-    fn send(&mut self, request: &[u8]) -> Vec<u8> {
+    fn send(&mut self, mut request: &[u8]) -> Vec<u8> {
         let mut sent = Vec::new();
-        let used = (self.session).requests(&mut self.link, &self.registry, request, 1, &mut sent);
-        assert_eq!(used, Ok(request.len()));
+        while !request.is_empty() {
+            let mut part = Vec::new();
+            let used = (self.session).requests(&mut self.link, &self.registry, request, 1, &mut part);
+            assert!(used.as_ref().is_ok_and(|used| *used > 0), "{used:?}");
+            request = &request[used.unwrap_or_default()..];
+            sent.append(&mut part);
+        }
         sent
     }
 
@@ -88,12 +102,14 @@ impl Client {
     }
 }
 
+/// As release 0.6.0 answers.
 fn committed(results: u32, flags: u8) -> Answer {
     let completion = Completion::parse(b"INSERT 0 2\0");
     let tag = Tag {
         completion,
         results,
         flags,
+        request: BOOKMARK.request + 1,
         ..Tag::default()
     };
     Answer::Committed(tag, 0)
@@ -139,12 +155,17 @@ fn an_answer_that_is_cut_anywhere_is_completed_or_sent_again_or_stays_unknown() 
         .concat();
         for cut in 0..sent.len() {
             let lost = || {
-                let mut client = Client::new(Some(TRAIL));
+                let mut client = Client::new(Some(BOOKMARK));
                 client.send(&request);
                 client.receive(&sent[..cut]);
                 // The commit's own position lies behind its tag.
-                let trail = Trail { request: 2, ..TRAIL };
-                assert!(matches!(client.lose(), Ok(Recovery::Ask(question)) if question.trail == trail));
+                let bookmark = Bookmark {
+                    request: 2,
+                    ..BOOKMARK
+                };
+                assert!(
+                    matches!(client.lose(), Ok(Recovery::Ask(question)) if question.bookmark == bookmark)
+                );
                 client
             };
             let mut client = lost();
@@ -156,10 +177,7 @@ fn an_answer_that_is_cut_anywhere_is_completed_or_sent_again_or_stays_unknown() 
                 ),
             }
             let mut client = lost();
-            assert_eq!(
-                client.conclude(Answer::NotCommitted),
-                Ok(Recovery::Resend(request.clone()))
-            );
+            assert_eq!(client.conclude(NO_TAG), Ok(Recovery::Resend(request.clone())));
             assert!(client.got.is_empty() && client.session.is_idle(), "cut at {cut}");
         }
     }
@@ -167,50 +185,48 @@ fn an_answer_that_is_cut_anywhere_is_completed_or_sent_again_or_stays_unknown() 
 
 #[test]
 fn a_request_is_sent_again_only_once() {
-    let mut client = Client::new(Some(TRAIL));
+    let mut client = Client::new(Some(BOOKMARK));
     for is_first in [true, false, true] {
         client.send(&messages(&[INSERT]));
         assert!(matches!(client.lose(), Ok(Recovery::Ask(_))));
-        let is_resent = matches!(client.conclude(Answer::NotCommitted), Ok(Recovery::Resend(_)));
+        let is_resent = matches!(client.conclude(NO_TAG), Ok(Recovery::Resend(_)));
         let got = std::mem::take(&mut client.got);
         let error = wire::error_field(got.get(HEADER..).unwrap_or_default(), b'C');
         assert_eq!(
             (is_resent, error),
             (is_first, (!is_first).then_some(&b"40001"[..]))
         );
-        client.attach(Some(TRAIL));
+        client.attach(Some(BOOKMARK));
     }
 }
 
 #[test]
 fn what_cannot_be_proved_stays_unknown() {
-    let execute = &EXTENDED[1..4];
-    for (trail, request) in [
+    for (bookmark, request) in [
         // A backend of release 0.5.0, or one without a synchronous standby.
         (None, messages(&[INSERT])),
-        (Some(TRAIL), messages(&[INSERT, INSERT])),
-        (Some(TRAIL), messages(&EXTENDED[..4])),
         (
-            Some(TRAIL),
-            messages(&[&EXTENDED[..4], execute, &EXTENDED[4..]].concat()),
-        ),
-        (
-            Some(TRAIL),
+            Some(BOOKMARK),
             messages(&[(b'Q', "select \"ha\" . switchover ('n2')\0")]),
         ),
-        (Some(TRAIL), messages(&[(b'Q', "commit prepared 'x'\0")])),
-        (Some(TRAIL), messages(&[(b'Q', "call p()\0")])),
+        (Some(BOOKMARK), messages(&[(b'Q', "commit prepared 'x'\0")])),
+        (Some(BOOKMARK), query("begin; insert; prepare transaction 'x'")),
+        (Some(BOOKMARK), query("alter system set a = 1")),
+        (
+            Some(BOOKMARK),
+            query(&format!("{}; select ha.pause()", long_insert())),
+        ),
     ] {
-        let mut client = Client::new(trail);
+        let mut client = Client::new(bookmark);
         client.send(&request);
         assert_eq!(code(client.lose()), "08007", "{}", request.escape_ascii());
     }
-    let answers = [Tag::AWAITS_GROUPS, Tag::UNLOGGED, 16].map(|flags| committed(0, flags));
+    let answers = [Tag::AWAITS_GROUPS, Tag::UNLOGGED, Tag::PARTIAL, 32].map(|flags| committed(0, flags));
     for answer in answers
         .into_iter()
         .chain([committed(1, 0), Answer::Unknown(String::new())])
     {
-        let mut client = Client::new(Some(TRAIL));
+        let mut client = Client::new(Some(BOOKMARK));
         client.send(&messages(&[INSERT]));
         assert!(matches!(client.lose(), Ok(Recovery::Ask(_))));
         assert_eq!(code(client.conclude(answer)), "08007");
@@ -221,12 +237,12 @@ fn what_cannot_be_proved_stays_unknown() {
 #[test]
 fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
     let begin = messages(&[(b'Q', "begin read only\0")]);
-    let mut client = Client::new(Some(TRAIL));
+    let mut client = Client::new(Some(BOOKMARK));
     client.send(&begin);
     client.receive(&messages(&[(b'C', "BEGIN\0"), (b'Z', "T")]));
     client.got.clear();
     assert_eq!(client.lose(), Ok(Recovery::Done));
-    client.attach(Some(TRAIL));
+    client.attach(Some(BOOKMARK));
     let rollback = messages(&[(b'Q', "rollback\0")]);
     assert_eq!(client.send(&rollback), [begin, rollback].concat());
     assert_eq!(client.lose(), Ok(Recovery::Done));
@@ -237,7 +253,7 @@ fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
 impl Client {
     /// One that has lost a block with an insert.
     fn in_lost_block() -> Client {
-        let mut client = Client::new(Some(TRAIL));
+        let mut client = Client::new(Some(BOOKMARK));
         for (text, completion) in [("BEGIN\0", "BEGIN\0"), ("insert\0", "INSERT 0 1\0")] {
             client.send(&messages(&[(b'Q', text)]));
             client.receive(&messages(&[(b'C', completion), (b'Z', "T")]));
@@ -354,7 +370,7 @@ fn a_rollback_ends_a_lost_block() {
     ] {
         let mut client = Client::in_lost_block();
         assert_eq!(client.ask_router(&query(&text)), "...");
-        client.attach(Some(TRAIL));
+        client.attach(Some(BOOKMARK));
         assert!(client.send(&query(&text)) == [query("BEGIN"), query(&text)].concat());
     }
 }
@@ -362,11 +378,314 @@ fn a_rollback_ends_a_lost_block() {
 #[test]
 fn a_block_on_a_backend_that_hides_its_locks_ends_with_its_connection() {
     for in_flight in [Vec::new(), query("select 1"), query("rollback")] {
-        let mut client = Client::new(Some(TRAIL));
+        let mut client = Client::new(Some(BOOKMARK));
         let earlier_release = format!("{REPORT}\x000 600 0  1 0 0  0 0\0");
         client.send(&query("begin; select pg_advisory_lock(1)"));
         client.receive(&messages(&[(b'S', &earlier_release), (b'Z', "T")]));
         client.send(&in_flight);
         assert_eq!(code(client.lose()), "40001");
+    }
+}
+
+/// What has reached the router, such as `1 2 n C T D Z`. A `C` is the completion of one insert.
+fn replies(tags: &str) -> Vec<u8> {
+    let body = |tag| match tag {
+        b'C' => "INSERT 0 1\0",
+        b'T' | b'D' | b't' => "\0\0",
+        b'E' => "VERROR\0C23505\0\0",
+        b'Z' => "I",
+        _ => "",
+    };
+    let all: Vec<_> = tags
+        .bytes()
+        .filter(|tag| *tag != b' ')
+        .map(|tag| (tag, body(tag)))
+        .collect();
+    messages(&all)
+}
+
+/// A committed tag, after so many completions and results.
+fn tagged(statements: u32, results: u32, completion: &str) -> Answer {
+    let tag = Tag {
+        request: BOOKMARK.request + 1,
+        completion: Completion::parse(completion.as_bytes()),
+        results,
+        statements: Some(statements),
+        ..Tag::default()
+    };
+    Answer::Committed(tag, 0)
+}
+
+impl Client {
+    fn in_block() -> Client {
+        let mut client = Client::new(None);
+        client.send(&query("begin; insert"));
+        client.receive(&messages(&[
+            (
+                b'S',
+                &report(
+                    Some(Bookmark {
+                        request: 2,
+                        ..BOOKMARK
+                    }),
+                    0,
+                ),
+            ),
+            (b'Z', "T"),
+        ]));
+        client.got.clear();
+        client
+    }
+
+    /// Sends a request and loses the backend. Gives what the client gets, and how that ends: `asked` if the primary was
+    /// asked, `again` for a second attempt, `closed` and the SQLSTATE for the end of the connection.
+    fn outcome(&mut self, request: &[u8], received: &str, answer: &Answer) -> String {
+        self.send(request);
+        self.receive(&replies(received));
+        let mut words = Vec::new();
+        let mut result = self.lose();
+        if matches!(result, Ok(Recovery::Ask(_))) {
+            words.push("asked".to_owned());
+            result = self.conclude(answer.clone());
+        }
+        words.push(self.take_answer());
+        match result {
+            Ok(Recovery::Resend(again)) if again == request => words.push("again".to_owned()),
+            Err(error) => words.push(format!("closed {}", error.code)),
+            result => assert_eq!(result, Ok(Recovery::Done)),
+        }
+        words.retain(|word| !word.is_empty());
+        words.join(" ")
+    }
+}
+
+fn insert() -> Vec<u8> {
+    run("", "", "insert")
+}
+
+#[test]
+fn a_request_that_commits_once_is_answered_by_its_tag() {
+    let limited = messages(&[EXTENDED[0], EXTENDED[1], (b'E', "\0\0\0\0\x01"), (b'S', "")]);
+    let block = synced(&[run("", "", "begin"), insert(), run("", "", "commit")]);
+    for (request, received, answer, wanted) in [
+        (
+            query(&long_insert()),
+            "",
+            tagged(0, 0, "INSERT 0 7\0"),
+            "INSERT 0 7 I",
+        ),
+        (
+            query("insert; notify n"),
+            "C",
+            tagged(1, 0, "NOTIFY\0"),
+            "INSERT 0 1 NOTIFY I",
+        ),
+        (query("call p()"), "", tagged(0, 0, "CALL\0"), "CALL I"),
+        (
+            query("copy t from stdin"),
+            "G",
+            tagged(0, 1, "COPY 3\0"),
+            "G COPY 3 I",
+        ),
+        (limited, "1 2 D", tagged(1, 1, ""), "1 2 D s I"),
+        (
+            synced(&[insert(), insert()]),
+            "1 2 n C 1 2 n C",
+            tagged(2, 0, "\0"),
+            "1 2 n INSERT 0 1 1 2 n INSERT 0 1 I",
+        ),
+        (
+            block,
+            "1 2 n C 1 2 n C",
+            tagged(2, 0, "COMMIT\0"),
+            "1 2 n INSERT 0 1 1 2 n INSERT 0 1 1 2 n COMMIT I",
+        ),
+    ] {
+        let mut client = Client::new(Some(BOOKMARK));
+        assert_eq!(
+            client.outcome(&request, received, &answer),
+            format!("asked {wanted}")
+        );
+        assert!(client.session.is_idle(), "{wanted}");
+    }
+}
+
+#[test]
+fn a_request_stays_unknown_if_its_tag_does_not_cover_all_of_it() {
+    let commit = run("", "", "commit");
+    let aborted = Answer::NotCommitted(Evidence::AbortedTag);
+    let unstated = Answer::NotCommitted(Evidence::Unstated);
+    for (request, received, answer) in [
+        (query("insert; commit; insert"), "C", tagged(1, 0, "COMMIT\0")),
+        (
+            synced(&[insert(), commit.clone(), insert()]),
+            "1 2 n C",
+            tagged(1, 0, "COMMIT\0"),
+        ),
+        (
+            synced(&[insert(), commit, messages(&[(b'P', "\0select\0\0\0")])]),
+            "1 2 n C",
+            tagged(1, 0, "COMMIT\0"),
+        ),
+        // Completions or rows were lost with the host.
+        (synced(&[insert(), insert()]), "", tagged(2, 0, "INSERT 0 1\0")),
+        (query("select; insert"), "T C", tagged(1, 2, "INSERT 0 1\0")),
+        // The server has found other statements than the router.
+        (query("insert"), "", tagged(1, 0, "INSERT 0 1\0")),
+        // The COMMIT behind an INSERT may have gone through.
+        (
+            [query("insert"), query("insert")].concat(),
+            "",
+            tagged(0, 0, "INSERT 0 1\0"),
+        ),
+        ([query("insert"), query("insert")].concat(), "", aborted),
+        // The primary runs release 0.6.0.
+        (query("insert; insert"), "C", committed(0, 0)),
+        (synced(&[insert(), insert()]), "", unstated),
+    ] {
+        let outcome = Client::new(Some(BOOKMARK)).outcome(&request, received, &answer);
+        assert_eq!(outcome, "asked closed 08007", "{}", request.escape_ascii());
+    }
+}
+
+#[test]
+fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
+    let reset = "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
+    let flush = messages(&[(b'H', "")]);
+    for (request, received, wanted, without_retry) in [
+        (query("insert"), "", "asked again", "asked 40001 I"),
+        (query(reset), "T D C", "asked again", "asked closed 08007"),
+        (query("-- ping"), "", "again", "again"),
+        (query("DISCARD ALL"), "", "again", "again"),
+        (query("begin; insert"), "C", "again", "INSERT 0 1 40001 E"),
+        (query(&long_insert()), "", "asked 40001 I", "asked 40001 I"),
+        (query("call p()"), "", "asked 40001 I", "asked 40001 I"),
+        (
+            query("copy t from stdin"),
+            "G",
+            "asked G 40001 I",
+            "asked G 40001 I",
+        ),
+        (
+            synced(&[insert(), insert()]),
+            "",
+            "asked 40001 I",
+            "asked 40001 I",
+        ),
+        ([insert(), insert(), flush].concat(), "", "40001", "40001"),
+        (
+            [query("insert"), synced(&[close("s")]), query("begin")].concat(),
+            "",
+            "asked 40001 I 3 I 40001 E",
+            "asked 40001 I 3 I 40001 E",
+        ),
+    ] {
+        for (retry, wanted) in [(true, wanted), (false, without_retry)] {
+            let mut client = Client::new(Some(BOOKMARK));
+            client.session.preferences.retry = retry;
+            let start = request[..request.len().min(80)].escape_ascii();
+            assert_eq!(client.outcome(&request, received, &NO_TAG), wanted, "{start}");
+        }
+    }
+}
+
+#[test]
+fn a_request_within_a_block_is_asked_about_only_if_it_can_commit() {
+    let fetch = messages(&[(b'E', "C_1\0\0\0\0\x05"), (b'S', "")]);
+    let json = r#"insert into t values ('{"a": "b;\"c"}')"#;
+    for (request, received, wanted) in [
+        (query(&long_insert()), "", "40001 E"),
+        (query(json), "", "40001 E"),
+        (synced(&[run("", "", &long_insert())]), "", "40001 E"),
+        (
+            query("close c; notify n; call p(); create table t (); select ha.f()"),
+            "",
+            "40001 E",
+        ),
+        (query("copy t from stdin"), "G", "G 40001 E"),
+        (fetch, "D", "D 40001 E"),
+        (synced(&[close("s")]), "", "3 T"),
+        ([query("insert"), query("insert")].concat(), "", "40001 E 40001 E"),
+        (query("commit"), "", "asked 40001 I"),
+        (query("commit and chain"), "", "asked 40001 I"),
+        (synced(&[run("c", "p", "commit")]), "", "asked 40001 I"),
+        (query(&format!("{}; commit", long_insert())), "", "asked 40001 I"),
+        (
+            [query("insert"), query("commit")].concat(),
+            "",
+            "asked 40001 E 40001 I",
+        ),
+        (
+            query("commit; begin; insert"),
+            "C",
+            "asked INSERT 0 1 closed 40001",
+        ),
+        (
+            synced(&[insert(), run("", "", "commit")]),
+            "E",
+            "asked 23505 closed 40001",
+        ),
+    ] {
+        let mut client = Client::in_block();
+        let start = request[..request.len().min(80)].escape_ascii();
+        assert_eq!(client.outcome(&request, received, &NO_TAG), wanted, "{start}");
+        if wanted.ends_with(['E', 'T']) {
+            assert_eq!(client.ask_router(&query("commit")), "40001 I", "{start}");
+        }
+    }
+}
+
+#[test]
+fn a_batch_whose_statements_are_all_answered_fails_at_its_next_message() {
+    for (next, wanted) in [(synced(&[]), "40001 I"), (synced(&[insert()]), "40001 I")] {
+        let mut client = Client::new(Some(BOOKMARK));
+        let request = [insert(), messages(&[(b'H', "")])].concat();
+        assert_eq!(client.outcome(&request, "1 2 n C", &NO_TAG), "1 2 n INSERT 0 1");
+        assert_eq!(client.ask_router(&next), wanted);
+        assert!(client.session.is_idle());
+    }
+}
+
+#[test]
+fn a_statement_that_was_prepared_without_a_sync_is_sent_again_alone() {
+    let mut client = Client::new(Some(BOOKMARK));
+    client.send(&messages(&[EXTENDED[0], (b'D', "S\0"), (b'H', "")]));
+    client.receive(&replies("1 t n"));
+    client.got.clear();
+    let request = messages(&[EXTENDED[1], EXTENDED[3], EXTENDED[4]]);
+    assert_eq!(client.outcome(&request, "", &NO_TAG), "asked again");
+}
+
+#[test]
+fn a_request_that_may_have_crashed_its_server_does_not_run_there_again() {
+    let shutdown = messages(&[(b'E', "VFATAL\0C57P01\0\0")]);
+    for (last_words, timeline, instance, is_refused) in [
+        (&[][..], 1, 2, true),
+        (&[], 2, 2, false),
+        (&[], 1, 1, false),
+        (&shutdown, 1, 2, false),
+    ] {
+        let mut client = Client::new(Some(BOOKMARK));
+        let request = query("begin; insert");
+        client.send(&request);
+        client.receive(last_words);
+        assert_eq!(client.lose(), Ok(Recovery::Resend(request.clone())));
+        let report = BackendReport {
+            catalog: 1,
+            pool_limit: Some(0),
+            counts_statements: true,
+            server_run: Some(ServerRun { timeline, instance }),
+            ..BackendReport::default()
+        };
+        let mut next = Link::default();
+        assert!(
+            next.note_parameter(format!("{REPORT}\0{}\0", report.encode()).as_bytes())
+                .is_ok()
+        );
+        assert_eq!(client.session.refuses_second_attempt(&next), Ok(is_refused));
+        assert_eq!(
+            client.ask_router(&request),
+            if is_refused { "40001 E" } else { "..." }
+        );
     }
 }

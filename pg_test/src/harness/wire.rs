@@ -63,7 +63,7 @@ pub(crate) fn startup(minor: u16, parameters: &[(&str, &str)]) -> Vec<u8> {
 }
 
 /// The messages up to ReadyForQuery, or up to the end of the connection.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
     /// Their tags, without notices.
     pub(crate) tags: String,

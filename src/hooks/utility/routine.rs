@@ -22,14 +22,23 @@ pub(super) fn before_utility(statement: &Statement) -> bool {
     if statement.node_tag() == NodeTag::T_ExecuteStmt {
         return !(session::is_active() || gate::may_be_closed() || reads::is_active());
     }
-    match statement.node::<pg_sys::TransactionStmt>().map(|node| node.kind) {
-        Some(TRANS_STMT_BEGIN | TRANS_STMT_START) => {
+    let Some(node) = statement.node::<pg_sys::TransactionStmt>() else {
+        return false;
+    };
+    match node.kind {
+        TRANS_STMT_BEGIN | TRANS_STMT_START => {
             commit::note_begin();
             if wrappers::may_be_missing() {
                 wrappers::expect_fast_path();
             }
             true
         }
-        kind => kind == Some(TRANS_STMT_COMMIT),
+        TRANS_STMT_COMMIT => {
+            if session::is_active() {
+                session::tags::before_commit_statement(statement, node.chain);
+            }
+            true
+        }
+        _ => false,
     }
 }

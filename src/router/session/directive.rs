@@ -18,7 +18,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::{
     LISTENS, LOGIN, OWN_LOGIN, POSITION, REPORTED, SETTINGS, channels, client_statement, login, note,
-    outcome, sequences, settings, shared_listener, statements,
+    outcome, second_attempt, sequences, settings, shared_listener, statements,
 };
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
@@ -142,6 +142,7 @@ fn run(directive: Directive<'_>) {
             refuse("an outcome cannot be asked for within a transaction block")
         }
         Directive::Outcome(question) => outcome::answer(&question),
+        Directive::Repeat => second_attempt::announce(),
     }
 }
 

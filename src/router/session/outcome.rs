@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use pg_ha_model::Lsn;
 use pg_ha_router_api::directive::digest;
-use pg_ha_router_api::outcome::{ANSWER, Answer, Question, Tag};
+use pg_ha_router_api::outcome::{ANSWER, Answer, Evidence, Question, Tag};
 use pgrx::pg_sys::{self, Oid};
 
 use super::send_parameter;
@@ -73,22 +73,22 @@ fn unknown(reason: &str) -> Answer {
 }
 
 fn find(area: &Area, question: &Question) -> Answer {
-    let trail = &question.trail;
+    let bookmark = &question.bookmark;
     let is_open = || !server::in_recovery() && shmem::fence::closed(&area.fence).is_none();
     if !latch::poll(WAIT_TIME, || is_open() && lineage(area).is_some()) {
         return Answer::Later;
     }
     let history = wal::history();
     let mut past = history.past().iter();
-    let fork = past.find_map(|(timeline, end)| (timeline.0 == trail.timeline).then_some(end.0));
-    if lineage(area) != Some(trail.lineage) || fork.is_none() && history.current().0 != trail.timeline {
+    let fork = past.find_map(|(timeline, end)| (timeline.0 == bookmark.timeline).then_some(end.0));
+    if lineage(area) != Some(bookmark.lineage) || fork.is_none() && history.current().0 != bookmark.timeline {
         return unknown("The primary was promoted by force, or belongs to another group.");
     }
     if may_act_elsewhere() {
         return unknown("Transactions in this database can commit on other servers.");
     }
     // After a promotion or a restart, the backend can add nothing to this history.
-    if trail.instance == area.router.backends.instance() && !end_backend(area, question) {
+    if bookmark.instance == area.router.backends.instance() && !end_backend(area, question) {
         return unknown("Its backend is still running.");
     }
     latch::poll(STANDBY_TIME, || {
@@ -107,25 +107,28 @@ fn find(area: &Area, question: &Question) -> Answer {
         return Answer::Later;
     }
     let last = fork.unwrap_or(end);
-    let bound = last.min(trail.position.saturating_add(MAX_DISTANCE));
-    let found = records::each(trail.position, bound, |record| {
+    let bound = last.min(bookmark.position.saturating_add(MAX_DISTANCE));
+    let found = records::each(bookmark.position, bound, |record| {
         let tagged = record
             .as_noop()
             .and_then(|(xid, data)| Some((xid, Tag::decode(data)?)));
         tagged
-            .filter(|(_, tag)| trail.has(tag))
+            .filter(|(_, tag)| bookmark.has(tag))
             .map_or(ControlFlow::Continue(()), ControlFlow::Break)
     });
     match found {
         // SAFETY: in a transaction. The id is in this server's WAL, so it is not in the future, and no process has it.
         Ok(Some((xid, tag))) if unsafe { pg_sys::TransactionIdDidCommit(xid) } => Answer::Committed(tag, end),
-        Ok(Some(_)) => Answer::NotCommitted,
+        Ok(Some((_, tag))) if tag.flags & Tag::PARTIAL != 0 => {
+            unknown("One commit within the request has failed, and others may have followed.")
+        }
+        Ok(Some(_)) => Answer::NotCommitted(Evidence::AbortedTag),
         Ok(None) if bound < last => unknown("More than 1 GB of WAL was written while the request ran."),
         // Such a table keeps its rows unless the server has changed or crashed.
         Ok(None) if fork.is_none() && has_unlogged_table() => {
             unknown("It may have written only unlogged tables, which leaves no trace in the WAL.")
         }
-        Ok(None) => Answer::NotCommitted,
+        Ok(None) => Answer::NotCommitted(Evidence::NoTag),
         Err(why) => {
             pgrx::log!("pg_ha could not read the WAL for the outcome of a commit: {why}");
             unknown("The primary could not read its WAL.")
@@ -158,10 +161,10 @@ fn end_backend(area: &Area, question: &Question) -> bool {
     }
     // SAFETY: one word of each entry, which a backend sets as it starts.
     let has_own_role = unsafe { (*process).roleId == (*pg_sys::MyProc).roleId };
-    match token_entry(area, process).map(|entry| entry.load(Acquire) == question.trail.token) {
+    match token_entry(area, process).map(|entry| entry.load(Acquire) == question.bookmark.token) {
         // Another process has got its id.
         Some(false) => return true,
-        Some(true) if question.trail.token != 0 && has_own_role => latch::terminate(pid),
+        Some(true) if question.bookmark.token != 0 && has_own_role => latch::terminate(pid),
         _ => {}
     }
     latch::poll(EXIT_TIME, || !server::is_backend(pid))

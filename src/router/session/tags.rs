@@ -1,7 +1,7 @@
 //! Tags: a router's backend names its request in the WAL, just before the commit record. If the backend is lost, the next
 //! primary finds the request's [outcome](super::outcome) by that.
 //!
-//! A backend that has announced its trail tags every commit that leaves anything behind. So "no tag" means "not committed".
+//! A backend that has announced its bookmark tags every commit that leaves anything behind. So "no tag" means "not committed".
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -9,12 +9,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64};
 
-use pg_ha_router_api::outcome::{Completion, Tag, Trail};
+use pg_ha_model::sql::lexer::tokens;
+use pg_ha_router_api::outcome::{Bookmark, Completion, ServerRun, Tag};
+use pgrx::pg_guard;
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
-use super::{CHANGED, IS_ALTERED, LISTENS, LOCKS, SERVERS_METHODS, outcome, sequences};
+use super::{CHANGED, IS_ALTERED, LISTENS, LOCKS, SERVERS_METHODS, client_statement, outcome, sequences};
 use crate::pg::builtin::{self, Function};
-use crate::pg::utility::members;
+use crate::pg::process_cell::ProcessRefCell;
+use crate::pg::utility::{Statement, members};
 use crate::pg::wal::{self, records};
 use crate::pg::{self, held_locks, injection, random, server, xact};
 use crate::shmem;
@@ -30,17 +33,18 @@ const RAN_UTILITY: u8 = 128;
 
 /// One structure, so that a request touches one cache line.
 struct State {
-    /// 0 until the trail is announced.
+    /// 0 until the bookmark is announced.
     token: AtomicU64,
     request: AtomicU32,
     results: AtomicU32,
+    completions: AtomicU32,
+    /// The latest completion that is known, and how many precede it in the request.
     rows: AtomicU64,
     verb: AtomicU8,
+    completion_number: AtomicU32,
     flags: AtomicU8,
-    /// The request has sent a CommandComplete.
-    has_completed: AtomicBool,
     /// The request began outside a transaction block.
-    is_single: AtomicBool,
+    began_idle: AtomicBool,
     acts_elsewhere: AtomicBool,
     position: AtomicU64,
 }
@@ -49,14 +53,17 @@ static STATE: State = State {
     token: AtomicU64::new(0),
     request: AtomicU32::new(0),
     results: AtomicU32::new(0),
+    completions: AtomicU32::new(0),
     rows: AtomicU64::new(0),
     verb: AtomicU8::new(0),
+    completion_number: AtomicU32::new(0),
     flags: AtomicU8::new(0),
-    has_completed: AtomicBool::new(false),
-    is_single: AtomicBool::new(false),
+    began_idle: AtomicBool::new(false),
     acts_elsewhere: AtomicBool::new(false),
     position: AtomicU64::new(0),
 };
+/// The text of a [named](Completion::NAMED) completion.
+static NAME: ProcessRefCell<String> = ProcessRefCell::new(String::new());
 static SET_CONFIG: OnceLock<Option<Function>> = OnceLock::new();
 
 /// Wraps `set_config()`, whose last argument tells whether it changes the session. Called once, as a router's backend starts.
@@ -184,44 +191,127 @@ pub(super) unsafe fn after_query(query: &pg_sys::QueryDesc) {
                 pg_sys::CmdType::CMD_MERGE => b'M',
                 _ => b'S',
             };
-            let rows = state.es_processed;
-            set_completion(Completion { verb, rows });
+            set_counted_completion(verb, state.es_processed);
         }
     }
 }
 
-fn set_completion(completion: Completion) {
-    STATE.verb.store(completion.verb, Relaxed);
-    STATE.rows.store(completion.rows, Relaxed);
+/// The client's utility statement has run. Its completion follows the commit if it is the last of a text.
+#[pg_guard]
+pub(crate) extern "C-unwind" fn after_utility(statement: &Statement, completion: &pg_sys::QueryCompletion) {
+    if !is_due() {
+        return;
+    }
+    // SAFETY: the statement is alive during the hook, and a command's name is a constant of the server.
+    let (name, has_count) = unsafe {
+        let command = match completion.commandTag {
+            pg_sys::CommandTag::CMDTAG_UNKNOWN => pg_sys::CreateCommandTag(statement.tree()),
+            command => command,
+        };
+        let name = CStr::from_ptr(pg_sys::GetCommandTagName(command));
+        (
+            name.to_string_lossy(),
+            pg_sys::command_tag_display_rowcount(command),
+        )
+    };
+    let text = match &*name {
+        "INSERT" => format!("INSERT 0 {}\0", completion.nprocessed),
+        _ if has_count => format!("{name} {}\0", completion.nprocessed),
+        _ => format!("{name}\0"),
+    };
+    set_completion(Completion::parse(text.as_bytes()));
 }
 
-/// Counts a row or a description. Raises nothing.
+/// The client's COMMIT is about to run. Raises nothing.
+#[inline]
+pub(crate) fn before_commit_statement(statement: &Statement, is_chained: bool) {
+    set_counted_completion(Completion::COMMIT, 0);
+    // SAFETY: the statement is alive during the hook.
+    let planned = unsafe { &*statement.planned() };
+    // A length of 0 means the rest of the text.
+    if is_chained || planned.stmt_len > 0 && !ends_text(planned) {
+        note(Tag::PARTIAL);
+    }
+}
+
+fn ends_text(statement: &pg_sys::PlannedStmt) -> bool {
+    let end = usize::try_from(statement.stmt_location.saturating_add(statement.stmt_len));
+    let rest = end.ok().and_then(|end| client_statement().get(end..));
+    rest.is_some_and(|rest| rest == b";" || tokens(rest, true).all(|token| token.is(";")))
+}
+
+/// Notes the completion of the running statement.
+fn set_counted_completion(verb: u8, rows: u64) {
+    STATE.verb.store(verb, Relaxed);
+    STATE.rows.store(rows, Relaxed);
+    STATE
+        .completion_number
+        .store(STATE.completions.load(Relaxed), Relaxed);
+}
+
+fn set_completion(completion: Completion) {
+    set_counted_completion(completion.verb, completion.rows);
+    if completion.verb == Completion::NAMED {
+        NAME.set(completion.name);
+    }
+}
+
+/// The completion of the statement that commits, or of the last before a Sync that does.
+fn completion(is_in_statement: bool) -> Completion {
+    let wanted = STATE
+        .completions
+        .load(Relaxed)
+        .checked_sub(u32::from(!is_in_statement));
+    if wanted != Some(STATE.completion_number.load(Relaxed)) {
+        return Completion::default();
+    }
+    let mut completion = Completion::of(STATE.verb.load(Relaxed), STATE.rows.load(Relaxed));
+    if completion.verb == Completion::NAMED {
+        completion.name = NAME.take();
+    }
+    completion
+}
+
+/// Counts a [result](pg_ha_router_api::outcome::is_result). Raises nothing.
 #[inline]
 pub(super) fn count_result() {
     let results = STATE.results.load(Relaxed);
     STATE.results.store(results.wrapping_add(1), Relaxed);
 }
 
-/// The backend is about to send this CommandComplete, or with an empty body PortalSuspended. Only the server's flush can
-/// raise.
+/// The backend is about to send this completion. Only the server's flush can raise.
+///
+/// If it is the only one before a Sync commits, it stays behind and goes into the tag: a client might take it for the
+/// acknowledgement. The rows go ahead, since no other server has them.
 #[inline]
-pub(super) fn before_completion(body: &[u8]) {
-    if STATE.is_single.load(Relaxed) && is_due() {
-        send_results();
+pub(super) fn before_completion(message: u8, body: &[u8]) {
+    let completions = STATE.completions.load(Relaxed);
+    if completions == 0 && STATE.began_idle.load(Relaxed) && message != b'I' && is_due() {
+        if STATE.results.load(Relaxed) > 0 {
+            flush();
+        }
         set_completion(Completion::parse(body));
     }
-    STATE.has_completed.store(true, Relaxed);
+    STATE.completions.store(completions.saturating_add(1), Relaxed);
 }
 
-/// Sends a single statement's rows before its commit, since no other server can. Its completion stays behind: a client
-/// might take that for the acknowledgement.
-fn send_results() {
-    if STATE.results.load(Relaxed) > 0
-        && !STATE.has_completed.load(Relaxed)
-        && let Some(methods) = SERVERS_METHODS.get()
-    {
+fn flush() {
+    if let Some(methods) = SERVERS_METHODS.get() {
         // SAFETY: the server's own function, between two messages. It reports a failure by its result.
         unsafe { (methods.flush)() };
+    }
+}
+
+/// Sends, ahead of the commit, the part of the answer for which the tag has no room.
+fn send_answer_so_far(is_in_statement: bool) {
+    let must_send = match STATE.completions.load(Relaxed) {
+        0 => STATE.results.load(Relaxed) > 0,
+        1 => is_in_statement,
+        _ => true,
+    };
+    if must_send {
+        // SAFETY: a call of the server, as after a notice.
+        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(flush) };
     }
 }
 
@@ -240,10 +330,11 @@ pub(crate) fn is_due() -> bool {
 /// Writes the tag. It is the last step before the commit record.
 pub(crate) fn write(awaits_groups: bool) {
     injection::point!("commit_untagged");
-    if STATE.is_single.load(Relaxed) {
-        // SAFETY: a call of the server, as after a notice.
-        unsafe { pg_sys::ffi::pg_guard_ffi_boundary(send_results) };
-    }
+    // SAFETY: a plain global of this process.
+    let is_in_statement = unsafe { !pg_sys::debug_query_string.is_null() };
+    // SAFETY: as above. A portal is active at a commit only if its statement commits by itself.
+    let is_within_statement = unsafe { !pg_sys::ActivePortal.is_null() };
+    send_answer_so_far(is_in_statement);
     let noted = STATE.flags.load(Relaxed);
     STATE.flags.store(noted & !NOTIFIES, Relaxed);
     let is_changed = has_used_temporary_schema()
@@ -253,12 +344,11 @@ pub(crate) fn write(awaits_groups: bool) {
     let tag = Tag {
         token: STATE.token.load(Relaxed),
         request: STATE.request.load(Relaxed),
-        completion: Completion {
-            verb: STATE.verb.load(Relaxed),
-            rows: STATE.rows.load(Relaxed),
-        },
+        completion: completion(is_in_statement),
+        statements: Some(STATE.completions.load(Relaxed)),
         results: STATE.results.load(Relaxed),
         flags: noted & !(NOTIFIES | RAN_UTILITY)
+            | flag(Tag::PARTIAL, is_within_statement)
             | flag(Tag::AWAITS_GROUPS, awaits_groups)
             | flag(Tag::UNLOGGED, noted & RAN_UTILITY != 0 && has_locked_unlogged())
             | flag(Tag::CHANGED_SESSION, is_changed)
@@ -274,13 +364,35 @@ pub(crate) fn write(awaits_groups: bool) {
 /// `COPY`, `TRUNCATE` and DDL write without the executor.
 #[cold]
 fn has_locked_unlogged() -> bool {
-    // SAFETY: in a transaction. The second lookup raises for a missing relation, but finds what the first has cached.
-    let is_unlogged = |relation: Oid| unsafe {
-        pg_sys::get_rel_relkind(relation) != 0
-            && pg_sys::get_rel_persistence(relation) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED
-    };
     let is_locked = |mode| !held_locks::relations(mode, is_unlogged).is_empty();
     is_locked(pg_sys::RowExclusiveLock) || is_locked(pg_sys::AccessExclusiveLock)
+}
+
+pub(super) fn is_unlogged(relation: Oid) -> bool {
+    xact::require();
+    // SAFETY: in a transaction. The second lookup raises for a missing relation, but finds what the first has cached.
+    unsafe {
+        pg_sys::get_rel_relkind(relation) != 0
+            && pg_sys::get_rel_persistence(relation) as u8 == pg_sys::RELPERSISTENCE_UNLOGGED
+    }
+}
+
+/// A transaction has committed. Raises nothing.
+#[inline]
+pub(super) fn after_commit() {
+    STATE
+        .flags
+        .store(STATE.flags.load(Relaxed) & !Tag::PARTIAL, Relaxed);
+}
+
+/// This server's run, if it is a primary.
+#[cold]
+pub(super) fn server_run() -> Option<ServerRun> {
+    let area = shmem::area().filter(|_| !server::in_recovery())?;
+    Some(ServerRun {
+        timeline: wal::end().timeline.0,
+        instance: area.router.backends.instance(),
+    })
 }
 
 /// The client's transaction has ended. Called before the backend runs one of its own.
@@ -288,19 +400,19 @@ pub(super) fn end_transaction() {
     STATE.flags.store(0, Relaxed);
 }
 
-/// Ends a request, just before its ReadyForQuery. Returns the trail for the report, if the router needs it.
-pub(super) fn end_request(is_idle: bool) -> Option<Trail> {
+/// Ends a request, just before its ReadyForQuery. Returns the bookmark for the report, if the router needs it.
+pub(super) fn end_request(is_idle: bool) -> Option<Bookmark> {
     let request = STATE.request.load(Relaxed).wrapping_add(1);
     STATE.request.store(request, Relaxed);
     STATE.results.store(0, Relaxed);
     STATE.verb.store(0, Relaxed);
-    STATE.has_completed.store(false, Relaxed);
-    STATE.is_single.store(is_idle, Relaxed);
+    STATE.completions.store(0, Relaxed);
+    STATE.began_idle.store(is_idle, Relaxed);
     let is_wanted = match STATE.token.load(Relaxed) {
         0 => is_idle && shmem::area()?.fence.commits_wait.load(Acquire) != 0 && !acts_elsewhere(),
         _ => request.is_multiple_of(LOOK_EVERY) && has_wal_moved(),
     };
-    if is_wanted { trail(request) } else { None }
+    if is_wanted { bookmark(request) } else { None }
 }
 
 #[cold]
@@ -309,7 +421,7 @@ fn has_wal_moved() -> bool {
 }
 
 #[cold]
-fn trail(request: u32) -> Option<Trail> {
+fn bookmark(request: u32) -> Option<Bookmark> {
     let area = shmem::area().filter(|_| !server::in_recovery())?;
     let (lineage, end) = (outcome::lineage(area)?, wal::end());
     if STATE.token.load(Relaxed) == 0 {
@@ -320,7 +432,7 @@ fn trail(request: u32) -> Option<Trail> {
         }
     }
     STATE.position.store(end.lsn.0, Relaxed);
-    Some(Trail {
+    Some(Bookmark {
         token: STATE.token.load(Relaxed),
         instance: area.router.backends.instance(),
         lineage,

@@ -10,6 +10,7 @@ use pg_ha_router_api::directive::{self, Directive, ListedStatement};
 
 use super::requests::MAX_NAMES;
 use super::{Link, Reply, Session, Undo};
+use crate::lexer::Kind;
 use crate::lexer::uses::{self, Use, Verb};
 use crate::wire;
 
@@ -112,6 +113,12 @@ impl Session {
                 continue;
             }
             if *verb == Verb::Execute {
+                // Unlike PREPARE, the protocol can prepare any statement.
+                let summary = named.statement.summary;
+                if summary.calls_own || !matches!(summary.kind, Kind::Read | Kind::Write) {
+                    self.outstanding.facts.earlier_is_untagged = true;
+                    self.outstanding.lose_track();
+                }
                 link.aliases.insert(name[..].into());
                 self.prepare_again(link, name, &named, Undo::Nothing, out);
                 may_fail = true;

@@ -9,7 +9,7 @@ use pg_ha_router_api::standalone::{SERVER_REPORT, ServerReport};
 
 use super::Preferences;
 use super::copies::Copies;
-use super::flight::Tags;
+use super::tags::Tags;
 use crate::lexer::Syntax;
 use crate::wire::{self, SqlError};
 

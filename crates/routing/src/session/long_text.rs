@@ -49,7 +49,7 @@ impl Session {
         text.header -= header.len();
         let is_last = self.request.length == 0;
         let mut each = |statement| match &mut text.purpose {
-            Purpose::Query => self.note_execution(statement),
+            Purpose::Query => self.outstanding.latest.add(statement),
             Purpose::Parse(first) => _ = first.get_or_insert(statement),
             Purpose::LostBlock(ending) => ending.add(statement),
         };

@@ -1,17 +1,15 @@
-//! Recovery from the loss of a backend: which request has an outcome that the next primary can tell, and what its client
-//! gets then.
+//! Recovery from the loss of a backend: which requests have an outcome that the next primary can tell, and what their
+//! client gets then. What is not proved stays 08007.
 
-use pg_ha_model::sql::lexer::{split_word, tokens};
-use pg_ha_router_api::directive::Directive;
-use pg_ha_router_api::outcome::{ANSWER, Answer, Question, Tag};
+use pg_ha_router_api::outcome::{Answer, Completion, Evidence, Question, Tag};
 
-use super::flight::{Phase, Purpose};
-use super::statements::text_of;
-use super::{IDLE, Link, Loss, Reply, Session, put_between};
+use super::outstanding::Phase;
+use super::second_attempt::not_repeated;
+use super::{FAILED, IDLE, Link, Loss, Remainder, Reply, Session, lost_transaction};
+use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
-/// The longest message that a backend sends with an [`Answer`].
-const MAX_MESSAGE: usize = 256 << 10;
+const NEEDS_RELEASE: &str = "Such a request needs pg_ha 0.7.0 on the lost server and on the primary.";
 
 /// What the caller must do after the loss of a backend.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,7 +22,7 @@ pub enum Recovery {
     Resend(Vec<u8>),
 }
 
-/// The error for a commit whose outcome nobody can tell. `reason` is a sentence, or empty.
+/// The error for a commit whose outcome nobody can tell. `reason` is a sentence.
 pub fn in_doubt(reason: &str) -> SqlError {
     let detail =
         format!("The transaction may or may not have been committed. It was not sent again. {reason}");
@@ -36,60 +34,10 @@ fn lost_in_commit(detail: &str) -> SqlError {
     SqlError::new("08007", message).detail(detail)
 }
 
-/// The tag and body of each message. The last may be cut short.
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        let (tag, length) = wire::header(bytes).ok()??;
-        let body;
-        (body, bytes) = bytes[HEADER..].split_at(length.min(bytes.len() - HEADER));
-        Some((tag, body))
-    })
-}
-
-/// The second string of a Parse or Bind: its text, or its statement's name.
-fn second(body: &[u8]) -> &[u8] {
-    wire::string(body).map_or(&[], |(_, rest)| text_of(rest))
-}
-
-/// Whether a statement may have an effect that no rollback takes back: `COPY`, or a call of a function in schema `ha`.
-fn has_lasting_effect(text: &[u8]) -> bool {
-    let calls_own = |is_conforming| {
-        let mut matched = 0;
-        tokens(text, is_conforming).any(|token| {
-            matched = match matched {
-                1 if token.is(".") => 2,
-                2 => 3,
-                3 if token.is("(") => 4,
-                _ => u8::from(token.name().is_some_and(|name| name == b"ha")),
-            };
-            matched == 4
-        })
-    };
-    split_word(text).0.eq_ignore_ascii_case(b"copy") || calls_own(true) || calls_own(false)
-}
-
-/// Whether the messages mean the same when they are sent again: none replaces or closes a statement that an earlier one
-/// has taken from before the request.
-fn is_repeatable(request: &[u8]) -> bool {
-    let (mut has_parsed, mut uses_unnamed, mut has_used) = (false, false, false);
-    messages(request).all(|(tag, body)| match (tag, body) {
-        (b'P', [0, ..]) => {
-            has_parsed = true;
-            !uses_unnamed
-        }
-        (b'C', [b'S', ..]) => !has_used,
-        (b'B', _) | (b'D', [b'S', ..]) => {
-            let name = if tag == b'B' {
-                second(body)
-            } else {
-                text_of(&body[1..])
-            };
-            uses_unnamed |= name.is_empty() && !has_parsed;
-            has_used = true;
-            true
-        }
-        _ => true,
-    })
+fn unmovable(state: &str) -> SqlError {
+    SqlError::new("57P01", "terminating connection because its server was lost").detail(format!(
+        "The session had state that cannot move to another server: {state}."
+    ))
 }
 
 impl Session {
@@ -101,43 +49,44 @@ impl Session {
         to_client: &mut Vec<u8>,
     ) -> Result<Recovery, SqlError> {
         // A backend's own error, or its termination on a server that stays, is the client's to hear.
-        let is_servers_loss = link.fatal.as_ref().is_none_or(|fatal| {
-            matches!(&*fatal.code, "57P01" | "57P02") && (loss.is_server_leaving || !link.is_terminated)
-        });
-        if !is_servers_loss {
-            return self.give_up(link, loss, to_client);
+        let may_be_servers = loss.is_server_leaving || !link.is_terminated;
+        let own = link
+            .fatal
+            .take_if(|fatal| !(may_be_servers && matches!(&*fatal.code, "57P01" | "57P02")));
+        if let Some(fatal) = own {
+            self.release_answer(to_client);
+            return Err(fatal);
         }
-        if self.flight.phase == Phase::Nothing
-            && !self.is_mid_reply()
-            && self.may_retry(link)
-            && self.keep_block()
-        {
-            self.abandon(link);
-            return Ok(Recovery::Done);
+        if !self.outstanding.may_commit() {
+            return self.roll_back_requests(link, loss.was_standby, to_client);
         }
-        if self.flight.phase != Phase::Sent || self.request.length > 0 {
-            return self.give_up(link, loss, to_client);
+        match self.question(link) {
+            Ok(question) => Ok(Recovery::Ask(question)),
+            Err(_) if loss.was_standby => self.roll_back_requests(link, true, to_client),
+            Err(reason) => Err(in_doubt(reason)),
         }
-        match (self.flight.purpose, link.question()) {
-            (Purpose::Rollback, _)
-                if !(link.pins.any()
-                    || self.may_have_unreported_pins(link)
-                    || self.reply.length > 0
-                    || self.flight.has_failed) =>
-            {
-                self.acknowledge(link, "ROLLBACK", to_client);
-                Ok(Recovery::Done)
-            }
-            (Purpose::Rollback, _) => self.give_up(link, loss, to_client),
-            _ if self.texts(&self.flight.request).any(has_lasting_effect) => {
-                self.give_up(link, loss, to_client)
-            }
-            (Purpose::Single | Purpose::Commit, Some(question)) => Ok(Recovery::Ask(question)),
-            (Purpose::Single | Purpose::Commit, None) if !loss.was_standby => {
-                self.give_up(link, loss, to_client)
-            }
-            _ => self.start_over(link, to_client),
+    }
+
+    /// The question whose answer decides the outstanding requests, or why there is none.
+    fn question(&self, link: &Link) -> Result<Question, &'static str> {
+        if self.outstanding.is_untagged() {
+            return Err("The request may take effect without a commit that the primary could find.");
         }
+        let question = link.question()?;
+        if !(link.tags.counts_statements || self.is_one_plain_statement()) {
+            return Err(NEEDS_RELEASE);
+        }
+        Ok(question)
+    }
+
+    /// Whether the request is one for which the tags and answers of release 0.6.0 are enough.
+    fn is_one_plain_statement(&self) -> bool {
+        let outstanding = &self.outstanding;
+        outstanding.is_single()
+            && outstanding.phase == Phase::Sent
+            && outstanding.facts.ends_with_statement
+            && outstanding.latest.statements == 1
+            && matches!(outstanding.latest.last, Kind::Read | Kind::Write | Kind::Commit)
     }
 
     /// Takes the next primary's answer to [`Recovery::Ask`]. An error ends the client's connection, after what it was sent.
@@ -148,157 +97,244 @@ impl Session {
         to_client: &mut Vec<u8>,
     ) -> Result<Recovery, SqlError> {
         match answer {
-            Answer::Committed(tag, _) => self.confirm(link, tag, to_client).map(|()| Recovery::Done),
-            Answer::NotCommitted => self.start_over(link, to_client),
             Answer::Later => Err(in_doubt("")),
             Answer::Unknown(reason) => Err(in_doubt(reason)),
+            Answer::NotCommitted(Evidence::Unstated) if !self.is_one_plain_statement() => {
+                Err(in_doubt(NEEDS_RELEASE))
+            }
+            // The primary has not looked beyond the first tag.
+            Answer::Committed(..) | Answer::NotCommitted(Evidence::AbortedTag)
+                if !self.outstanding.is_single() =>
+            {
+                Err(in_doubt(
+                    "Several requests were under way, and one has reached its commit.",
+                ))
+            }
+            Answer::Committed(tag, _) => self.confirm(link, tag, to_client).map(|()| Recovery::Done),
+            Answer::NotCommitted(_) => self.roll_back_requests(link, false, to_client),
         }
     }
 
     /// Its request must not be sent again, because the client has tried to cancel it.
     pub fn note_cancel(&mut self) {
-        self.flight.is_cancelled = self.flight.phase != Phase::Nothing;
+        self.outstanding.facts.is_cancelled = self.outstanding.phase != Phase::Nothing;
     }
 
     /// Whether the client has a part of a message, and nothing else can be sent to it.
     pub fn has_sent_part(&self) -> bool {
-        self.is_mid_reply() && self.flight.held.is_empty()
-    }
-
-    /// The texts of the statements that these messages prepare or run.
-    fn texts<'a>(&'a self, request: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        messages(request).filter_map(|(tag, body)| match tag {
-            b'Q' => Some(text_of(body)),
-            b'P' => Some(second(body)),
-            b'B' if second(body).is_empty() => Some(text_of(&self.unnamed.definition)),
-            b'B' => Some(self.names.get(second(body))?.statement.text()),
-            _ => None,
-        })
-    }
-
-    fn may_retry(&self, link: &Link) -> bool {
-        self.preferences.retry && !(link.pins.any() || link.is_terminated || self.listens())
-    }
-
-    /// Lets the next backend begin a block in which no statement has run. False if it is not such a block.
-    fn keep_block(&mut self) -> bool {
-        if self.flight.lost_begin.is_none() {
-            // Only its own Parse tells what the unnamed statement was then.
-            let mut messages = messages(&self.flight.begin);
-            let text = messages.find_map(|(tag, body)| match tag {
-                b'Q' => Some(text_of(body)),
-                b'P' => Some(second(body)),
-                b'B' => Some(
-                    self.names
-                        .get(second(body))
-                        .map_or(&[][..], |named| named.statement.text()),
-                ),
-                _ => None,
-            });
-            let is_begin =
-                |text: &&[u8]| crate::lexer::kind_of_query(text, self.syntax()) == crate::lexer::Kind::Begin;
-            self.flight.lost_begin = text.filter(is_begin).map(Box::from);
-        }
-        self.flight.lost_begin.is_some()
-    }
-
-    /// Begins that block, unless the backend has it.
-    pub(super) fn begin_again(&mut self, to_server: &mut Vec<u8>) {
-        if let Some(text) = &self.flight.lost_begin
-            && !std::mem::replace(&mut self.flight.has_begun_again, true)
-        {
-            wire::put(to_server, b'Q', &[text, b"\0"]);
-            self.expect(Reply::Command, false, super::Undo::Nothing);
-        }
+        self.is_mid_reply() && self.outstanding.held.is_empty()
     }
 
     /// Sends what was held back, without a last message that is incomplete.
     fn release_answer(&mut self, to_client: &mut Vec<u8>) {
-        let held = std::mem::take(&mut self.flight.held);
+        let held = std::mem::take(&mut self.outstanding.held);
         let mut length = 0;
         while let Ok(Some((_, body))) = wire::message(&held[length..], usize::MAX) {
             length += HEADER + body.len();
         }
         to_client.extend_from_slice(&held[..length]);
         if length < held.len() {
-            self.reply = Default::default();
+            self.reply = Remainder::default();
         }
     }
 
-    fn give_up(
+    /// No outstanding request has committed, and none ever will.
+    fn roll_back_requests(
         &mut self,
         link: &mut Link,
-        loss: Loss,
+        was_standby: bool,
         to_client: &mut Vec<u8>,
     ) -> Result<Recovery, SqlError> {
-        self.release_answer(to_client);
-        let result = self.lose(link, loss, to_client);
-        self.flight.end(IDLE);
-        result.map(|()| Recovery::Done)
-    }
-
-    /// The request has not committed, and never will.
-    fn start_over(&mut self, link: &mut Link, to_client: &mut Vec<u8>) -> Result<Recovery, SqlError> {
-        let flight = &self.flight;
-        let may_repeat = flight.purpose != Purpose::Commit
-            && flight.is_whole
-            && flight.is_unanswered
-            && !(flight.is_repeated || flight.is_cancelled)
-            && is_repeatable(&flight.request);
-        if may_repeat && self.may_retry(link) && (self.status == IDLE || self.keep_block()) {
-            let request = std::mem::take(&mut self.flight.request);
-            let prepared = std::mem::take(&mut self.flight.prepared);
+        if self.outstanding.phase == Phase::Nothing && !self.is_mid_reply() && self.keep_idle_block(link) {
             self.abandon(link);
-            prepared.iter().for_each(|name| self.names.set(name, None));
-            self.flight.is_repeated = true;
-            return Ok(Recovery::Resend(request));
+            return Ok(Recovery::Done);
         }
-        // A COMMIT that fails ends its block.
-        if self.flight.purpose == Purpose::Commit && link.reports_pins_at_once {
-            self.status = IDLE;
+        let is_rollback = self.is_only_rollback();
+        if !is_rollback {
+            if let Some(request) = self.take_for_second_attempt(link, was_standby) {
+                return Ok(Recovery::Resend(request));
+            }
+            if self.may_be_pools_own() && !link.pins.any() {
+                return Err(not_repeated());
+            }
         }
-        (link.fatal, self.may_commit) = (None, false);
-        self.give_up(link, Loss::default(), to_client)
+        self.release_answer(to_client);
+        self.check_connection_can_stay(link)?;
+        if is_rollback {
+            let completion = (link.tags.completions == 0).then(|| Completion::parse(b"ROLLBACK\0"));
+            self.acknowledge(link, completion, to_client);
+        } else {
+            self.fail_requests(link, to_client);
+        }
+        Ok(Recovery::Done)
     }
 
-    /// The request has committed with this tag.
+    /// Whether all that is outstanding is a ROLLBACK, which the loss has carried out.
+    fn is_only_rollback(&self) -> bool {
+        let outstanding = &self.outstanding;
+        outstanding.is_single()
+            && outstanding.phase == Phase::Sent
+            && outstanding.latest.is_only(Kind::Rollback)
+            && outstanding.facts.ends_with_statement
+            && !(outstanding.facts.has_failed || outstanding.facts.describes)
+    }
+
+    /// A client keeps its connection only if the router knows its state, and can restore all of it.
+    fn check_connection_can_stay(&self, link: &Link) -> Result<(), SqlError> {
+        if let Some(pins) = link.pins.describe() {
+            return Err(unmovable(&pins));
+        }
+        let outstanding = &self.outstanding;
+        let outline = &outstanding.latest;
+        let has_results = link.tags.completions > 0 || link.tags.results > 0 && outline.statements > 0;
+        let is_open = outstanding.phase == Phase::Open;
+        // Its COMMIT may have had nothing to write, and succeeded; or an error may have skipped it.
+        let may_have_passed_commit = outline.has_commit
+            && (outstanding.facts.has_failed && outline.statements > 1
+                || has_results && (is_open || outline.goes_on_after_commit));
+        let reason = if self.is_mid_reply() {
+            "A message to the client was incomplete."
+        } else if outstanding.facts.is_uncertain || may_have_passed_commit {
+            "The router cannot tell whether the session is in a transaction block."
+        } else if !link.reports_pins_at_once && (self.status != IDLE || is_open && has_results) {
+            "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock."
+        } else {
+            return Ok(());
+        };
+        Err(lost_transaction().detail(reason))
+    }
+
+    /// Answers each outstanding request with 40001. Only a Close succeeds, so that its statement is gone.
+    fn fail_requests(&mut self, link: &mut Link, to_client: &mut Vec<u8>) {
+        let outstanding = &mut self.outstanding;
+        let is_open = outstanding.phase == Phase::Open;
+        let mut has_failed = outstanding.facts.has_failed;
+        // The statements of the first request may all have been answered, and are lost all the same.
+        let mut has_lost_work = outstanding.latest.statements > 0 || !outstanding.earlier.is_empty();
+        let mut blocks = std::mem::take(&mut outstanding.earlier);
+        let ends_in_block = match outstanding.phase {
+            Phase::Nothing => self.status != IDLE,
+            _ => outstanding.latest.fails_in_block(),
+        };
+        while let Some(next) = self.pending.front() {
+            let reply = Some(next.reply).filter(|_| next.is_for_client);
+            if reply == Some(Reply::Closed) && !has_failed {
+                self.complete();
+                wire::put(to_client, b'3', &[]);
+                continue;
+            }
+            self.take_back_next(link);
+            let Some(reply) = reply else { continue };
+            if !has_failed && (reply != Reply::Synced || has_lost_work) {
+                lost_transaction().put(to_client);
+                has_failed = true;
+            }
+            if matches!(reply, Reply::Synced | Reply::Ready) {
+                self.set_lost_status(blocks.pop_front().unwrap_or(ends_in_block), has_failed);
+                wire::put_ready(to_client, self.status);
+                has_failed = false;
+                has_lost_work = false;
+            }
+        }
+        self.set_lost_status(ends_in_block, has_failed);
+        // A client that is owed no answer would take an error for a notice.
+        let owes_error =
+            !ends_in_block && !has_failed && (is_open && has_lost_work || self.unnamed.awaits_bind);
+        let unsent = self.request.length;
+        self.outstanding.end(IDLE);
+        self.abandon(link);
+        self.request.length = unsent;
+        self.is_skipping = has_failed;
+        self.is_implicit_transaction_lost = owes_error;
+    }
+
+    /// A block shows as failed once the client has had an error.
+    fn set_lost_status(&mut self, is_in_block: bool, has_failed: bool) {
+        if !is_in_block {
+            return self.end_block();
+        }
+        self.is_block_lost = true;
+        if has_failed || self.status == IDLE {
+            self.status = FAILED;
+        }
+    }
+
+    /// The only outstanding request has committed with this tag.
     fn confirm(&mut self, link: &mut Link, tag: &Tag, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        const UNDERSTOOD: u8 = Tag::CHANGED_SESSION | Tag::DREW_VALUES;
-        let completion = match self.flight.purpose {
-            Purpose::Commit => Some("COMMIT".to_owned()),
-            _ if self.flight.has_completion => Some(String::new()),
-            _ => tag.completion.text(),
-        };
-        // The results of a COMMIT are descriptions, as a rule only those that the router has asked for.
-        let needs_results = self.flight.purpose != Purpose::Commit || self.flight.describes;
-        let is_whole = (tag.results == link.tags.results || !needs_results)
-            && self.reply.length == 0
-            && !self.flight.has_failed;
-        let Some(completion) = completion.filter(|_| is_whole && tag.flags & !UNDERSTOOD == 0) else {
-            return Err(lost_in_commit(if tag.flags & Tag::UNLOGGED != 0 {
-                "The transaction was committed, but its changes of unlogged tables may be lost."
-            } else if tag.flags & Tag::AWAITS_GROUPS != 0 {
-                "The transaction was committed in this group, but other groups may not have confirmed it."
-            } else {
-                "The transaction was committed, but its result was lost."
-            }));
-        };
-        self.acknowledge(link, &completion, to_client);
+        let completion = self.missing_completion(link, tag).map_err(lost_in_commit)?;
+        self.acknowledge(link, completion, to_client);
         if tag.flags & Tag::DREW_VALUES != 0 {
             self.sequences.replace("");
             self.sequences_version += 1;
         }
-        let changed =
-            || (tag.flags & Tag::CHANGED_SESSION != 0).then(|| "changes of its last transaction".to_owned());
-        link.pins
-            .describe()
-            .or_else(changed)
-            .map_or(Ok(()), |state| Err(super::unmovable(&state)))
+        if let Some(pins) = link.pins.describe() {
+            return Err(unmovable(&pins));
+        }
+        if tag.flags & Tag::CHANGED_SESSION != 0 {
+            return Err(unmovable("changes of its last transaction"));
+        }
+        Ok(())
+    }
+
+    /// Compares a tag with what was sent and received. Gives the last completion, unless the backend has sent it; or says
+    /// why the answer cannot be completed.
+    fn missing_completion(&self, link: &Link, tag: &Tag) -> Result<Option<Completion>, &'static str> {
+        const UNDERSTOOD: u8 = Tag::CHANGED_SESSION | Tag::DREW_VALUES;
+        const RESULT_LOST: &str = "The transaction was committed, but its result was lost.";
+        let outline = &self.outstanding.latest;
+        let facts = &self.outstanding.facts;
+        let is_own = link
+            .tags
+            .bookmark
+            .map(|it| it.request.wrapping_add(self.commands_ahead()))
+            == Some(tag.request);
+        let is_last_commit = match tag.statements {
+            // A query commits before its last completion. So does an Execute of COMMIT, and others at their Sync.
+            Some(complete) if complete == outline.statements => !facts.is_text,
+            Some(complete) => {
+                complete.checked_add(1) == Some(outline.statements) && facts.ends_with_statement
+            }
+            None => self.is_one_plain_statement(),
+        };
+        let is_whole = self.outstanding.phase == Phase::Sent && !(outline.ends_in_block || facts.has_failed);
+        if !(is_own && is_last_commit && is_whole) || tag.flags & Tag::PARTIAL != 0 {
+            return Err("A part of the request was committed, and perhaps the rest.");
+        }
+        if tag.flags & Tag::UNLOGGED != 0 {
+            return Err("The transaction was committed, but its changes of unlogged tables may be lost.");
+        }
+        if tag.flags & Tag::AWAITS_GROUPS != 0 {
+            return Err(
+                "The transaction was committed in this group, but other groups may not have confirmed it.",
+            );
+        }
+        // The results of a COMMIT are descriptions, as a rule only those that the router has asked for.
+        let is_commit = outline.is_only(Kind::Commit);
+        let has_results = tag.results == link.tags.results || (is_commit && !facts.describes);
+        if !has_results || self.reply.length > 0 || tag.flags & !UNDERSTOOD != 0 {
+            return Err(RESULT_LOST);
+        }
+        match outline.statements.checked_sub(link.tags.completions) {
+            Some(0) => Ok(None),
+            Some(1) if is_commit && tag.statements.is_none() => Ok(Some(Completion::commit())),
+            Some(1) if tag.completion.message().is_some() => Ok(Some(tag.completion.clone())),
+            _ => Err(RESULT_LOST),
+        }
+    }
+
+    /// The number of the router's own requests that the backend has to answer before the client's.
+    fn commands_ahead(&self) -> u32 {
+        let ahead = self
+            .pending
+            .iter()
+            .take_while(|it| !(it.is_for_client && it.reply.is_ready()));
+        ahead.filter(|it| it.reply.is_ready()).count() as u32
     }
 
     /// Writes the rest of the answer to a request that has ended its transaction.
-    fn acknowledge(&mut self, link: &mut Link, completion: &str, to_client: &mut Vec<u8>) {
+    fn acknowledge(&mut self, link: &mut Link, completion: Option<Completion>, to_client: &mut Vec<u8>) {
         self.release_answer(to_client);
+        let mut completion = completion.as_ref().and_then(Completion::message);
         while let Some(reply) = self.next_reply() {
             if !self.complete() {
                 continue;
@@ -309,55 +345,18 @@ impl Session {
                 Reply::Closed => wire::put(to_client, b'3', &[]),
                 // A description of rows would have arrived with the other results.
                 Reply::Described => wire::put(to_client, b'n', &[]),
-                Reply::Executed | Reply::Ready if !self.flight.has_completion => {
-                    wire::put(to_client, b'C', &[completion.as_bytes(), b"\0"])
+                Reply::Executed | Reply::Ready => {
+                    if let Some((tag, body)) = completion.take() {
+                        self.note_completion(link, &body);
+                        wire::put(to_client, tag, &[&body]);
+                    }
                 }
                 _ => {}
             }
         }
-        self.status = IDLE;
+        self.end_block();
         wire::put_ready(to_client, IDLE);
-        self.flight.end(IDLE);
+        self.outstanding.end(IDLE);
         self.abandon(link);
-    }
-}
-
-/// A question to a backend that has no client's session.
-#[derive(Default)]
-pub struct Inquiry {
-    answer: Option<Answer>,
-}
-
-impl Inquiry {
-    /// Writes the question. The backend must [answer questions](Link::answers_questions).
-    pub fn begin(link: &mut Link, question: Question, to_server: &mut Vec<u8>) -> Inquiry {
-        // Its last client does not hear what it reports meanwhile.
-        link.last_client = 0;
-        put_between(&Directive::Outcome(question), to_server);
-        Inquiry::default()
-    }
-
-    /// Takes bytes from the backend. Returns how many it has consumed, and the answer once the backend is free again.
-    pub fn replies(&mut self, link: &mut Link, input: &[u8]) -> Result<(usize, Option<Answer>), SqlError> {
-        let mut used = 0;
-        while let Some((tag, body)) = wire::message(&input[used..], MAX_MESSAGE)? {
-            used += HEADER + body.len();
-            match (tag, wire::string(body)) {
-                (b'S', Some((name, value))) if name == ANSWER.as_bytes() => {
-                    self.answer = Answer::decode(text_of(value))
-                }
-                (b'S', _) => _ = link.note_parameter(body)?,
-                (b'E', _) => return Err(SqlError::parse(body)),
-                (b'Z', _) => {
-                    link.note_ready();
-                    let answer = self.answer.take();
-                    let answer =
-                        answer.ok_or_else(|| SqlError::protocol("invalid answer from the server"))?;
-                    return Ok((used, Some(answer)));
-                }
-                _ => {}
-            }
-        }
-        Ok((used, None))
     }
 }

@@ -4,9 +4,8 @@ use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::directive::PARSE_REPORT;
-use pg_ha_router_api::outcome::is_result;
 
-use super::flight::Phase;
+use super::outstanding::Phase;
 use super::statements::text_of;
 use super::{IDLE, Link, Remainder, Reply, Session, Undo};
 use crate::wire::{self, HEADER, SqlError};
@@ -33,7 +32,7 @@ impl Session {
     ) -> Result<usize, SqlError> {
         let start = to_client.len();
         let result = self.read_replies(link, input, to_client);
-        self.flight.pass(to_client, start);
+        self.outstanding.pass(to_client, start);
         result
     }
 
@@ -56,17 +55,13 @@ impl Session {
                 b'D' => self.type_oids.is_watching() && length <= MAX_READ,
                 b't' => self.awaits_shape() || self.type_oids.has_moved(),
                 b'T' => self.awaits_shape(),
-                b'N' => self.flight.holds() && length <= MAX_READ,
+                b'N' => self.outstanding.holds() && length <= MAX_READ,
                 _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
             };
-            if tag == b'Z' {
-                link.note_ready();
-            } else if is_result(tag) {
-                link.tags.results = link.tags.results.wrapping_add(1);
-            }
+            link.note_message(tag);
             let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
                 _ if tag == b'A' && is_read && link.takes_directives() => {
                     self.receive_notification(link, body, to_client)?;
@@ -149,10 +144,7 @@ impl Session {
             (b'1', Some(Reply::Parsed)) | (b'2', Some(Reply::Bound)) | (b'3', Some(Reply::Closed)) => {
                 return Ok(self.complete());
             }
-            (b'I' | b's', Some(Reply::Executed)) => {
-                self.flight.has_completion = true;
-                return Ok(self.complete());
-            }
+            (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
             (b't', Some(Reply::Described)) => {
                 self.described.set_parameters(body);
                 let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
@@ -174,20 +166,11 @@ impl Session {
             (b'N', _) if matches!(wire::error_field(body, b'C'), Some(b"57P01" | b"57P02")) => {
                 return Ok(false);
             }
-            (b'N' | b'A', _) => self.flight.is_unanswered = false,
-            (b'H' | b'W', _) => self.flight.phase = Phase::Opaque,
+            (b'N' | b'A' | b'H' | b'W', _) => self.outstanding.facts.is_unanswered = false,
             (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
             (b'C', _) => {
-                (self.has_ignored_sync, self.flight.has_completion) = (false, true);
-                match body {
-                    b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
-                        self.note_deallocation(link);
-                        self.names.clear();
-                        link.aliases = HashSet::new();
-                    }
-                    b"DEALLOCATE\0" => self.note_deallocation(link),
-                    _ => {}
-                }
+                self.has_ignored_sync = false;
+                self.note_completion(link, body);
                 if next == Some(Reply::Executed) {
                     self.complete();
                 }
@@ -210,18 +193,20 @@ impl Session {
                 };
                 self.status = *body.first().ok_or_else(|| unexpected(tag))?;
                 self.skip_copy_ends();
+                if is_for_client {
+                    self.outstanding.note_ready(self.status);
+                }
                 if self.pending.is_empty() && !self.is_unsynced {
                     self.pending.shrink_to(KEPT_PENDING);
                     self.type_oids.end_lookup();
-                    (self.has_begun, self.may_commit) = (false, false);
                     link.settled_batch = link.batch;
-                    self.flight.end(self.status);
+                    if self.outstanding.phase != Phase::Nothing {
+                        self.outstanding.end(self.status);
+                    }
                     if self.status == IDLE {
                         self.deallocating.clear();
                         self.portals.clear();
                     }
-                } else {
-                    self.flight.phase = Phase::Opaque;
                 }
                 if is_for_client {
                     self.progress.queries += 1;
@@ -236,14 +221,27 @@ impl Session {
         Ok(true)
     }
 
+    /// Follows what a CommandComplete says about the client's statements.
+    pub(super) fn note_completion(&mut self, link: &mut Link, body: &[u8]) {
+        match body {
+            b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
+                self.note_deallocation(link);
+                self.names.clear();
+                link.aliases = HashSet::new();
+            }
+            b"DEALLOCATE\0" => self.note_deallocation(link),
+            _ => {}
+        }
+    }
+
     /// Removes the first owed reply. Returns whether it is the client's.
     pub(super) fn complete(&mut self) -> bool {
         self.pending.pop_front().is_some_and(|pending| {
             if let Undo::Name(change) = pending.undo {
                 if let Some(named) = &change.meaning {
                     named.statement.is_valid.store(true, Relaxed);
-                    if self.flight.is_whole && self.flight.phase != Phase::Opaque {
-                        self.flight.prepared.push(change.name.clone());
+                    if self.outstanding.facts.is_kept {
+                        self.outstanding.prepared.push(change.name.clone());
                     }
                 }
                 self.names.confirm(change);
@@ -282,20 +280,28 @@ impl Session {
         self.preferences = link.preferences;
         self.progress.needs_primary |= report.needs_primary;
         if report.awaits_switchover {
-            (self.progress.awaits_switchover, self.flight.phase) = (true, Phase::Opaque);
+            self.progress.awaits_switchover = true;
+            self.outstanding.latest.is_untagged = true;
+            self.outstanding.facts.earlier_is_untagged = true;
         }
         Ok(false)
     }
 
     /// The server ignores every Sync until the client ends the copy. Any other request makes the copy fail.
     fn begin_copy_in(&mut self) {
-        self.flight.phase = Phase::Opaque;
+        self.outstanding.facts.is_unanswered = false;
         let copy = self.pending.pop_front();
         while self.next_reply() == Some(Reply::Synced) {
             self.pending.pop_front();
             self.has_ignored_sync = true;
         }
         self.is_copying_in = self.pending.is_empty();
+        if self.has_ignored_sync && self.is_copying_in && self.outstanding.earlier.is_empty() {
+            // The client sends another Sync after its rows.
+            self.outstanding.phase = Phase::Open;
+        } else if self.has_ignored_sync {
+            self.outstanding.lose_track();
+        }
         if self.next_reply() == Some(Reply::CopyEnd) {
             self.pending.pop_front();
         }
@@ -311,11 +317,9 @@ impl Session {
     fn receive_error(&mut self, link: &mut Link, body: &[u8], to_client: &mut Vec<u8>) -> bool {
         // The error may have come before the server read that Sync, which it then answers. Nobody else may get that.
         link.is_tainted |= std::mem::take(&mut self.has_ignored_sync);
-        (
-            self.is_copying_in,
-            self.flight.has_failed,
-            self.flight.is_unanswered,
-        ) = (false, true, false);
+        self.is_copying_in = false;
+        self.outstanding.facts.has_failed = true;
+        self.outstanding.facts.is_unanswered = false;
         match self.pending.front_mut() {
             Some(query) if query.reply == Reply::Ready => {
                 let undo = std::mem::replace(&mut query.undo, Undo::Nothing);
@@ -333,6 +337,9 @@ impl Session {
                     sync.is_for_client = true;
                 }
                 for pending in skipped {
+                    if pending.reply == Reply::Ready {
+                        self.outstanding.lose_track();
+                    }
                     self.undo(link, pending.undo);
                 }
             }

@@ -6,7 +6,7 @@ use super::aliases::{Mentions, References};
 use super::long_text::{LongText, Purpose};
 use super::statements::{PLACEHOLDER, text_of};
 use super::type_oids::TypeUse;
-use super::{IDLE, Link, Registry, Remainder, Reply, Session, Undo, lost_transaction};
+use super::{Link, Registry, Remainder, Reply, Session, Undo, lost_transaction};
 use crate::lexer::{self, Kind, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -99,12 +99,16 @@ impl Session {
         now: u64,
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
-        if self.is_block_lost {
-            // The client has got a backend for a ROLLBACK, and then canceled that.
+        if self.is_block_lost || self.is_implicit_transaction_lost {
+            // The client has got a backend, and then canceled the request for which it wanted that.
             return Err(lost_transaction());
         }
         self.type_oids.enter(link.catalog)?;
-        self.begin_again(to_server);
+        self.restore(to_server);
+        let has_prepared = self.is_unsynced && self.only_prepares && !self.is_skipping;
+        if has_prepared && self.pending.is_empty() && self.request.length == 0 {
+            self.outstanding.forget_preparation();
+        }
         let mut rest = input;
         loop {
             rest = self.pass_request(rest, to_server);
@@ -151,7 +155,7 @@ impl Session {
             }
         }
         let used = input.len() - rest.len();
-        self.flight.keep(&input[..used]);
+        self.outstanding.keep(&input[..used]);
         Ok(used)
     }
 
@@ -206,7 +210,6 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> Result<Option<usize>, SqlError> {
         const UNCHANGED: Option<usize> = Some(0);
-        self.flight.note_message(request.tag, self.status);
         match request.tag {
             b'X' => {
                 self.is_terminated = true;
@@ -218,13 +221,18 @@ impl Session {
                 {
                     self.describe_hidden(b"", Undo::UnnamedShape(self.unnamed.serial), out);
                 }
+                self.outstanding.note_message(b'S', self.status);
                 link.batch += 1;
                 (self.is_unsynced, self.is_skipping) = (false, false);
                 self.expect(Reply::Synced, true, Undo::Nothing);
                 return Ok(UNCHANGED);
             }
             _ if self.is_skipping => return Ok(None),
-            b'H' | b'd' => return Ok(UNCHANGED),
+            b'H' => {
+                self.outstanding.facts.has_flush |= self.is_unsynced;
+                return Ok(UNCHANGED);
+            }
+            b'd' => return Ok(UNCHANGED),
             b'c' | b'f' => {
                 if !std::mem::take(&mut self.is_copying_in) && !self.pending.is_empty() {
                     self.expect(Reply::CopyEnd, false, Undo::Nothing);
@@ -232,10 +240,12 @@ impl Session {
                 return Ok(UNCHANGED);
             }
             b'Q' | b'F' => {
+                self.outstanding.note_message(request.tag, self.status);
                 self.type_oids.note_statement(TypeUse::of(request.head))?;
                 return Ok(self.send_query(request));
             }
             tag => {
+                self.outstanding.note_message(tag, self.status);
                 self.only_prepares = (self.only_prepares || !self.is_unsynced) && !matches!(tag, b'B' | b'E');
                 self.is_unsynced = true;
             }
@@ -259,7 +269,7 @@ impl Session {
             (b'D', [b'S', name @ ..]) => {
                 let (target, _) = self.resolve(link, string(name)?.0, now, out)?;
                 wire::put(out, b'D', &[b"S", target.name(), b"\0"]);
-                self.flight.describes = true;
+                self.outstanding.facts.describes = true;
                 let undo = match target.name() {
                     b"" => Undo::UnnamedShape(self.unnamed.serial),
                     _ => Undo::Nothing,
@@ -278,21 +288,11 @@ impl Session {
                 UNCHANGED
             }
             (_, portal) => {
-                self.note_execution(self.portals.get(text_of(portal)));
+                self.outstanding.latest.add(self.portals.get(text_of(portal)));
                 self.expect(Reply::Executed, true, Undo::Nothing);
                 UNCHANGED
             }
         })
-    }
-
-    /// Keeps track of whether the loss of the backend would leave a commit in doubt.
-    pub(super) fn note_execution(&mut self, statement: Statement) {
-        self.flight.note_execution(statement.kind, self.status);
-        match statement.kind {
-            Kind::Begin => self.has_begun = true,
-            Kind::Read | Kind::Write | Kind::Session if self.status != IDLE || self.has_begun => {}
-            _ => self.may_commit = true,
-        }
     }
 
     fn send_query(&mut self, request: &Request<'_>) -> Option<usize> {
@@ -301,11 +301,12 @@ impl Session {
             syntax.is_conforming = None;
         }
         if request.tag == b'F' {
-            self.note_execution(Statement::of(Kind::Other));
+            self.outstanding.latest.add(Statement::of(Kind::Other));
         } else if request.is_whole() {
-            self.note_execution(Statement::of(lexer::kind_of_query(text_of(request.head), syntax)));
+            lexer::scan(text_of(request.head), syntax, |statement| {
+                self.outstanding.latest.add(statement)
+            });
         } else {
-            self.flight.phase = super::flight::Phase::Opaque;
             self.long_text = Some(LongText::new(HEADER, syntax, Purpose::Query));
         }
         self.is_unsynced = false;

@@ -6,7 +6,7 @@ use pg_ha_router_api::directive::digest;
 
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, Registry, Session};
+use super::{FAILED, IDLE, Registry, Session, lost_transaction};
 use crate::lexer::{self, Kind, Statement, uses};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -51,10 +51,16 @@ impl Session {
                 b'X' => self.is_terminated = true,
                 b'S' => {
                     self.is_skipping = false;
+                    if std::mem::take(&mut self.is_implicit_transaction_lost) {
+                        lost_transaction().put(to_client);
+                    }
                     wire::put_ready(to_client, self.status);
                 }
                 b'H' | b'd' | b'c' | b'f' => {}
                 _ if self.is_skipping => {}
+                _ if std::mem::take(&mut self.is_implicit_transaction_lost) => {
+                    self.fail(request.tag, &lost_transaction(), false, to_client);
+                }
                 _ if self.refusal.is_some() => self.answer_refused(&request, to_client)?,
                 _ if !self.is_block_lost => break Need::Backend,
                 _ => {
@@ -70,8 +76,8 @@ impl Session {
 
     /// Answers a message with the error of [`Session::refuse`]. A block that no backend has begun yet is lost then.
     fn answer_refused(&mut self, request: &Request<'_>, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        self.is_block_lost |= self.flight.lost_begin.is_some();
-        self.flight.end(FAILED);
+        self.is_block_lost |= self.outstanding.lost_begin.is_some();
+        self.outstanding.end(FAILED);
         let kind = match request.tag {
             b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),
             _ => self.statement_in(request)?.kind,
@@ -106,6 +112,7 @@ impl Session {
             || self.has_open_request()
             || !self.is_between_requests()
             || self.unnamed.awaits_bind
+            || self.outstanding.second_attempt.is_some()
         {
             return None;
         }

@@ -6,6 +6,8 @@
 mod drivers;
 mod lost_blocks;
 mod questions;
+mod requests;
+mod second_attempts;
 mod traps;
 
 use std::sync::Arc;
@@ -52,6 +54,25 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "after the loss of an open transaction its COMMIT succeeds, or its client goes on without its lock or its settings",
         lost_blocks::scenario,
     ),
+    Scenario::new(
+        "router_outcome_requests",
+        "a long text, a batch, COPY, CALL or DDL gets no outcome, or another answer than on a direct connection",
+        requests::scenario,
+    )
+    .needs(POINTS)
+    .full_only(),
+    Scenario::new(
+        "router_outcome_unlogged",
+        "a statement is sent again, and succeeds on an unlogged table that the failover has emptied",
+        second_attempts::unlogged_tables,
+    )
+    .full_only(),
+    Scenario::new(
+        "router_outcome_crash",
+        "a statement that has crashed its server is sent again",
+        second_attempts::crash,
+    )
+    .full_only(),
     Scenario::new(
         "router_outcome_traps",
         "a router names an outcome that it cannot prove, or goes on with a session whose state is stale",
@@ -141,6 +162,7 @@ struct Order {
     entry: usize,
     form: Form,
     is_extended: bool,
+    /// If it has not committed, it must be sent again.
     retries: bool,
     moment: Moment,
 }
@@ -299,7 +321,7 @@ fn oracle(stage: &Stage, fault: Fault) -> Result<()> {
                     entry,
                     form,
                     is_extended,
-                    retries,
+                    retries: retries && fault != Fault::Crash,
                     moment,
                 });
             }
@@ -343,7 +365,7 @@ fn oracle(stage: &Stage, fault: Fault) -> Result<()> {
     primary.exec(
         "DO $$ BEGIN FOR i IN 1..100 LOOP INSERT INTO orders (client) VALUES (-1); COMMIT; END LOOP; END $$",
     )?;
-    openings.finish(primary)?;
+    openings.finish(primary, fault != Fault::Crash)?;
     if fault == Fault::KillTwo {
         old.start()?;
         group::wait_complete(cluster)?;
@@ -436,10 +458,18 @@ impl Openings {
         Ok(shop.cluster.node(1)?.number(locks)? == 0)
     }
 
-    fn finish(&mut self, primary: &Node) -> Result<()> {
+    /// After a crash no statement is sent again.
+    fn finish(&mut self, primary: &Node, are_repeated: bool) -> Result<()> {
         for [idle, first, batch, unrepeated, later] in &mut self.clients {
             idle.send(&[&query(Self::FIRST)])?;
-            for (client, tags) in [(idle, "TDCZ"), (first, "TDCZ"), (batch, "12C12TDCZ")] {
+            let mut succeeding = vec![(idle, "TDCZ")];
+            let mut failing = vec![unrepeated];
+            if are_repeated {
+                succeeding.extend([(first, "TDCZ"), (batch, "12C12TDCZ")]);
+            } else {
+                failing.extend([first, batch]);
+            }
+            for (client, tags) in succeeding {
                 let answer = client.expect("repeatable read")?;
                 ensure!(
                     answer.tags == tags && answer.status == Some('T'),
@@ -448,12 +478,12 @@ impl Openings {
                 client.run("COMMIT")?;
             }
             later.send(&[&query("SELECT 2")])?;
-            for client in [unrepeated, later] {
+            for client in failing.into_iter().chain([later]) {
                 ensure!(client.expect("ERROR 40001")?.status == Some('E'));
                 client.run("ROLLBACK")?;
             }
         }
-        let count = 3 * self.clients.len();
+        let count = self.clients.len() * if are_repeated { 3 } else { 1 };
         primary.expect(
             "SELECT count(*) FROM orders WHERE client = -2",
             &count.to_string(),

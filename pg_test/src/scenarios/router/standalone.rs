@@ -6,6 +6,7 @@ mod limits;
 mod logins;
 mod losses;
 mod moves;
+mod shutdown;
 
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -63,6 +64,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         addresses::scenario,
     )
     .needs(&[Need::Release("0.5.0")])
+    .full_only(),
+    Scenario::new(
+        "router_standalone_shutdown",
+        "a fast shutdown of the primary disconnects the open transactions of a standalone router",
+        shutdown::scenario,
+    )
     .full_only(),
     Scenario::new(
         "router_standalone_limits",

@@ -140,6 +140,9 @@ pub(super) fn obtain(
         return Ok(false);
     }
     if let Some(checkout) = client.state.checkout_at(Stage::Granted) {
+        if client.session.refuses_second_attempt(&checkout.backend.link)? {
+            return Ok(false);
+        }
         client
             .session
             .attach(&mut checkout.backend.link, &mut context.to_server);

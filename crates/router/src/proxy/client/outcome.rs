@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_router_api::outcome::{Answer, Question};
 use pg_ha_routing::client::Event;
 use pg_ha_routing::pool::{Access, SubpoolKey};
-use pg_ha_routing::session::{Inquiry, in_doubt};
+use pg_ha_routing::session::{OutcomeQuery, in_doubt};
 use pg_ha_routing::wire::SqlError;
 
 use super::checkout::Checkout;
@@ -84,7 +84,7 @@ fn ask(client: &Client, checkout: Checkout, question: Question, context: &mut Co
     context.shared.spawn(move |shared| {
         let (mut backend, subpool) = (checkout.backend, checkout.subpool);
         let is_primary = || shared.host.topology().serving(&pool.database).primary == Some(subpool.node);
-        let result = inquire(shared, &mut backend, question, is_primary);
+        let result = ask_backend(shared, &mut backend, question, is_primary);
         if let Ok(Answer::Committed(_, position)) = result {
             // Before the client hears of its commit, so that its next read on any connection waits for it.
             pool.last_commit.fetch_max(position, Relaxed);
@@ -118,7 +118,7 @@ pub(super) fn on_outcome(client: &mut Client, answer: &Answer, context: &mut Con
 }
 
 /// Asks one backend. After an `Err` it is of no further use.
-fn inquire(
+fn ask_backend(
     shared: &Shared,
     backend: &mut Backend,
     question: Question,
@@ -129,11 +129,11 @@ fn inquire(
     let answer = match backend.link.answers_questions() {
         false => Answer::Unknown("The primary runs a release of pg_ha before 0.6.0.".to_owned()),
         true => {
-            let mut inquiry = Inquiry::begin(&mut backend.link, question, &mut bytes);
+            let mut query = OutcomeQuery::begin(&mut backend.link, question, &mut bytes);
             backend.connection.send(&bytes).map_err(|_| Answer::Later)?;
             loop {
                 let is_closed = backend.connection.fill_blocking() == Received::Closed;
-                let replies = inquiry.replies(&mut backend.link, &backend.connection.input);
+                let replies = query.replies(&mut backend.link, &backend.connection.input);
                 let (used, answer) = replies.map_err(|error| match error.code.starts_with("57") {
                     true => Answer::Later,
                     false => Answer::Unknown(format!("The primary could not tell: {}.", error.message)),

@@ -13,7 +13,7 @@ use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
-/// The fields of a trail.
+/// The fields of a bookmark.
 const TOKEN: usize = 0;
 const LINEAGE: usize = 2;
 const TIMELINE: usize = 3;
@@ -23,7 +23,7 @@ const POSITION: usize = 4;
 struct Backend {
     wire: Wire,
     /// As its first report has it; empty if it has none.
-    trail: Vec<String>,
+    bookmark: Vec<String>,
     pid: u32,
 }
 
@@ -59,24 +59,24 @@ impl Backend {
             &[("user", user), ("database", database), ("ha.router_backend", "1")],
         )])?;
         let report = parameter(&mut wire, "ha.router")?;
-        let trail = report
+        let bookmark = report
             .split_once(" !")
-            .map(|(_, trail)| trail.split(',').map(str::to_owned).collect());
+            .map(|(_, bookmark)| bookmark.split(',').map(str::to_owned).collect());
         let pid = u32::from_be_bytes(*wire.key.first_chunk::<4>().with_context(|| report.clone())?);
         Ok(Backend {
             wire,
-            trail: trail.unwrap_or_default(),
+            bookmark: bookmark.unwrap_or_default(),
             pid,
         })
     }
 
-    /// Its question, with one field of the trail replaced.
+    /// Its question, with one field of the bookmark replaced.
     fn question(&self, change: Option<(usize, &str)>) -> String {
-        let mut trail = self.trail.clone();
+        let mut bookmark = self.bookmark.clone();
         if let Some((field, value)) = change {
-            trail[field] = value.to_owned();
+            bookmark[field] = value.to_owned();
         }
-        format!("outcome {} {:x}", trail.join(","), self.pid)
+        format!("outcome {} {:x}", bookmark.join(","), self.pid)
     }
 
     fn ask(mut self, question: &str, wanted: &str) -> Result<()> {
@@ -177,7 +177,10 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     // Without a synchronous standby the history can change again.
     primary.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     wait::until("a new backend writes no tags", TIMEOUT, || {
-        Ok(Probe::when(open("shop")?.trail.is_empty(), "it has a trail"))
+        Ok(Probe::when(
+            open("shop")?.bookmark.is_empty(),
+            "it has a bookmark",
+        ))
     })?;
     ask(
         writer.question(None),
@@ -209,6 +212,6 @@ fn later_callbacks(stage: &Stage) -> Result<()> {
         group::plan(2).with("shared_preload_libraries", "hstore,pg_ha"),
     )?;
     let backend = Backend::open(cluster.node(1)?, "postgres", &cluster.database)?;
-    ensure!(backend.trail.is_empty(), "the backend promises tags");
+    ensure!(backend.bookmark.is_empty(), "the backend promises tags");
     Ok(())
 }

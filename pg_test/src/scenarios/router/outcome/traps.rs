@@ -53,17 +53,23 @@ const COMMITTED: [(&[&str], &str, &str, &str, &str); 22] = [
         "",
         "",
     ),
-    // The router does not follow these.
-    (&[], "DO $$ BEGIN PERFORM place_order(1); END $$", UNKNOWN, "", ""),
+    // These commit in parts, or can act without a tag.
+    (&["BEGIN", INSERT], "COMMIT AND CHAIN", UNKNOWN, "", ""),
+    (&["BEGIN", INSERT], "COMMIT; SELECT 1", UNKNOWN, "", ""),
     (
         &[],
-        "INSERT INTO orders DEFAULT VALUES; INSERT INTO orders DEFAULT VALUES",
+        "DO $$ BEGIN PERFORM place_order(1); COMMIT; END $$",
         UNKNOWN,
         "",
         "",
     ),
-    (&["BEGIN", INSERT], "COMMIT AND CHAIN", UNKNOWN, "", ""),
-    (&[], "CREATE TABLE made ()", UNKNOWN, "", ""),
+    (
+        &[],
+        "DO $$ BEGIN PERFORM place_order(1), ha.consistency(); END $$",
+        UNKNOWN,
+        "",
+        "",
+    ),
     (&["BEGIN", "CREATE EXTENSION hstore"], "COMMIT", UNKNOWN, "", ""),
     // The session's state has changed, or cannot move.
     (
@@ -161,7 +167,7 @@ const RUNNING: [(&[&str], &str, &str); 5] = [
     (&[], "SELECT count(*) FROM locked", "0"),
     (&[], "SELECT loud()", "ERROR 40001"),
     (&[], "SELECT ha.consistency(), count(*) FROM locked", UNKNOWN),
-    (&[], "COPY locked TO STDOUT", UNKNOWN),
+    (&[], "COPY locked TO STDOUT", "ERROR 40001"),
     (
         &["SELECT pg_advisory_lock(8)"],
         "SELECT count(*) FROM locked",
