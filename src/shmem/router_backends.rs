@@ -1,4 +1,4 @@
-//! The tokens of the routers' backends, by which a backend of the same role finds one whose router has given it up.
+//! The nonces of the routers' backends, by which a backend of the same role finds one whose router has given it up.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
@@ -12,7 +12,7 @@ const MAX_BACKENDS: usize = 4096;
 pub(crate) struct RouterBackends {
     instance: AtomicU64,
     /// By the number of a backend's PGPROC. An entry outlasts its backend.
-    pub(crate) tokens: [AtomicU64; MAX_BACKENDS],
+    pub(crate) nonces: [AtomicU64; MAX_BACKENDS],
 }
 
 impl RouterBackends {

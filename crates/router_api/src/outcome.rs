@@ -13,7 +13,7 @@ const MAGIC: [u8; 3] = *b"ha1";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bookmark {
     /// The backend's random name. Only its router knows it.
-    pub token: u64,
+    pub nonce: u64,
     /// The number that its server has drawn with its shared memory.
     pub instance: u64,
     /// A digest of its system identifier, its group and the group's generation.
@@ -28,7 +28,7 @@ pub struct Bookmark {
 
 impl fmt::Display for Bookmark {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{:x},{:x},{:x},", self.token, self.instance, self.lineage)?;
+        write!(out, "{:x},{:x},{:x},", self.nonce, self.instance, self.lineage)?;
         write!(out, "{:x},{:x},{:x}", self.timeline, self.position, self.request)
     }
 }
@@ -39,7 +39,7 @@ impl Bookmark {
         let mut fields = text.split(',');
         let mut number = || u64::from_str_radix(fields.next()?, 16).ok();
         Some(Bookmark {
-            token: number()?,
+            nonce: number()?,
             instance: number()?,
             lineage: number()?,
             timeline: number()?.try_into().ok()?,
@@ -50,7 +50,7 @@ impl Bookmark {
 
     /// Whether this is one of its tags.
     pub fn has(&self, tag: &Tag) -> bool {
-        tag.token == self.token && tag.request.wrapping_sub(self.request).cast_signed() >= 0
+        tag.nonce == self.nonce && tag.request.wrapping_sub(self.request).cast_signed() >= 0
     }
 }
 
@@ -166,8 +166,8 @@ impl Completion {
 /// What a transaction writes into the WAL just before its commit record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tag {
-    /// [`Bookmark::token`].
-    pub token: u64,
+    /// [`Bookmark::nonce`].
+    pub nonce: u64,
     /// [`Bookmark::request`].
     pub request: u32,
     /// The completion of the statement that commits, or after which a Sync does.
@@ -214,7 +214,7 @@ impl Tag {
         fixed[..3].copy_from_slice(&MAGIC);
         fixed[3] = self.flags;
         fixed[4] = self.completion.verb;
-        fixed[5..13].copy_from_slice(&self.token.to_le_bytes());
+        fixed[5..13].copy_from_slice(&self.nonce.to_le_bytes());
         fixed[13..17].copy_from_slice(&self.request.to_le_bytes());
         fixed[17..21].copy_from_slice(&self.results.to_le_bytes());
         fixed[21..].copy_from_slice(&self.completion.rows.to_le_bytes());
@@ -240,7 +240,7 @@ impl Tag {
     /// The reverse of [`Tag::encode`]. Later versions may add bytes at the end.
     pub fn decode(bytes: &[u8]) -> Option<Tag> {
         let (&[flags, verb], rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        let (token, rest) = rest.split_first_chunk()?;
+        let (nonce, rest) = rest.split_first_chunk()?;
         let (request, rest) = rest.split_first_chunk()?;
         let (results, rest) = rest.split_first_chunk()?;
         let (rows, rest) = rest.split_first_chunk()?;
@@ -261,7 +261,7 @@ impl Tag {
                 .clone_into(&mut completion.name);
         }
         Some(Tag {
-            token: u64::from_le_bytes(*token),
+            nonce: u64::from_le_bytes(*nonce),
             request: u32::from_le_bytes(*request),
             completion,
             results: u32::from_le_bytes(*results),
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn a_tag_keeps_its_form() {
         let mut tag = Tag {
-            token: 0x0807_0605_0403_0201,
+            nonce: 0x0807_0605_0403_0201,
             request: 9,
             completion: Completion::parse(b"INSERT 0 258\0"),
             results: 3,
@@ -403,13 +403,13 @@ mod tests {
     #[test]
     fn a_bookmark_has_no_earlier_tag_and_none_of_another_backend() {
         let bookmark = Bookmark {
-            token: 5,
+            nonce: 5,
             request: u32::MAX,
             ..Bookmark::default()
         };
-        let has = |token, request| {
+        let has = |nonce, request| {
             bookmark.has(&Tag {
-                token,
+                nonce,
                 request,
                 ..Tag::default()
             })

@@ -6,7 +6,7 @@ use pg_ha_routing::session::{Link, Loss, Need, Recovery, Registry, Session};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 const BOOKMARK: Bookmark = Bookmark {
-    token: 7,
+    nonce: 7,
     instance: 1,
     lineage: 1,
     timeline: 1,

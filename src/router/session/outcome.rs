@@ -1,7 +1,7 @@
 //! The outcome of a request whose backend a router has lost, as a later primary finds it by the request's
 //! [tag](super::tags).
 //!
-//! Any role can ask. It learns only about a token that it knows, and ends only a backend of its own role. Nothing here
+//! Any role can ask. It learns only about a nonce that it knows, and ends only a backend of its own role. Nothing here
 //! runs a query, and each wait and the search have a limit.
 #![allow(unsafe_code)]
 
@@ -53,12 +53,12 @@ pub(super) fn lineage(area: &Area) -> Option<u64> {
     (count > 0).then(|| digest(facts.as_bytes()))
 }
 
-/// The place for the token of the backend with this PGPROC.
-pub(super) fn token_entry(area: &Area, process: *const pg_sys::PGPROC) -> Option<&AtomicU64> {
+/// The place for the nonce of the backend with this PGPROC.
+pub(super) fn nonce_entry(area: &Area, process: *const pg_sys::PGPROC) -> Option<&AtomicU64> {
     // SAFETY: shared memory that is there from the server's start.
     let first = unsafe { (*pg_sys::ProcGlobal).allProcs };
     let number = process.addr().checked_sub(first.addr())? / size_of::<pg_sys::PGPROC>();
-    area.router.backends.tokens.get(number)
+    area.router.backends.nonces.get(number)
 }
 
 /// Answers a router's question. In a transaction. A missing WAL segment raises, which the router takes for "unknown".
@@ -161,10 +161,10 @@ fn end_backend(area: &Area, question: &Question) -> bool {
     }
     // SAFETY: one word of each entry, which a backend sets as it starts.
     let has_own_role = unsafe { (*process).roleId == (*pg_sys::MyProc).roleId };
-    match token_entry(area, process).map(|entry| entry.load(Acquire) == question.bookmark.token) {
+    match nonce_entry(area, process).map(|entry| entry.load(Acquire) == question.bookmark.nonce) {
         // Another process has got its id.
         Some(false) => return true,
-        Some(true) if question.bookmark.token != 0 && has_own_role => latch::terminate(pid),
+        Some(true) if question.bookmark.nonce != 0 && has_own_role => latch::terminate(pid),
         _ => {}
     }
     latch::poll(EXIT_TIME, || !server::is_backend(pid))

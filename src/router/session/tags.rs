@@ -34,7 +34,7 @@ const RAN_UTILITY: u8 = 128;
 /// One structure, so that a request touches one cache line.
 struct State {
     /// 0 until the bookmark is announced.
-    token: AtomicU64,
+    nonce: AtomicU64,
     request: AtomicU32,
     results: AtomicU32,
     completions: AtomicU32,
@@ -50,7 +50,7 @@ struct State {
 }
 
 static STATE: State = State {
-    token: AtomicU64::new(0),
+    nonce: AtomicU64::new(0),
     request: AtomicU32::new(0),
     results: AtomicU32::new(0),
     completions: AtomicU32::new(0),
@@ -165,7 +165,7 @@ pub(super) unsafe fn before_utility(node: *const pg_sys::Node) {
 /// # Safety
 /// The query is started.
 pub(super) unsafe fn after_query(query: &pg_sys::QueryDesc) {
-    if STATE.token.load(Relaxed) == 0 {
+    if STATE.nonce.load(Relaxed) == 0 {
         return;
     }
     // SAFETY: a started query has its plan and its executor state, whose lists hold result relations that are open.
@@ -321,7 +321,7 @@ fn send_answer_so_far(is_in_statement: bool) {
 /// An exiting backend drops its temporary tables in a transaction that is not the client's.
 #[inline]
 pub(crate) fn is_due() -> bool {
-    STATE.token.load(Relaxed) != 0
+    STATE.nonce.load(Relaxed) != 0
         && (xact::wrote() && xact::wrote_wal() || STATE.flags.load(Relaxed) & NOTIFIES != 0)
         // SAFETY: a plain global of this process.
         && !unsafe { pg_sys::proc_exit_inprogress }
@@ -342,7 +342,7 @@ pub(crate) fn write(awaits_groups: bool) {
         || IS_ALTERED.load(Relaxed);
     let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
     let tag = Tag {
-        token: STATE.token.load(Relaxed),
+        nonce: STATE.nonce.load(Relaxed),
         request: STATE.request.load(Relaxed),
         completion: completion(is_in_statement),
         statements: Some(STATE.completions.load(Relaxed)),
@@ -408,7 +408,7 @@ pub(super) fn end_request(is_idle: bool) -> Option<Bookmark> {
     STATE.verb.store(0, Relaxed);
     STATE.completions.store(0, Relaxed);
     STATE.began_idle.store(is_idle, Relaxed);
-    let is_wanted = match STATE.token.load(Relaxed) {
+    let is_wanted = match STATE.nonce.load(Relaxed) {
         0 => is_idle && shmem::area()?.fence.commits_wait.load(Acquire) != 0 && !acts_elsewhere(),
         _ => request.is_multiple_of(LOOK_EVERY) && has_wal_moved(),
     };
@@ -424,16 +424,16 @@ fn has_wal_moved() -> bool {
 fn bookmark(request: u32) -> Option<Bookmark> {
     let area = shmem::area().filter(|_| !server::in_recovery())?;
     let (lineage, end) = (outcome::lineage(area)?, wal::end());
-    if STATE.token.load(Relaxed) == 0 {
-        STATE.token.store(random::number(), Relaxed);
+    if STATE.nonce.load(Relaxed) == 0 {
+        STATE.nonce.store(random::number(), Relaxed);
         // SAFETY: a variable of this process.
-        if let Some(entry) = outcome::token_entry(area, unsafe { pg_sys::MyProc }) {
-            entry.store(STATE.token.load(Relaxed), Release);
+        if let Some(entry) = outcome::nonce_entry(area, unsafe { pg_sys::MyProc }) {
+            entry.store(STATE.nonce.load(Relaxed), Release);
         }
     }
     STATE.position.store(end.lsn.0, Relaxed);
     Some(Bookmark {
-        token: STATE.token.load(Relaxed),
+        nonce: STATE.nonce.load(Relaxed),
         instance: area.router.backends.instance(),
         lineage,
         timeline: end.timeline.0,

@@ -8,7 +8,7 @@ use pg_ha_routing::session::{Session, Unanswered};
 use pg_ha_routing::wire::SqlError;
 
 use super::checkout::Checkout;
-use super::phase::{Phase, Sequel};
+use super::phase::{Phase, RecoveryStep};
 use super::subscription::Subscription;
 use crate::proxy::admission::Admission;
 use crate::proxy::connection::Connection;
@@ -72,7 +72,7 @@ impl Client {
 
     /// Whether its request may have committed, and it waits to hear that.
     pub(super) fn is_in_doubt(&self) -> bool {
-        matches!(self.phase, Phase::Recovering(Sequel::Doubt(_)))
+        matches!(self.phase, Phase::Recovering(RecoveryStep::Ask(_)))
     }
 
     /// Whether it waits for its shared listener, or for its client to read notifications.

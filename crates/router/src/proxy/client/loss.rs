@@ -10,7 +10,7 @@ use pg_ha_routing::time::micros;
 
 use super::checkout::Checkout;
 use super::connected::{Client, End};
-use super::phase::Sequel;
+use super::phase::RecoveryStep;
 use super::subscription::Step;
 use super::{hold, queue};
 use crate::proxy::context::Context;
@@ -81,8 +81,11 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
             client.session.abandon(link);
             Ok(())
         }
-        _ => (client.session.recover(link, loss, &mut context.to_client))
-            .map(|recovery| client.phase.recover(Sequel::of(recovery, link, context.now))),
+        _ => (client.session.recover(link, loss, &mut context.to_client)).map(|recovery| {
+            client
+                .phase
+                .recover(RecoveryStep::of(recovery, link, context.now))
+        }),
     };
     hold::release(client, false, context);
     result?;
@@ -103,9 +106,12 @@ fn take_back_refused(client: &mut Client) -> bool {
     if !link.has_refused {
         return false;
     }
-    client
-        .phase
-        .recover(client.session.take_back(link, unanswered).map(Sequel::Resend));
+    client.phase.recover(
+        client
+            .session
+            .take_back(link, unanswered)
+            .map(RecoveryStep::Resend),
+    );
     client.phase.is_recovering()
 }
 

@@ -12,7 +12,7 @@ use pg_ha_routing::wire::SqlError;
 
 use super::checkout::Checkout;
 use super::connected::{Client, End};
-use super::phase::{Phase, Sequel};
+use super::phase::{Phase, RecoveryStep};
 use super::queue;
 use crate::proxy::backend::Backend;
 use crate::proxy::connection::Received;
@@ -36,21 +36,21 @@ pub(super) fn last_error(client: &Client, cause: SqlError) -> SqlError {
 /// Takes the next step after the loss of a backend. Returns whether anything has happened.
 #[cold]
 pub(super) fn continue_recovery(client: &mut Client, context: &mut Context) -> Result<bool, End> {
-    let doubt = match &mut client.phase {
-        Phase::Recovering(Sequel::Doubt(doubt)) if !doubt.is_asking => doubt,
-        Phase::Recovering(Sequel::Resend(request)) => {
+    let pending = match &mut client.phase {
+        Phase::Recovering(RecoveryStep::Ask(pending)) if !pending.is_asking => pending,
+        Phase::Recovering(RecoveryStep::Resend(request)) => {
             client.connection.input.splice(..0, std::mem::take(request));
             client.phase = Phase::Serving;
             return Ok(true);
         }
         _ => return Ok(false),
     };
-    let (question, since) = (doubt.question, doubt.since);
+    let (question, since) = (pending.question, pending.since);
     if context.shared.host.is_closing() {
         return Err(in_doubt("The router is stopping.").into());
     }
     if let Some(checkout) = client.state.step(Event::Release) {
-        doubt.is_asking = true;
+        pending.is_asking = true;
         client.state.step(Event::StopWaiting);
         ask(client, checkout, question, context);
         return Ok(true);
@@ -102,18 +102,18 @@ fn ask(client: &Client, checkout: Checkout, question: Question, context: &mut Co
 }
 
 pub(super) fn on_outcome(client: &mut Client, answer: &Answer, context: &mut Context) -> Result<(), End> {
-    let Some(Sequel::Doubt(mut doubt)) = client.phase.end_recovery() else {
+    let Some(RecoveryStep::Ask(mut pending)) = client.phase.end_recovery() else {
         return Ok(());
     };
     if *answer == Answer::Later {
-        doubt.is_asking = false;
-        client.phase = Phase::Recovering(Sequel::Doubt(doubt));
+        pending.is_asking = false;
+        client.phase = Phase::Recovering(RecoveryStep::Ask(pending));
         return Ok(());
     }
-    let recovery = (client.session).conclude(&mut doubt.link, answer, &mut context.to_client)?;
+    let recovery = (client.session).conclude(&mut pending.link, answer, &mut context.to_client)?;
     client
         .phase
-        .recover(Sequel::of(recovery, &mut doubt.link, context.now));
+        .recover(RecoveryStep::of(recovery, &mut pending.link, context.now));
     client.send_to_client(context)
 }
 

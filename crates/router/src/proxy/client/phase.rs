@@ -8,7 +8,7 @@ pub(super) enum Phase {
     /// A backend has yet to check its login.
     Login(Box<Welcome>),
     Serving,
-    Recovering(Sequel),
+    Recovering(RecoveryStep),
 }
 
 impl Phase {
@@ -32,16 +32,16 @@ impl Phase {
     }
 
     /// Begins a recovery, if one is needed.
-    pub(super) fn recover(&mut self, sequel: Option<Sequel>) {
-        if let Some(sequel) = sequel {
-            *self = Phase::Recovering(sequel);
+    pub(super) fn recover(&mut self, step: Option<RecoveryStep>) {
+        if let Some(step) = step {
+            *self = Phase::Recovering(step);
         }
     }
 
     /// Ends the recovery, if that is the phase.
-    pub(super) fn end_recovery(&mut self) -> Option<Sequel> {
+    pub(super) fn end_recovery(&mut self) -> Option<RecoveryStep> {
         match std::mem::replace(self, Phase::Serving) {
-            Phase::Recovering(sequel) => Some(sequel),
+            Phase::Recovering(step) => Some(step),
             other => {
                 *self = other;
                 None
@@ -61,12 +61,12 @@ pub(super) struct Welcome {
 }
 
 /// What a client has yet to do after the loss of its backend. Its further requests wait.
-pub(super) enum Sequel {
-    Doubt(Box<Doubt>),
+pub(super) enum RecoveryStep {
+    Ask(Box<InDoubtRequest>),
     Resend(Vec<u8>),
 }
 
-pub(super) struct Doubt {
+pub(super) struct InDoubtRequest {
     pub(super) question: Question,
     /// The lost backend's link.
     pub(super) link: Link,
@@ -74,13 +74,13 @@ pub(super) struct Doubt {
     pub(super) is_asking: bool,
 }
 
-impl Sequel {
+impl RecoveryStep {
     /// Takes the link if it needs it.
-    pub(super) fn of(recovery: Recovery, link: &mut Link, now: u64) -> Option<Sequel> {
+    pub(super) fn of(recovery: Recovery, link: &mut Link, now: u64) -> Option<RecoveryStep> {
         match recovery {
             Recovery::Done => None,
-            Recovery::Resend(request) => Some(Sequel::Resend(request)),
-            Recovery::Ask(question) => Some(Sequel::Doubt(Box::new(Doubt {
+            Recovery::Resend(request) => Some(RecoveryStep::Resend(request)),
+            Recovery::Ask(question) => Some(RecoveryStep::Ask(Box::new(InDoubtRequest {
                 question,
                 link: std::mem::take(link),
                 since: now,

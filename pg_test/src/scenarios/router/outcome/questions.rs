@@ -14,7 +14,7 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
 /// The fields of a bookmark.
-const TOKEN: usize = 0;
+const NONCE: usize = 0;
 const LINEAGE: usize = 2;
 const TIMELINE: usize = 3;
 const POSITION: usize = 4;
@@ -106,14 +106,14 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     let open = |user: &str| Backend::open(primary, user, &cluster.database);
     let ask = |question: String, wanted: &str| open("shop")?.ask(&question, wanted);
 
-    // A backend that lives can still commit. Only its own role can end it, and only with its token.
+    // A backend that lives can still commit. Only its own role can end it, and only with its nonce.
     let mut running = open("shop")?;
     running
         .wire
         .send(&[&query("SELECT place_order(1), pg_sleep(600)")])?;
     await_waiting(primary, "PgSleep", 1)?;
     open("other")?.ask(&running.question(None), "unknown Its backend is still running")?;
-    ask(running.question(Some((TOKEN, "1"))), "not_committed")?;
+    ask(running.question(Some((NONCE, "1"))), "not_committed")?;
     await_waiting(primary, "PgSleep", 1)?;
     ask(running.question(None), "not_committed")?;
     running.wire.expect("ERROR 57P01")?;
