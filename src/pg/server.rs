@@ -153,6 +153,12 @@ pub(crate) fn system_identifier() -> u64 {
     unsafe { pg_sys::GetSystemIdentifier() }
 }
 
+/// The processes that are connected to this server, other than background workers.
+pub(crate) fn connections() -> u32 {
+    // SAFETY: it reads the process array under its lock; without a database it counts all.
+    unsafe { pg_sys::CountDBConnections(pg_sys::InvalidOid) }.unsigned_abs()
+}
+
 /// The next transaction id, with its epoch. On a standby it follows the replay.
 pub(crate) fn next_transaction_id() -> u64 {
     // SAFETY: reads shared memory under its lock.

@@ -56,6 +56,11 @@ impl StandaloneRouters {
         (1..self.pooled.load(SeqCst)).contains(&self.connections.load(SeqCst))
     }
 
+    /// Their backends that serve clients.
+    pub(crate) fn pooled(&self) -> u32 {
+        self.pooled.load(SeqCst)
+    }
+
     /// For the controller.
     pub(crate) fn publish(&self, view: &str, connections: u32) {
         self.connections.store(connections, SeqCst);

@@ -26,6 +26,8 @@ pub struct GroupView {
     pub server_version: String,
     /// The connections that it leaves to routers.
     pub connections: u32,
+    /// Few of them are left, so routers should close their free backends. Releases before 0.7.0 never say so.
+    pub is_crowded: bool,
     /// The result of [`public`]. The members of a group that clients were moved to have only their addresses.
     pub topology: Topology,
 }

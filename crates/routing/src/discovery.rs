@@ -467,6 +467,20 @@ impl Discovery {
         Ok(usable.min_by_key(refused_at).cloned())
     }
 
+    /// The member at an address, and whether its own last view says that it is crowded.
+    pub fn crowding(&self, endpoint: &Endpoint) -> Option<(u32, bool)> {
+        let member = self
+            .topology
+            .all_members()
+            .find(|member| Endpoint::of(member).as_ref() == Some(endpoint))?;
+        let server = self
+            .contacts
+            .get(endpoint)
+            .and_then(|contact| contact.server.as_ref());
+        let seen = server.and_then(|server| self.views.get(server));
+        Some((member.id, seen.is_some_and(|seen| seen.view.is_crowded)))
+    }
+
     /// Whether a server answers at some address.
     pub fn has_contact(&self) -> bool {
         let mut contacts = self.contacts.values();

@@ -5,11 +5,13 @@
 //! [`Limits::per_server`] in all. Where that holds a subpool back, subpools with more backends give some up.
 
 mod connection_limits;
+mod crowding;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 pub use self::connection_limits::ConnectionLimits;
+pub use self::crowding::Loan;
 use crate::time::micros;
 
 /// A pool without clients closes its backends after this time. DROP DATABASE waits five seconds for them.
@@ -85,6 +87,8 @@ pub struct Limits {
     pub per_server: usize,
     /// How long a backend may be free; 0 means for ever.
     pub idle_timeout: u64,
+    /// The routers that may have backends on one server, including this one.
+    pub routers: usize,
 }
 
 /// Where transactions may begin.
@@ -266,6 +270,8 @@ pub struct Pools<B, W> {
     last_id: PoolId,
     /// The servers whose limit may be holding a subpool back.
     contended: BTreeSet<u32>,
+    /// The servers that have no connections to spare, and until when that counts.
+    crowded: BTreeMap<u32, u64>,
 }
 
 impl<B, W> Default for Pools<B, W> {
@@ -280,6 +286,7 @@ impl<B, W> Default for Pools<B, W> {
             subpools: BTreeMap::new(),
             last_id: 0,
             contended: BTreeSet::new(),
+            crowded: BTreeMap::new(),
         }
     }
 }
@@ -612,12 +619,14 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         let keys: Vec<SubpoolKey> = self.subpools.keys().copied().collect();
         let is_unused =
             |pool: &Pool, time: Duration| pool.clients == 0 && now >= pool.unused_since + micros(time);
+        self.crowded.retain(|_, until| now < *until);
         for &key in &keys {
             let is_wanted = self.is_open(key)
                 && self
                     .pools
                     .get(&key.pool)
                     .is_some_and(|pool| !is_unused(pool, UNUSED_FOR));
+            let idle_timeout = self.idle_timeout(key);
             let limits = self.limits;
             let subpool = self.subpools.entry(key).or_default();
             let (mut excess, retire_before) = (
@@ -626,7 +635,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
             );
             let mut surplus = self.pools.get(&key.pool).map_or(0, |pool| pool.surplus(subpool));
             let closed = subpool.idle.extract_if(.., |(backend, since)| {
-                let is_expired = limits.idle_timeout > 0 && now >= *since + limits.idle_timeout
+                let is_expired = now >= since.saturating_add(idle_timeout)
                     || surplus > 0 && now >= *since + micros(UNUSED_FOR);
                 surplus = surplus.saturating_sub(1);
                 let is_closed = !is_wanted || excess > 0 || is_expired || backend.opened_at() < retire_before;

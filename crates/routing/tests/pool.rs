@@ -25,6 +25,7 @@ fn pools(pool_size: usize, per_server: usize) -> Pools<Backend, usize> {
         pool_size,
         per_server,
         idle_timeout: 0,
+        routers: 1,
     };
     pools.routes.primary = Some(1);
     pools
@@ -165,5 +166,71 @@ fn a_shared_listener_takes_no_connection_that_a_client_may_need() {
             pools.set_connection_limits(id, ConnectionLimits { role, database });
             assert_eq!(pools.is_at_limit(id, false), wanted, "{clients} of {limit}");
         }
+    }
+}
+
+const SECOND: u64 = 1_000_000;
+
+/// A pool with one client, and a backend that has been free from the start.
+fn with_free_backend(pools: &mut Pools<Backend, usize>) -> SubpoolKey {
+    let key = join(pools, 0);
+    pools.wait(key, 0, 0);
+    pools.opened(key, Backend, 0);
+    pools.release(key, Hold::default(), Some(Backend), Usage::default(), 0);
+    pools.actions.clear();
+    key
+}
+
+#[test]
+fn a_free_backend_is_closed_only_while_its_own_server_is_crowded() {
+    let mut pools = pools(10, 100);
+    with_free_backend(&mut pools);
+    pools.note_crowded(1, SECOND);
+    pools.note_crowded(2, 9 * SECOND);
+    for now in [SECOND / 4, 2 * SECOND] {
+        pools.maintain(now);
+        assert_eq!(pools.actions, []);
+    }
+    pools.note_crowded(1, 9 * SECOND);
+    pools.maintain(2 * SECOND);
+    assert_eq!(pools.actions, [Action::Close(Backend)]);
+}
+
+#[test]
+fn a_loan_does_not_keep_a_backend_from_its_timeout_or_from_a_client() {
+    let mut pools = pools(1, 100);
+    pools.limits.idle_timeout = 2 * SECOND;
+    let key = with_free_backend(&mut pools);
+    assert!(pools.lend(1, SECOND / 4).is_none() && pools.lend(2, SECOND).is_none());
+    let (backend, loan) = pools.lend(1, SECOND).unwrap();
+    assert!(pools.is_drained(|_| true));
+    pools.end_loan(loan, Some(backend), SECOND);
+    assert_eq!(pools.subpools()[&key].idle, [(Backend, 0)]);
+
+    let (backend, loan) = pools.lend(1, SECOND).unwrap();
+    pools.wait(key, 7, SECOND);
+    pools.end_loan(loan, Some(backend), SECOND);
+    assert_eq!(pools.actions, [Action::Grant(7, key, Backend)]);
+}
+
+#[test]
+fn a_free_backend_leaves_a_connection_limit_that_other_routers_could_fill() {
+    for (routers, role, is_closed) in [
+        (1, Some(1), false),
+        (3, Some(20), true),
+        (3, Some(21), false),
+        (usize::MAX, Some(1000), true),
+        (usize::MAX, None, false),
+    ] {
+        let mut pools = pools(10, 100);
+        pools.limits.routers = routers;
+        let key = with_free_backend(&mut pools);
+        pools.set_connection_limits(key.pool, ConnectionLimits { role, database: None });
+        pools.maintain(3 * SECOND);
+        assert_eq!(
+            !pools.actions.is_empty(),
+            is_closed,
+            "{routers} routers, {role:?}"
+        );
     }
 }

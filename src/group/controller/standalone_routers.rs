@@ -56,11 +56,22 @@ pub(super) fn publish(mut status: GroupStatus) {
         system_identifier: server::system_identifier(),
         server_version: text("server_version"),
         connections: limits.available_connections(),
+        is_crowded: is_crowded(&limits),
         topology: standalone::public(&status.topology),
     };
     if let Some((shared, json)) = shared().zip(serde_json::to_string(&view).ok()) {
         shared.publish(&json, view.connections);
     }
+}
+
+/// Whether less than a tenth of the routers' connections is left, in their share or on the whole server.
+fn is_crowded(limits: &Config) -> bool {
+    let share = limits.available_connections();
+    let left_in_share = share.saturating_sub(shared().map_or(0, StandaloneRouters::pooled));
+    let left_on_server = limits
+        .max_connections
+        .saturating_sub(limits.reserved_connections + server::connections());
+    left_in_share.min(left_on_server) <= share / 10
 }
 
 /// A member of the group that clients were moved to.

@@ -32,6 +32,8 @@ use crate::host::lock;
 
 /// How long a server that has another stored password is left alone, unless a client logs in. A standby may catch up.
 const MISMATCH_PAUSE: Duration = Duration::from_secs(10);
+/// How long a server counts as crowded after it has had no connection for the router.
+const CROWDED_FOR: Duration = Duration::from_secs(30);
 
 /// The ways to a member, in the order in which they are tried.
 fn ways(
@@ -349,6 +351,13 @@ pub(super) fn open(
                 .trim_start_matches("router ")
                 .replace(char::is_control, " "),
         );
+    }
+    if error.code == "53300" {
+        shared.with_state(|state| {
+            state
+                .pools
+                .note_crowded(subpool.node, shared.now() + micros(CROWDED_FOR))
+        });
     }
     // Writes wait for a primary that is away or full. Reads have other servers.
     let is_transient = ["08", "53", "57"]

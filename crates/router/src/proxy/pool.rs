@@ -11,12 +11,12 @@ use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::{LocalRoute, Secret};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use pg_ha_routing::authentication::Credentials;
-use pg_ha_routing::balance;
 use pg_ha_routing::pool::{Limits, PoolId, Pools, Routes};
 use pg_ha_routing::session::{Parameters, Preferences};
 use pg_ha_routing::subscribers::Subscribers;
 use pg_ha_routing::verdicts::Stamp;
 use pg_ha_routing::wire::SqlError;
+use pg_ha_routing::{balance, discovery};
 
 use super::backend::Backend;
 use super::clear_password::ClearPassword;
@@ -231,6 +231,12 @@ fn limits(config: &Config, topology: &Topology) -> Limits {
             limit => limit as usize,
         },
         idle_timeout: config.idle_timeout_ms * 1000,
+        // Nothing knows how many routers there are that are no members.
+        routers: if topology.local == discovery::OWN_ID {
+            usize::MAX
+        } else {
+            routers
+        },
     }
 }
 

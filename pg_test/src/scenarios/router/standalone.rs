@@ -1,6 +1,7 @@
 //! `pg_ha router`, on the application's host. No member here runs a router of its own.
 
 mod addresses;
+mod crowding;
 mod drivers;
 mod limits;
 mod logins;
@@ -77,7 +78,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         limits::scenario,
     )
     .full_only(),
-    Scenario::new(
+    Scenario::new("router_standalone_crowding", "a query waits for connections that the free backends of other routers take", crowding::scenario).full_only(),
+Scenario::new(
         "router_standalone_tls",
         "a standalone router takes a password in clear from another host, or gives one to an unverified server",
         logins::tls,

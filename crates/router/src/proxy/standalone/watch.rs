@@ -1,12 +1,11 @@
 //! The watch: one thread for each address, which asks that member for its view of the group, as some client's role.
 //!
 //! It keeps a session on each standby while there are clients. The primary's connections are scarce and its backends report
-//! anyway, so it is asked only in doubt.
+//! anyway, so it is asked only in doubt, and through a free backend whether it is crowded.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use pg_ha_router_api::standalone::ServerReport;
 use pg_ha_routing::discovery::{Endpoint, Fault};
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::{self, HEADER};
@@ -19,6 +18,8 @@ use crate::host::lock;
 use crate::proxy::backend::Backend;
 use crate::proxy::connection::Received;
 use crate::proxy::dial::closed;
+use crate::proxy::mail::{Eviction, Mail};
+use crate::proxy::shared::Shared;
 
 /// Between two questions, and after a failure: while a client has no primary, and otherwise. A shared listener must hear of
 /// a switchover within a second.
@@ -30,6 +31,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_millis(2500);
 /// Without a client, a health check has an address probed this often at most.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Between two questions through a free backend, and how long a crowded server counts as such after its last view.
+const CROWDING_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_MESSAGE: usize = 256 << 10;
 
 /// A session with a member.
@@ -85,6 +88,7 @@ fn plan(standalone: &Standalone, endpoint: &Endpoint) -> Option<Plan> {
 
 pub(super) fn run(standalone: &Standalone, endpoint: &Endpoint) {
     let mut session: Option<Session> = None;
+    let mut next_loan = 0;
     while let Some(mut plan) = plan(standalone, endpoint) {
         let now = standalone.shared.now();
         let is_over = |session: &mut Session| {
@@ -111,12 +115,78 @@ pub(super) fn run(standalone: &Standalone, endpoint: &Endpoint) {
             }
             (None, _) => !plan.must_probe || probe(standalone, endpoint),
         };
+        let member = follow_crowding(standalone, endpoint);
+        if let Some(node) = member.filter(|_| session.is_none() && now >= next_loan) {
+            next_loan = now + micros(CROWDING_INTERVAL);
+            ask_free_backend(standalone, endpoint, node);
+        }
         let pause = if plan.is_urgent { URGENT_PAUSES } else { PAUSES }[usize::from(!is_well)];
         let waited = standalone
             .woken
             .wait_timeout_while(lock(&standalone.state), pause, |state| state.wakes == plan.wakes);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
+}
+
+/// Tells the pools if the member at this address is crowded. Returns its id.
+fn follow_crowding(standalone: &Standalone, endpoint: &Endpoint) -> Option<u32> {
+    let (node, is_crowded) = lock(&standalone.state).discovery.crowding(endpoint)?;
+    if is_crowded {
+        let until = standalone.shared.now() + micros(CROWDING_INTERVAL);
+        standalone
+            .shared
+            .with_state(|state| state.pools.note_crowded(node, until));
+    }
+    Some(node)
+}
+
+/// A router whose clients are idle would never hear that others need the connections of its free backends. A silent server
+/// must not hold up the watch, so the question has its own thread.
+fn ask_free_backend(standalone: &Standalone, endpoint: &Endpoint, node: u32) {
+    let now = standalone.shared.now();
+    let Some((mut backend, loan)) = standalone.shared.with_state(|state| state.pools.lend(node, now)) else {
+        return;
+    };
+    let endpoint = endpoint.clone();
+    standalone.spawn(move |standalone| {
+        let shared = &standalone.shared;
+        let is_alive = sync_free_backend(&mut backend, shared).is_some();
+        if let Some(view) = backend.link.server_report.take().and_then(|report| report.view) {
+            // Its group was checked as it started.
+            _ = standalone.update(|state, now| state.discovery.note_view(None, view, now));
+            follow_crowding(standalone, &endpoint);
+        }
+        if backend.link.is_terminated {
+            shared.broadcast(|| {
+                Mail::Evict(Eviction::Backend {
+                    pool: backend.pool,
+                    last_user: backend.last_user,
+                })
+            });
+        }
+        shared.with_state(|state| {
+            state
+                .pools
+                .end_loan(loan, is_alive.then_some(backend), shared.now())
+        });
+    });
+}
+
+/// None if the backend is of no further use.
+fn sync_free_backend(backend: &mut Backend, shared: &Shared) -> Option<()> {
+    backend.detach(shared.registries()).ok()?;
+    backend
+        .connection
+        .socket()
+        .set_read_timeout(Some(ANSWER_TIMEOUT))
+        .ok()?;
+    let is_clean = exchange(backend)? && backend.connection.input.is_empty();
+    backend
+        .connection
+        .socket()
+        .set_nonblocking(true)
+        .ok()
+        .filter(|()| is_clean)
 }
 
 /// Returns whether a server answers.
@@ -165,7 +235,8 @@ fn open(
 
 /// Returns whether the member has answered. None means that the session has ended.
 fn ask(standalone: &Standalone, endpoint: &Endpoint, backend: &mut Backend) -> Option<bool> {
-    let noted = match exchange(backend)? {
+    let has_answered = exchange(backend)?;
+    let noted = match backend.link.server_report.take().filter(|_| has_answered) {
         Some(report) => standalone.note_answer(endpoint, Some(&report)),
         None => Err((Fault::Down, closed())),
     };
@@ -176,15 +247,15 @@ fn ask(standalone: &Standalone, endpoint: &Endpoint, backend: &mut Backend) -> O
     )
 }
 
-/// Each ReadyForQuery brings a report. The inner None stands for silence.
-fn exchange(backend: &mut Backend) -> Option<Option<Box<ServerReport>>> {
+/// Sends a Sync, which leaves any new report in the link. Returns whether an answer came; None if the session has ended.
+fn exchange(backend: &mut Backend) -> Option<bool> {
     let connection = &mut backend.connection;
     connection.send(b"S\0\0\0\x04").ok()?;
     loop {
         let Some((tag, body)) = wire::message(&connection.input, MAX_MESSAGE).ok()? else {
             match connection.fill_blocking() {
                 Received::Bytes(_) => continue,
-                Received::Nothing => return Some(None),
+                Received::Nothing => return Some(false),
                 Received::Closed => return None,
             }
         };
@@ -194,7 +265,7 @@ fn exchange(backend: &mut Backend) -> Option<Option<Box<ServerReport>>> {
         connection.consume(HEADER + body.len());
         if tag == b'Z' {
             backend.link.note_ready();
-            return Some(backend.link.server_report.take());
+            return Some(true);
         }
     }
 }
