@@ -83,6 +83,7 @@ pub(crate) struct Host {
     topology: Mutex<Arc<Topology>>,
     outbox: Mutex<Outbox>,
     closing: AtomicBool,
+    stopping: AtomicBool,
     /// There is no server, so no agent will ever come.
     is_standalone: bool,
 }
@@ -116,6 +117,15 @@ impl Host {
 
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Relaxed)
+    }
+
+    /// Notes that a standalone router will close soon, so that load balancers turn away.
+    pub(crate) fn announce_stop(&self) {
+        self.stopping.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Relaxed)
     }
 
     pub(crate) fn config(&self) -> Arc<Config> {

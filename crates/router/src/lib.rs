@@ -12,6 +12,7 @@ mod drain;
 mod guest;
 mod host;
 mod http;
+mod inheritance;
 mod keeper;
 mod libpq;
 mod listeners;

@@ -33,7 +33,25 @@ pub(crate) struct Listeners {
 /// A listening socket. Dropping it ends the accepting.
 pub(crate) struct Listener(Arc<TcpListener>);
 
+impl From<TcpListener> for Listener {
+    fn from(socket: TcpListener) -> Listener {
+        Listener(Arc::new(socket))
+    }
+}
+
 impl Listener {
+    pub(crate) fn is_at(&self, address: SocketAddr) -> bool {
+        self.0.local_addr().is_ok_and(|own| own == address)
+    }
+
+    /// Gives an inherited socket the options of one that the router has made.
+    pub(crate) fn adopt(self) -> io::Result<Listener> {
+        let socket = SockRef::from(&*self.0);
+        socket.set_cloexec(true)?;
+        proxy::set_client_options(&socket)?;
+        Ok(self)
+    }
+
     pub(crate) fn socket(&self) -> Arc<TcpListener> {
         Arc::clone(&self.0)
     }

@@ -1,24 +1,28 @@
 //! `pg_ha router`: the proxy as a process of its own, with no server beside it.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::mem::ManuallyDrop;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use pg_ha_model::Conninfo;
 use pg_ha_router_api::config::{Config, PoolMode, TlsConfig};
 use pg_ha_routing::discovery::Seeds;
 
 use crate::host::{Host, PortKind};
 use crate::listeners::{self, Listener};
-use crate::proxy::Proxy;
-use crate::{app, http, tls};
+use crate::proxy::{Members, Proxy};
+use crate::{app, http, inheritance, tls};
 
-/// How long open transactions may go on after SIGTERM.
+/// How long a stop may take, and how much of that the router goes on serving while it waits for a long transaction.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A transaction of this age counts as long. A connection below it has yet to do what it came for.
+const BRIEF: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A host name or address, which may be `*`, and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,15 +135,19 @@ fn config(options: &Options) -> Config {
     }
 }
 
-/// Listens on each address of a name. It may have some of a family that the machine lacks.
+/// Listens on each address of a name, with an inherited socket if there is one. The name may have addresses of a family that
+/// the machine lacks.
 fn open(
-    host: &str,
-    port: u16,
-    serve: impl Fn(Arc<TcpListener>) -> io::Result<()>,
-) -> Result<Vec<Listener>, String> {
+    ListenAddress(host, port): &ListenAddress,
+    inherited: &mut Vec<Listener>,
+) -> io::Result<Vec<Listener>> {
     let (mut open, mut problem) = (Vec::new(), None);
-    for address in listeners::resolve(host, port)? {
-        match listeners::bind(address).and_then(|listener| serve(listener.socket()).map(|()| listener)) {
+    for address in listeners::resolve(host, *port).map_err(io::Error::other)? {
+        let known = inherited.iter().position(|listener| listener.is_at(address));
+        match known.map_or_else(
+            || listeners::bind(address),
+            |index| inherited.swap_remove(index).adopt(),
+        ) {
             Ok(listener) => open.push(listener),
             Err(error) if listeners::lacks_family(&error) => problem = problem.or(Some((address, error))),
             Err(error) => return Err(cannot_listen((address, error))),
@@ -151,68 +159,189 @@ fn open(
         .map_or(Ok(open), Err)
 }
 
-fn cannot_listen((address, error): (SocketAddr, io::Error)) -> String {
-    format!("could not listen on {address}: {error}")
+fn cannot_listen((address, error): (SocketAddr, io::Error)) -> io::Error {
+    io::Error::new(error.kind(), format!("could not listen on {address}: {error}"))
 }
 
-/// Serves until SIGTERM or SIGINT. SIGHUP reads the certificate again.
+/// Like [`open`], but the port may still be that of a router which is stopping.
+fn open_when_free(
+    host: &Host,
+    address: &ListenAddress,
+    inherited: &mut Vec<Listener>,
+) -> io::Result<Vec<Listener>> {
+    let began = Instant::now();
+    let mut has_logged = false;
+    loop {
+        match open(address, inherited) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < STOP_TIMEOUT => {
+                if !std::mem::replace(&mut has_logged, true) {
+                    host.log(format!(
+                        "{error}; waiting {} seconds for it",
+                        STOP_TIMEOUT.as_secs()
+                    ));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Opens the ports. Those of the primary's clients come last in the result, which closes them in its order.
+fn listen(
+    options: &Options,
+    host: &Arc<Host>,
+    proxy: &Arc<Proxy>,
+    members: &Arc<Members>,
+    mut inherited: Vec<Listener>,
+) -> io::Result<Vec<Listener>> {
+    let ListenAddress(name, port) = &options.listen;
+    let read = ListenAddress(name.clone(), port + 1);
+    let http = options
+        .http
+        .clone()
+        .unwrap_or(ListenAddress("127.0.0.1".to_owned(), port + 2));
+    // A socket of earlier options could be in the way, and nothing would answer its clients.
+    let resolved = [&options.listen, &read, &http]
+        .map(|ListenAddress(name, port)| listeners::resolve(name, *port).unwrap_or_default());
+    inherited.retain(|listener| resolved.iter().flatten().any(|address| listener.is_at(*address)));
+
+    let mut ports = open_when_free(host, &options.listen, &mut inherited)?;
+    // Every thread has the mask already, so from now on only `run` takes these.
+    signals().thread_block()?;
+    for listener in &ports {
+        proxy.listen(listener.socket(), PortKind::ReadWrite)?;
+    }
+    host.log(format!("listening on {name}:{port} for clients of the primary"));
+    for (address, what, kind) in [
+        (&read, "clients of the standbys", Some(PortKind::Read)),
+        (&http, "HTTP", None),
+    ] {
+        match open(address, &mut inherited) {
+            Ok(opened) => {
+                for listener in &opened {
+                    match kind {
+                        Some(kind) => proxy.listen(listener.socket(), kind)?,
+                        None => http::standalone::serve(host, proxy, members, listener.socket())?,
+                    }
+                }
+                ports.splice(..0, opened);
+                host.log(format!("listening on {}:{} for {what}", address.0, address.1));
+            }
+            Err(error) if kind.is_none() && options.http.is_some() => return Err(error),
+            Err(error) => host.log(format!("going on without a port for {what}: {error}")),
+        }
+    }
+    Ok(ports)
+}
+
+fn signals() -> SigSet {
+    SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR2])
+}
+
+/// Serves until SIGTERM or SIGINT. SIGHUP reads the certificate again, and SIGUSR2 runs the installed program in this process.
 pub fn run(options: &Options) -> Result<(), String> {
+    // Until they are in use, a failure leaves them to whoever has passed them.
+    let inherited = ManuallyDrop::new(inheritance::take());
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let seeds = seeds(&options.from, variable).map_err(|problem| format!("invalid --from: {problem}"))?;
     check_root_certificate(&seeds)?;
     let config = config(options);
     config.tls.as_ref().map(tls::server_context).transpose()?;
 
-    // Every thread inherits the mask, so only `wait` below takes these.
-    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     let host = Arc::new(Host::standalone(config));
-    let start = || {
-        signals.thread_block()?;
-        app::prepare_to_serve()?;
-        Proxy::start_standalone(Arc::clone(&host), seeds)
-    };
-    let (proxy, members) = start().map_err(|error| format!("could not start the router: {error}"))?;
+    let (proxy, members) =
+        start(&host, seeds).map_err(|error| format!("could not start the router: {error}"))?;
     let proxy = Arc::new(proxy);
+    let ports = listen(
+        options,
+        &host,
+        &proxy,
+        &members,
+        ManuallyDrop::into_inner(inherited),
+    )
+    .map_err(|error| error.to_string())?;
+    let is_stored = inheritance::store(&ports).unwrap_or_else(|error| {
+        host.log(format!(
+            "a restart will refuse connections: could not give the sockets to systemd: {error}"
+        ));
+        false
+    });
 
-    let ListenAddress(address, port) = &options.listen;
-    let mut ports = open(address, *port, |socket| proxy.listen(socket, PortKind::ReadWrite))?;
-    host.log(format!(
-        "listening on {address}:{port} for clients of the primary"
-    ));
-    let announce = |what: &str, address: &str, port: u16, opened: Result<Vec<Listener>, String>| {
-        host.log(match &opened {
-            Ok(_) => format!("listening on {address}:{port} for {what}"),
-            Err(problem) => format!("going on without a port for {what}: {problem}"),
-        });
-        opened.unwrap_or_default()
-    };
-    let opened = open(address, port + 1, |socket| proxy.listen(socket, PortKind::Read));
-    ports.extend(announce("clients of the standbys", address, port + 1, opened));
-    let default = ListenAddress("127.0.0.1".to_owned(), port + 2);
-    let ListenAddress(address, port) = options.http.as_ref().unwrap_or(&default);
-    let _http = match open(address, *port, |socket| {
-        http::standalone::serve(&host, &proxy, &members, socket)
-    }) {
-        Err(problem) if options.http.is_some() => return Err(problem),
-        opened => announce("HTTP", address, *port, opened),
-    };
-
-    while signals.wait() == Ok(Signal::SIGHUP) {
-        let config = host.config();
-        host.set_config(Config {
-            reload: config.reload + 1,
-            ..Config::clone(&config)
-        });
-        proxy.changed();
+    loop {
+        match signals().wait() {
+            Ok(Signal::SIGHUP) => {
+                let config = host.config();
+                host.set_config(Config {
+                    reload: config.reload + 1,
+                    ..Config::clone(&config)
+                });
+                proxy.changed();
+            }
+            Ok(Signal::SIGUSR2) => {
+                if let Err(error) = inheritance::check_program() {
+                    host.log(format!(
+                        "not restarting: could not run the installed program: {error}"
+                    ));
+                    continue;
+                }
+                host.log("restarting when the open transactions have ended");
+                finish(&host, &proxy, Vec::new());
+                return Err(format!(
+                    "could not run the installed program: {}",
+                    inheritance::run_again(&ports)
+                ));
+            }
+            _ => break,
+        }
     }
-    drop(ports);
-    host.close();
+    host.announce_stop();
     host.log("stopping when the open transactions have ended");
-    let began = Instant::now();
-    while proxy.statistics().clients > 0 && began.elapsed() < STOP_TIMEOUT {
-        std::thread::sleep(STOP_POLL_INTERVAL);
+    if is_stored || inheritance::is_of_systemd() {
+        // To drop one would shut it down for the next router too.
+        std::mem::forget(ports);
+        finish(&host, &proxy, Vec::new());
+    } else {
+        finish(&host, &proxy, ports);
     }
     Ok(())
+}
+
+/// Starts the threads, none of which takes a signal. The caller's own thread still does.
+fn start(host: &Arc<Host>, seeds: Seeds) -> io::Result<(Proxy, Arc<Members>)> {
+    let mask = signals().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    app::prepare_to_serve()?;
+    let started = Proxy::start_standalone(Arc::clone(host), seeds)?;
+    mask.thread_set_mask()?;
+    Ok(started)
+}
+
+/// Ends the clients between their transactions. Nobody is served while it does so, which is why it waits for long
+/// transactions first. `ports` are closed when the accepting ends.
+fn finish(host: &Host, proxy: &Proxy, ports: Vec<Listener>) {
+    let began = Instant::now();
+    while began.elapsed() < SERVE_TIMEOUT {
+        let long = BRIEF.min(began.elapsed());
+        if proxy.activity().oldest_transaction.is_none_or(|age| age < long) {
+            break;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    proxy.stop_accepting();
+    drop(ports);
+    let stopped = Instant::now();
+    while stopped.elapsed() < 2 * BRIEF
+        && proxy
+            .activity()
+            .youngest_connection
+            .is_some_and(|age| age < BRIEF)
+    {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    host.close();
+    while proxy.activity().clients > 0 && began.elapsed() < STOP_TIMEOUT {
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 #[cfg(test)]

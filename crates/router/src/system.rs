@@ -66,6 +66,24 @@ pub(crate) fn process_descriptor(pid: i32) -> io::Result<OwnedFd> {
     }
 }
 
+/// Takes a descriptor that this process has inherited, if that is a listening socket. Called before the process has made one.
+pub(crate) fn inherited_listener(descriptor: RawFd) -> Option<OwnedFd> {
+    let mut listens: libc::c_int = 0;
+    let mut length = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the call writes one integer, and fails for a number that is no socket's. Nothing else in the process owns a
+    // listening socket yet.
+    unsafe {
+        let result = libc::getsockopt(
+            descriptor,
+            libc::SOL_SOCKET,
+            libc::SO_ACCEPTCONN,
+            (&raw mut listens).cast(),
+            &raw mut length,
+        );
+        (result == 0 && listens != 0).then(|| OwnedFd::from_raw_fd(descriptor))
+    }
+}
+
 /// Milliseconds of `CLOCK_BOOTTIME`, the clock of the server's lease.
 pub(crate) fn boottime_ms() -> u64 {
     // SAFETY: the structure consists of integers, and the call writes nothing else.

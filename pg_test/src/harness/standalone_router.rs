@@ -21,6 +21,7 @@ use crate::runner::scenario::Stage;
 
 pub(crate) struct StandaloneRouter {
     child: Child,
+    command: Command,
     /// The read port and that of HTTP follow it.
     pub(crate) port: u16,
     namespace: Option<String>,
@@ -44,12 +45,33 @@ impl StandaloneRouter {
         from: &str,
         options: &[&str],
     ) -> Result<Self> {
+        Self::start_with(
+            stage,
+            |_| Ok(stage.install.command("pg_ha", namespace)),
+            namespace,
+            from,
+            options,
+        )
+    }
+
+    /// `program` gets the port, and makes the command that runs `pg_ha`.
+    pub(crate) fn start_with(
+        stage: &Stage,
+        program: impl FnOnce(u16) -> Result<Command>,
+        namespace: Option<&str>,
+        from: &str,
+        options: &[&str],
+    ) -> Result<Self> {
         let ports = PortBlock::reserve()?;
         let log = stage.install.base.join(format!("router-{}.log", ports.port));
-        let (mut command, mut port) = (stage.install.command("pg_ha", namespace), 6432);
+        let port = if namespace.is_none() {
+            ports.port + 1000
+        } else {
+            6432
+        };
+        let mut command = program(port)?;
         command.args(["router", "--from", from]).args(options);
         if namespace.is_none() {
-            port = ports.port + 1000;
             command.args(["--listen", &format!("127.0.0.1:{port}")]);
         }
         // It must use neither.
@@ -58,6 +80,7 @@ impl StandaloneRouter {
         let router = Self {
             _registration: cleanup::register(stage.name, Resource::Process(child.id())),
             child,
+            command,
             port,
             namespace: namespace.map(str::to_owned),
             install: Arc::clone(&stage.install),
@@ -66,6 +89,17 @@ impl StandaloneRouter {
         };
         router.await_log("for HTTP")?;
         Ok(router)
+    }
+
+    /// Starts it again, with the same log. Returns the last process.
+    pub(crate) fn start_again(&mut self, stage: &Stage) -> Result<Child> {
+        let child = self.command.spawn()?;
+        self._registration = cleanup::register(stage.name, Resource::Process(child.id()));
+        Ok(std::mem::replace(&mut self.child, child))
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
     }
 
     /// Runs `work` on the router's host.

@@ -18,6 +18,7 @@ pub(crate) fn serve(
     members: &Arc<Members>,
     listener: Arc<TcpListener>,
 ) -> io::Result<()> {
+    listener.set_nonblocking(false)?;
     let (host, proxy, server) = (Arc::clone(host), Arc::clone(proxy), Server::default());
     let members = Arc::clone(members);
     *lock(&server.transport) = Transport::Plain;
@@ -38,7 +39,7 @@ fn respond(host: &Host, proxy: &Proxy, members: &Members, request: &Request) -> 
         "/liveness" => Response::empty(200),
         "/readiness" | "/health" => {
             let (status, summary) = match () {
-                () if host.is_closing() => (503, "The router is stopping."),
+                () if host.is_stopping() => (503, "The router is stopping."),
                 () if health.is_ready => (200, "The router is ready."),
                 () => (503, "The router has found no primary."),
             };

@@ -55,6 +55,11 @@ impl Acceptor {
         }
     }
 
+    pub(super) fn deregister(&self, context: &Context) {
+        // It fails only for a socket that is not registered.
+        _ = context.registry().deregister(&mut SourceFd(&self.fd()));
+    }
+
     pub(super) fn fd(&self) -> RawFd {
         self.listener.as_raw_fd()
     }

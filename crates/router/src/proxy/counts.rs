@@ -1,6 +1,7 @@
 //! Counts: what an event loop knows about its clients.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use pg_ha_router_api::statistics::{ClientRow, Histogram};
 use pg_ha_routing::console::ServerSummary;
@@ -22,10 +23,34 @@ pub(super) struct Tally {
     pub(super) max_wait: u64,
 }
 
+/// What a stop would interrupt.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Activity {
+    /// The clients that have logged in.
+    pub(crate) clients: usize,
+    /// The age of the oldest transaction that is open or waits to begin.
+    pub(crate) oldest_transaction: Option<Duration>,
+    /// The age of the youngest connection; zero during a login.
+    pub(crate) youngest_connection: Option<Duration>,
+}
+
+impl Activity {
+    pub(super) fn add(&mut self, other: Activity) {
+        self.clients += other.clients;
+        self.oldest_transaction = self.oldest_transaction.max(other.oldest_transaction);
+        self.youngest_connection = self
+            .youngest_connection
+            .into_iter()
+            .chain(other.youngest_connection)
+            .min();
+    }
+}
+
 /// The clients of one event loop, or of all.
 #[derive(Default)]
 pub(super) struct ClientCounts {
     pub(super) timings: Timings,
+    pub(super) activity: Activity,
     pub(super) tallies: BTreeMap<(PoolId, u32), Tally>,
     pub(super) clients: Vec<ClientRow>,
     pub(super) servers: Vec<ServerSummary>,

@@ -151,6 +151,14 @@ impl EventLoop {
                     self.context.again.push(acceptor.fd());
                     self.set_slot(acceptor.fd(), Slot::Acceptor(acceptor));
                 }
+                Mail::StopAccepting => {
+                    for slot in &mut self.slots {
+                        if let Slot::Acceptor(acceptor) = slot {
+                            acceptor.deregister(&self.context);
+                            *slot = Slot::Empty;
+                        }
+                    }
+                }
                 Mail::Open(subpool, pool, evicted) => {
                     let authority = Arc::clone(&self.context.authority);
                     self.context

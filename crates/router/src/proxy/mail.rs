@@ -62,6 +62,8 @@ pub(super) enum Eviction {
 /// A message to an event loop.
 pub(super) enum Mail {
     Listen(Arc<TcpListener>, PortKind),
+    /// Further clients stay in the backlog of each socket.
+    StopAccepting,
     Accept(Arrival),
     /// A subpool wants a backend, in the place of this one.
     Open(SubpoolKey, Arc<PoolData>, Option<Box<Backend>>),

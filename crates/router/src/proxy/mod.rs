@@ -45,7 +45,9 @@ pub(crate) use self::acceptor::set_client_options;
 use self::agent::Agent;
 use self::authority::Authority;
 use self::context::Context;
+use self::counts::Activity;
 use self::event_loop::EventLoop;
+use self::mail::Mail;
 use self::shared::Shared;
 pub(crate) use self::standalone::Members;
 use crate::host::{Host, PortKind};
@@ -93,6 +95,17 @@ impl Proxy {
     /// Accepts clients from this socket until it is shut down.
     pub(crate) fn listen(&self, listener: Arc<TcpListener>, port: PortKind) -> io::Result<()> {
         Acceptor::start(&self.shared, listener, port)
+    }
+
+    /// Leaves further clients in the backlog of each socket.
+    pub(crate) fn stop_accepting(&self) {
+        self.shared.post(0, Mail::StopAccepting);
+        // Each event loop reads its mail in order.
+        self.activity();
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        statistics::activity(&self.shared)
     }
 
     /// The settings or the topology have changed.

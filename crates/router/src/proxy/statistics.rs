@@ -10,7 +10,7 @@ use pg_ha_router_api::statistics::{PoolRow, Statistics};
 use pg_ha_routing::console::{PoolSummary, ServerSummary, Snapshot};
 use pg_ha_routing::pool::PoolId;
 
-use super::counts::ClientCounts;
+use super::counts::{Activity, ClientCounts};
 use super::mail::Mail;
 use super::peer::lossy;
 use super::pool::PoolState;
@@ -28,6 +28,7 @@ fn counts(shared: &Shared, with_rows: bool) -> ClientCounts {
         all.timings.wait.merge(&part.timings.wait);
         all.timings.query.merge(&part.timings.query);
         all.timings.transaction.merge(&part.timings.transaction);
+        all.activity.add(part.activity);
         all.clients.extend(part.clients);
         all.servers.extend(part.servers);
         for (key, tally) in part.tallies {
@@ -37,6 +38,16 @@ fn counts(shared: &Shared, with_rows: bool) -> ClientCounts {
         }
     }
     all
+}
+
+pub(super) fn activity(shared: &Shared) -> Activity {
+    // Read first, so that a login which ends meanwhile is counted at least once.
+    let logins = shared.logging_in.load(Relaxed);
+    let mut activity = counts(shared, false).activity;
+    if logins > 0 {
+        activity.youngest_connection = Some(Duration::ZERO);
+    }
+    activity
 }
 
 /// The pools' figures, added up by the key that `group` makes of a pool and a node.

@@ -7,6 +7,7 @@ mod limits;
 mod logins;
 mod losses;
 mod moves;
+mod restarts;
 mod shutdown;
 
 use std::process::{Child, Stdio};
@@ -79,6 +80,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new("router_standalone_crowding", "a query waits for connections that the free backends of other routers take", crowding::scenario).full_only(),
+Scenario::new("router_standalone_restarts", "a restart of a standalone router refuses connections, or stalls them for an idle transaction", restarts::scenario).full_only(),
 Scenario::new(
         "router_standalone_tls",
         "a standalone router takes a password in clear from another host, or gives one to an unverified server",

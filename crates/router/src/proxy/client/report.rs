@@ -1,12 +1,14 @@
 //! What the log and the statistics say about a client.
 
+use std::time::Duration;
+
 use pg_ha_router_api::backend::SessionState;
 use pg_ha_routing::console::ServerSummary;
 use pg_ha_routing::wire::SqlError;
 
 use super::connected::Client;
 use crate::proxy::context::Context;
-use crate::proxy::counts::ClientCounts;
+use crate::proxy::counts::{Activity, ClientCounts};
 use crate::proxy::peer::lossy;
 
 /// Logs that a limit of the router has ended the session. A client that does not read never sees that error.
@@ -40,6 +42,18 @@ pub(super) fn log_disconnection(client: &Client, context: &Context) {
     }
 }
 
+fn activity(client: &Client, now: u64) -> Activity {
+    let open = client.state.checkout().filter(|_| !client.session.is_idle());
+    let began = open
+        .map(|checkout| checkout.transaction_began)
+        .or(client.state.wait().map(|wait| wait.since));
+    Activity {
+        clients: 1,
+        oldest_transaction: began.map(|began| Duration::from_micros(now.saturating_sub(began))),
+        youngest_connection: Some(Duration::from_micros(now.saturating_sub(client.admission.time))),
+    }
+}
+
 /// Adds it to its thread's statistics.
 pub(in crate::proxy) fn count(client: &Client, counts: &mut ClientCounts, with_row: bool, context: &Context) {
     let pins = client
@@ -56,6 +70,7 @@ pub(in crate::proxy) fn count(client: &Client, counts: &mut ClientCounts, with_r
             .max_wait
             .max(context.shared.now().saturating_sub(wait.since));
     }
+    counts.activity.add(activity(client, context.shared.now()));
     if !with_row {
         return;
     }

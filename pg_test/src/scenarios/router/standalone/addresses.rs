@@ -87,8 +87,9 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     let (mut open, mut idle) = (connect(&router)?, connect(&router)?);
     open.run("BEGIN; CREATE TABLE last ()")?;
     router.signal(Signal::SIGTERM);
-    idle.expect("ERROR 57P01")?;
+    router.await_response("/readiness", 503, "stopping")?;
     open.run("COMMIT")?;
+    idle.expect("ERROR 57P01")?;
     ensure!(router.await_exit()?.success());
     own.expect("SELECT count(*) FROM last", "0")
 }
