@@ -85,6 +85,7 @@ fn verdict(method: Method) -> LoginVerdict {
         is_connect_unchecked: false,
         role_limit: None,
         database_limit: None,
+        pool_limit: crate::guc::router_pool_limit(),
         local_route: LocalRoute::Tls,
         console: None,
         reusable_until: None,

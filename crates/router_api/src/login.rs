@@ -117,6 +117,10 @@ pub struct LoginVerdict {
     pub role_limit: Option<u32>,
     /// The database's connection limit.
     pub database_limit: Option<u32>,
+    /// A value of `ha.router_pool_limit`: that of the server from an agent, and otherwise that of the role and database.
+    /// Backends keep the one that they started with, so a pool replaces them when this changes.
+    #[serde(default)]
+    pub pool_limit: u32,
     /// The way to the router's own server.
     pub local_route: LocalRoute,
     /// Set if the client asks for the console.

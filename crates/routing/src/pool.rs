@@ -22,6 +22,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// The pause after a failed attempt to open a backend.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// A full subpool reads its limit again after a client has waited this long, and then not before the interval has passed.
+const REREAD_AFTER: Duration = Duration::from_millis(200);
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Backends that one subpool opens at a time.
 const MAX_OPENING: usize = 4;
 
@@ -178,6 +181,10 @@ pub struct Subpool<B, W> {
     listeners: usize,
     /// The [`Pooled::pool_limit`] of the backend that was opened last.
     limit: usize,
+    /// Set if that may have changed since: only a new backend can tell.
+    is_limit_in_doubt: bool,
+    /// When it last began to open a backend for that purpose.
+    reread_at: u64,
     /// No backend is opened before this time.
     retry_at: u64,
     /// Backends that were opened before this time are not used again.
@@ -196,6 +203,8 @@ impl<B, W> Default for Subpool<B, W> {
             pinned: 0,
             listeners: 0,
             limit: 0,
+            is_limit_in_doubt: false,
+            reread_at: 0,
             retry_at: 0,
             retire_before: 0,
         }
@@ -221,9 +230,20 @@ impl<B, W> Subpool<B, W> {
 
     fn wants_more(&self, limits: Limits, now: u64) -> bool {
         self.waiting.len() > self.opening
-            && self.size() < self.max_size(limits)
+            && (self.size() < self.max_size(limits) || self.must_reread_limit(now))
             && self.opening < MAX_OPENING
             && now >= self.retry_at
+    }
+
+    /// Whether it opens a backend although it is full. Unless its limit has grown, that one is closed unused.
+    fn must_reread_limit(&self, now: u64) -> bool {
+        self.is_limit_in_doubt
+            && self.opening == 0
+            && now >= self.reread_at + micros(REREAD_INTERVAL)
+            && self
+                .waiting
+                .front()
+                .is_some_and(|(_, since)| now >= since + micros(REREAD_AFTER))
     }
 
     /// Its claim to the next free slot on its server; lower comes first.
@@ -329,6 +349,37 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         id
     }
 
+    /// A login has not seen a backend's present defaults, among which is the pool's limit.
+    pub fn doubt_limit(&mut self, id: PoolId) {
+        for (_, subpool) in self
+            .subpools
+            .range_mut(SubpoolKey::first_of(id)..SubpoolKey::first_of(id + 1))
+        {
+            subpool.is_limit_in_doubt = true;
+        }
+    }
+
+    /// Whether a subpool has as many backends as its own limit allows.
+    pub fn is_full(&self, key: SubpoolKey) -> bool {
+        self.subpools
+            .get(&key)
+            .is_some_and(|subpool| subpool.size() - subpool.opening >= subpool.max_size(self.limits))
+    }
+
+    /// Whether a client that finds no free backend would get a new one without a wait.
+    pub fn has_room(&self, key: SubpoolKey, now: u64) -> bool {
+        let busy: usize = self
+            .on_server(key.node)
+            .map(|(_, subpool)| subpool.held + subpool.opening)
+            .sum();
+        self.is_open(key)
+            && busy < self.per_server(key.node)
+            && !self.crowded.contains_key(&key.node)
+            && self.subpools.get(&key).is_none_or(|subpool| {
+                subpool.size() < subpool.max_size(self.limits) && now >= subpool.retry_at
+            })
+    }
+
     /// Removes a client from its pool.
     pub fn leave(&mut self, id: PoolId, now: u64) {
         if let Some(pool) = self.pools.get_mut(&id) {
@@ -432,12 +483,16 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
                 };
                 evicted = Some(self.subpool(victim).idle.remove(0).0);
             }
-            self.open(key, evicted);
+            self.open(key, evicted, now);
         }
     }
 
-    fn open(&mut self, key: SubpoolKey, evicted: Option<B>) {
-        self.subpool(key).opening += 1;
+    fn open(&mut self, key: SubpoolKey, evicted: Option<B>, now: u64) {
+        let subpool = self.subpool(key);
+        subpool.opening += 1;
+        if std::mem::take(&mut subpool.is_limit_in_doubt) {
+            subpool.reread_at = now;
+        }
         self.actions.push(Action::Open(key, evicted));
     }
 
@@ -526,7 +581,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
             Some((claim, needy))
                 if needy != key && claim < own_claim && (claim.0 == 0 || claim.0 < own_claim.0) =>
             {
-                self.open(needy, Some(backend));
+                self.open(needy, Some(backend), now);
             }
             _ => self.place(key, backend, now),
         }
@@ -609,6 +664,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         for (key, subpool) in &mut self.subpools {
             if database.is_none() || self.pools.get(&key.pool).map(|pool| &pool.database[..]) == database {
                 subpool.retire_before = now;
+                subpool.is_limit_in_doubt = true;
             }
         }
         self.maintain(now);

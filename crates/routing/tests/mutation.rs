@@ -89,6 +89,7 @@ fn log_in(
         is_connect_unchecked: false,
         role_limit: None,
         database_limit: None,
+        pool_limit: 0,
         local_route: LocalRoute::Socket,
         console: None,
     };

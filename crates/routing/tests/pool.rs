@@ -234,3 +234,57 @@ fn a_free_backend_leaves_a_connection_limit_that_other_routers_could_fill() {
         );
     }
 }
+
+/// A backend that has started with this `ha.router_pool_limit`.
+#[derive(Debug, PartialEq)]
+struct Limited(usize);
+
+impl Pooled for Limited {
+    fn opened_at(&self) -> u64 {
+        0
+    }
+
+    fn pool_limit(&self) -> usize {
+        self.0
+    }
+}
+
+#[test]
+fn a_full_subpool_reads_its_limit_again_once_for_each_doubt() {
+    let mut pools = Pools::<Limited, usize>::default();
+    pools.limits = Limits {
+        pool_size: 10,
+        per_server: 100,
+        ..Limits::default()
+    };
+    pools.routes.primary = Some(1);
+    let key = SubpoolKey {
+        pool: pools.join(b"u", b"d"),
+        node: 1,
+        access: Access::Primary,
+    };
+    pools.wait(key, 0, 0);
+    pools.opened(key, Limited(1), 0);
+    pools.actions.clear();
+    pools.wait(key, 1, 0);
+    pools.maintain(5 * SECOND);
+    assert!(pools.actions.is_empty() && pools.is_full(key) && !pools.has_room(key, 5 * SECOND));
+
+    pools.doubt_limit(key.pool);
+    pools.maintain(5 * SECOND);
+    pools.opened(key, Limited(1), 5 * SECOND);
+    pools.maintain(9 * SECOND);
+    assert_eq!(
+        std::mem::take(&mut pools.actions),
+        [Action::Open(key, None), Action::Close(Limited(1))]
+    );
+
+    pools.doubt_limit(key.pool);
+    pools.maintain(9 * SECOND);
+    pools.opened(key, Limited(5), 9 * SECOND);
+    assert_eq!(
+        pools.actions,
+        [Action::Open(key, None), Action::Grant(1, key, Limited(5))]
+    );
+    assert!(!pools.is_full(key) && pools.has_room(key, 9 * SECOND));
+}

@@ -569,14 +569,18 @@ fn join(
             database: database.clone(),
             created_at: now,
             role_id: verdict.role_id.into(),
+            pool_limit: verdict.pool_limit.into(),
             ..PoolData::default()
         })
     };
     let pool = Arc::clone(state.data.entry(id).or_insert_with(new));
     // The open backends are those of a role that has been dropped or renamed.
     let is_new_role = pool.role_id.swap(verdict.role_id, Relaxed) != verdict.role_id;
-    if is_new_role {
+    let is_new_limit = pool.pool_limit.swap(verdict.pool_limit, Relaxed) != verdict.pool_limit;
+    if is_new_role || is_new_limit {
         state.pools.reconnect(Some(database), now);
+    }
+    if is_new_role {
         lock(&pool.greetings).clear();
     }
     Ok((pool, is_new_role))

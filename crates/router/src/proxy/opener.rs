@@ -335,7 +335,7 @@ pub(super) fn open(
     };
     let mut error = match result {
         Ok(backend) => {
-            lock(&pool.problem).clear();
+            lock(&pool.problem).0.clear();
             return shared.with_state(|state| state.pools.opened(subpool, backend, shared.now()));
         }
         Err(error) => error,
@@ -344,7 +344,8 @@ pub(super) fn open(
         "router could not connect to node \"{}\": {}",
         member.name, error.message
     );
-    if std::mem::replace(&mut *lock(&pool.problem), error.message.clone()) != error.message {
+    let (previous, _) = std::mem::replace(&mut *lock(&pool.problem), (error.message.clone(), shared.now()));
+    if previous != error.message {
         shared.host.log(
             error
                 .message

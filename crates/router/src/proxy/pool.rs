@@ -31,6 +31,8 @@ pub(super) struct Greeting {
     pub(super) parameters: Parameters,
     pub(super) preferences: Preferences,
     pub(super) check: Option<ReusableCheck>,
+    /// When the backend reported them.
+    pub(super) at: u64,
 }
 
 /// The check of a login by a backend of the router's own server. It stands for equal logins while its stamp holds.
@@ -38,7 +40,6 @@ pub(super) struct Greeting {
 pub(super) struct ReusableCheck {
     pub(super) stamp: Stamp,
     pub(super) digest: u64,
-    pub(super) until: u64,
 }
 
 /// How a pool's backends log in. It comes from the pool's clients and is never written anywhere.
@@ -95,14 +96,16 @@ pub(super) struct PoolData {
     pub(super) created_at: u64,
     /// The OID that the role's name had at the last login.
     pub(super) role_id: AtomicU32,
+    /// The [`pool_limit`](pg_ha_router_api::login::LoginVerdict::pool_limit) of the last login.
+    pub(super) pool_limit: AtomicU32,
     pub(super) access: Mutex<PoolLogin>,
     pub(super) greetings: Mutex<VecDeque<Greeting>>,
     /// The end of the latest commit of any of its clients.
     pub(super) last_commit: AtomicU64,
     /// The fingerprints of reads that a standby has refused, and until when each goes to the primary.
     pub(super) refused: Mutex<HashMap<u64, u64>>,
-    /// Why the last attempt to open a backend failed; empty after a success.
-    pub(super) problem: Mutex<String>,
+    /// Why the last attempt to open a backend failed, and when; empty after a success.
+    pub(super) problem: Mutex<(String, u64)>,
     /// See [`Pools::is_at_limit`].
     pub(super) is_at_limit: AtomicBool,
     /// Its shared listener, while it has one.

@@ -62,6 +62,7 @@ pub fn verdict(facts: LoginFacts, console: Option<ConsoleAccess>) -> LoginVerdic
         is_connect_unchecked: false,
         role_limit: facts.role_limit,
         database_limit: facts.database_limit,
+        pool_limit: 0,
         local_route: LocalRoute::default(),
         console,
         reusable_until: None,

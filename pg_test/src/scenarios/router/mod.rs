@@ -21,6 +21,7 @@ mod reads;
 mod release;
 mod session;
 mod sharing;
+mod staleness;
 mod standalone;
 mod unconfirmed;
 mod upgrade;
@@ -60,6 +61,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     session::SCENARIOS,
     login_cache::SCENARIOS,
     login::SCENARIOS,
+    staleness::SCENARIOS,
     sharing::SCENARIOS,
     memory::SCENARIOS,
     eviction::SCENARIOS,

@@ -288,6 +288,16 @@ fn pool_limit(stage: &Stage) -> Result<()> {
     node.exec("ALTER ROLE reports SET ha.router_pool_limit = 0")?;
     expect_size("reports", 3)?;
 
+    node.exec(&format!(
+        "ALTER DATABASE {} RESET ha.router_pool_limit",
+        cluster.database
+    ))?;
+    for (limit, size) in [("2", 2), ("1", 1), ("4", 4)] {
+        reconfigure(node, &[("ha.router_pool_limit", limit)])?;
+        node.eventually("SHOW ha.router_pool_limit", limit)?;
+        expect_size("app", size)?;
+    }
+
     let mut client = Wire::connect(node.router_port(), "reports", &cluster.database, &[])?;
     client.check("SET ha.router_pool_limit = 9", "ERROR 42501")?;
     client.check("ALTER ROLE reports SET ha.router_pool_limit = 9", "ERROR 42501")?;

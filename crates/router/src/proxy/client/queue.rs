@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use pg_ha_routing::balance::{self, Demand};
-use pg_ha_routing::client::{Event, Stage};
+use pg_ha_routing::client::{Event, Stage, Wait};
 use pg_ha_routing::login;
 use pg_ha_routing::pool::{Access, Hold, SubpoolKey, Usage};
 use pg_ha_routing::session::ReadRequest;
@@ -182,7 +182,7 @@ pub(super) fn check_wait(client: &mut Client, is_rerouted: bool, context: &mut C
     }
     let limit = context.config.wait_timeout_ms * 1000;
     if limit > 0 && !client.only_moves_channels() && context.now >= wait.since + limit {
-        let error = wait_timeout(client, context);
+        let error = wait_timeout(client, wait, context);
         stop_waiting(client, context);
         if client.phase.is_login() || client.is_in_doubt() {
             return Err(error.into());
@@ -197,8 +197,12 @@ pub(super) fn check_wait(client: &mut Client, is_rerouted: bool, context: &mut C
     Ok(())
 }
 
-fn wait_timeout(client: &Client, context: &mut Context) -> SqlError {
-    let (pool, problem) = (client.pool.id, lock(&client.pool.problem).clone());
+fn wait_timeout(client: &Client, wait: Wait, context: &mut Context) -> SqlError {
+    let pool = client.pool.id;
+    let (problem, failed_at) = lock(&client.pool.problem).clone();
+    let is_full = wait
+        .subpool
+        .is_some_and(|subpool| context.with_state(|state| state.pools.is_full(subpool)));
     let (code, detail) = if context.with_state(|state| state.pools.is_paused(pool)) {
         (
             "57P03",
@@ -214,7 +218,7 @@ fn wait_timeout(client: &Client, context: &mut Context) -> SqlError {
         ("57P03", detail)
     } else if context.topology.serving(&client.pool.database).primary.is_none() {
         ("57P03", "No primary accepts commits.".to_owned())
-    } else if !problem.is_empty() {
+    } else if !problem.is_empty() && failed_at >= wait.since && !is_full {
         ("57P03", format!("The {problem}."))
     } else {
         ("53300", "All backends of the pool were in use.".to_owned())

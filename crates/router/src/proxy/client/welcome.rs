@@ -17,7 +17,7 @@ use crate::proxy::pool::{Greeting, ReusableCheck};
 
 /// The greetings that a pool keeps, one for each startup packet.
 const MAX_GREETINGS: usize = 64;
-/// A startup value can name an object of the database, whose changes no stamp shows.
+/// How long a greeting counts as recent. A startup value can name an object of the database, whose changes no stamp shows.
 const REUSE_FOR: Duration = Duration::from_secs(10);
 
 /// The state of the roles on this member, if the router would see a change there.
@@ -26,7 +26,8 @@ fn stamp_of(client: &Client, node: u32, context: &Context) -> Option<Stamp> {
 }
 
 /// Has a backend check the login, unless the check of an equal one still holds. If no backend is free, the client gets
-/// the values of the last one with the same startup packet, and is checked before its first request.
+/// the values of the last one with the same startup packet, and is checked before its first request. It gets old values only
+/// where it would have to wait for other clients, or for a primary.
 pub(super) fn begin_welcome(client: &mut Client, context: &mut Context) -> Result<(), End> {
     if client.state.checkout().is_none() {
         let is_same = |known: &&Greeting| {
@@ -36,15 +37,25 @@ pub(super) fn begin_welcome(client: &mut Client, context: &mut Context) -> Resul
         let known =
             known.filter(|_| matches!(&client.phase, Phase::Login(welcome) if !welcome.needs_backend));
         let subpool = queue::choose_subpool(client, &[], context);
+        let now = context.now;
+        let is_recent = known
+            .as_ref()
+            .is_some_and(|known| now < known.at + micros(REUSE_FOR));
         if let Some(known) = &known
-            && let Some(check) = known.check.filter(|check| context.now < check.until)
+            && let Some(check) = known.check.filter(|_| is_recent)
             && subpool.and_then(|subpool| stamp_of(client, subpool.node, context)) == Some(check.stamp)
         {
             client.session.inherit_check(check.digest, context.now);
             client.session.preferences = known.preferences;
             return greet(client, &known.parameters, context);
         }
+        let known = known.filter(|_| {
+            is_recent
+                || !subpool
+                    .is_some_and(|subpool| context.with_state(|state| state.pools.has_room(subpool, now)))
+        });
         if !subpool.is_some_and(|subpool| queue::request_backend(client, subpool, known.is_none(), context)) {
+            context.with_state(|state| state.pools.doubt_limit(client.pool.id));
             if let Some(known) = known {
                 client.session.preferences = known.preferences;
                 return greet(client, &known.parameters, context);
@@ -94,7 +105,7 @@ pub(super) fn finish_check(client: &mut Client, context: &mut Context) -> Result
         .stamp
         .zip(client.session.login_digest())
         .filter(|_| !is_pinned);
-    let until = context.now + micros(REUSE_FOR);
+
     let mut greetings = lock(&client.pool.greetings);
     greetings.retain(|known| known.is_read_only != is_read_only || known.state != state);
     greetings.truncate(MAX_GREETINGS - 1);
@@ -103,7 +114,8 @@ pub(super) fn finish_check(client: &mut Client, context: &mut Context) -> Result
         state,
         parameters: parameters.clone(),
         preferences: client.session.preferences,
-        check: check.map(|(stamp, digest)| ReusableCheck { stamp, digest, until }),
+        check: check.map(|(stamp, digest)| ReusableCheck { stamp, digest }),
+        at: context.now,
     });
     drop(greetings);
     checkout.backend.last_user = client.peer.address.id;

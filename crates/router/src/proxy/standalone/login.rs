@@ -88,6 +88,7 @@ impl Identity {
             report,
             is_console,
         } = opened.map_err(|error| self.on_error(standalone, endpoint, error))?;
+        let pool_limit = backend.link.pool_limit.unwrap_or(0);
         backend.close();
 
         let is_first = {
@@ -118,6 +119,7 @@ impl Identity {
         Ok(Checked::Admitted(Box::new(LoginVerdict {
             // It tells the pool whether this is another password.
             secret: Secret(self.created_at.to_string()),
+            pool_limit,
             ..verdict(facts, console)
         })))
     }
