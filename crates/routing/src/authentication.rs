@@ -6,8 +6,8 @@ use pg_ha_router_api::login::{LoginVerdict, Method};
 use crate::scram::{self, ClientExchange, ClientKey, ServerExchange, Verifier};
 use crate::wire::{self, SqlError, secrets_match};
 
-/// The longest message of a client that is not authenticated yet.
-pub const MAX_MESSAGE: usize = 2048;
+/// The longest message of a client that is not authenticated yet: the server's own limit, which includes the length word.
+pub const MAX_MESSAGE: usize = 65_535 - 4;
 /// A clear-text password is checked on the router's event loop, which must not stall.
 const MAX_ITERATIONS: u32 = 100_000;
 

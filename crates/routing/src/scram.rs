@@ -2,10 +2,13 @@
 //!
 //! A valid proof reveals the client key. The router logs in to servers with that key and never learns the password.
 
+use std::borrow::Cow;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
+use stringprep::tables;
 
 use crate::wire::{SqlError, secrets_match};
 
@@ -31,19 +34,37 @@ fn xor(left: &Key, right: &Key) -> Key {
     std::array::from_fn(|index| left[index] ^ right[index])
 }
 
-fn salted(password: &[u8], salt: &str, iterations: u32) -> Option<Key> {
-    let prepared = str::from_utf8(password)
+/// SASLprep as the server does it, which looks for forbidden characters before it normalizes. None means that the password
+/// counts as it is.
+fn normalized(password: &[u8]) -> Option<Cow<'_, str>> {
+    let text = str::from_utf8(password).ok()?;
+    let is_forbidden = text.chars().any(|character| {
+        !tables::commonly_mapped_to_nothing(character)
+            && (tables::unassigned_code_point(character)
+                || tables::change_display_properties_or_deprecated(character))
+    });
+    stringprep::saslprep(text)
         .ok()
-        .and_then(|text| stringprep::saslprep(text).ok());
-    let password = prepared.as_ref().map_or(password, |text| text.as_bytes());
-    let mut round = hmac(
-        password,
-        &[&BASE64.decode(salt).ok()?[..], &[0, 0, 0, 1]].concat(),
-    );
-    let mut salted = round;
-    for _ in 1..iterations {
-        round = hmac(password, &round);
+        .filter(|text| !(is_forbidden || text.is_empty()))
+}
+
+fn salted(password: &[u8], salt: &str, iterations: u32) -> Option<Key> {
+    let normalized = normalized(password);
+    // A long password is hashed to make the key, which must not happen in each round.
+    let keyed =
+        Hmac::<Sha256>::new_from_slice(normalized.as_ref().map_or(password, |text| text.as_bytes())).ok()?;
+    let mut message = [&BASE64.decode(salt).ok()?[..], &[0, 0, 0, 1]].concat();
+    let mut salted = [0; 32];
+    for _ in 0..iterations.max(1) {
+        let round: Key = keyed
+            .clone()
+            .chain_update(&message)
+            .finalize()
+            .into_bytes()
+            .into();
         salted = xor(&salted, &round);
+        message.clear();
+        message.extend(round);
     }
     Some(salted)
 }

@@ -1,11 +1,13 @@
 //! The first packet of a connection: a startup message, a request for encryption, or a cancel request.
 
+mod options;
+
 use pg_ha_router_api::backend::Setting;
 
 use crate::wire::{self, SqlError};
 
-/// The server's own limit on a startup packet.
-const MAX_PACKET: usize = 10_000;
+/// The server's own limit on a startup packet, which does not include the length word.
+const MAX_PACKET: usize = 10_000 + 4;
 /// The server cuts names of roles and databases to this length.
 const MAX_NAME: usize = 63;
 const CANCEL: u32 = 1234 << 16 | 5678;
@@ -98,6 +100,15 @@ pub fn parse(input: &[u8]) -> Result<Option<(Packet, usize)>, SqlError> {
     Ok(Some((packet, length)))
 }
 
+/// The server takes each unambiguous prefix of a Boolean's name.
+fn is_false(value: &[u8]) -> bool {
+    let value = value.to_ascii_lowercase();
+    !matches!(&*value, b"" | b"o")
+        && ["false", "off", "no", "0"]
+            .iter()
+            .any(|name| name.as_bytes().starts_with(&value))
+}
+
 fn parse_startup(minor: u32, mut body: &[u8]) -> Result<Startup, SqlError> {
     let invalid = || SqlError::protocol("invalid startup packet layout: expected terminator as last byte");
     let mut startup = Startup {
@@ -116,7 +127,7 @@ fn parse_startup(minor: u32, mut body: &[u8]) -> Result<Startup, SqlError> {
             b"user" => startup.user = as_name(),
             b"database" => startup.database = as_name(),
             b"options" => options = value,
-            b"replication" if matches!(&*value.to_ascii_lowercase(), b"false" | b"off" | b"no" | b"0") => {}
+            b"replication" if is_false(value) => {}
             b"replication" => {
                 return Err(
                     SqlError::new("0A000", "the router does not accept replication connections")
@@ -136,43 +147,8 @@ fn parse_startup(minor: u32, mut body: &[u8]) -> Result<Startup, SqlError> {
     if startup.database.is_empty() {
         startup.database = startup.user.clone();
     }
-    startup.settings.splice(..0, parse_options(options)?);
+    startup.settings.splice(..0, options::parse(options)?);
     Ok(startup)
-}
-
-/// The settings in the parameter `options`: `-c name=value` and `--name=value`, with backslash as the escape.
-fn parse_options(options: &[u8]) -> Result<Vec<Setting>, SqlError> {
-    let mut words = vec![Vec::new()];
-    let mut bytes = options.iter();
-    while let Some(byte) = bytes.next() {
-        match (byte, words.last_mut()) {
-            (b'\\', Some(word)) => word.extend(bytes.next()),
-            (_, Some(word)) if !byte.is_ascii_whitespace() => word.push(*byte),
-            _ => words.push(Vec::new()),
-        }
-    }
-    let mut words = words.iter().filter(|word| !word.is_empty());
-    let mut settings = Vec::new();
-    while let Some(word) = words.next() {
-        let assignment = match word.as_slice() {
-            b"-c" => words.next().map(Vec::as_slice),
-            [b'-', b'c' | b'-', rest @ ..] => Some(rest),
-            _ => None,
-        };
-        let split =
-            assignment.and_then(|text| Some(text.split_at(text.iter().position(|byte| *byte == b'=')?)));
-        let Some((name, value)) = split else {
-            let word = String::from_utf8_lossy(word);
-            return Err(SqlError::new(
-                "42601",
-                format!("invalid command-line argument for server process: {word}"),
-            )
-            .hint("Through the router, write each option as -c name=value."));
-        };
-        let name = name.iter().map(|byte| if *byte == b'-' { b'_' } else { *byte });
-        settings.push((name.collect(), value[1..].to_vec()));
-    }
-    Ok(settings)
 }
 
 fn packet(code: u32, body: &[u8]) -> Vec<u8> {
@@ -228,7 +204,7 @@ mod tests {
         assert_eq!(code(&[("database", b"d")]), "28000");
         assert_eq!(code(&[("user", b"u"), ("replication", b"database")]), "0A000");
         assert_eq!(code(&[("user", b"u"), ("options", b"-c")]), "42601");
-        assert_eq!(parse(&10_001u32.to_be_bytes()).unwrap_err().code, "08P01");
+        assert_eq!(parse(&10_005u32.to_be_bytes()).unwrap_err().code, "08P01");
     }
 
     #[test]

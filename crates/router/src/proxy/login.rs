@@ -30,7 +30,7 @@ use super::{cancel_request, certificate, dial, directory, other_group};
 use crate::host::lock;
 use crate::tls;
 
-/// More than any packet or message of a login.
+/// The size of a read, and how much may arrive while the login waits for others.
 const MAX_INPUT: usize = 16 << 10;
 
 enum Stage {

@@ -12,6 +12,7 @@ mod listener_switchover;
 mod listeners;
 mod login;
 mod login_cache;
+mod login_limits;
 mod lost_host;
 mod memory;
 mod outcome;
@@ -61,6 +62,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     session::SCENARIOS,
     login_cache::SCENARIOS,
     login::SCENARIOS,
+    login_limits::SCENARIOS,
     staleness::SCENARIOS,
     sharing::SCENARIOS,
     memory::SCENARIOS,
