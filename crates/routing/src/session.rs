@@ -9,6 +9,7 @@
 
 mod aliases;
 mod copies;
+mod crashes;
 mod link;
 mod listening;
 mod long_text;
@@ -37,6 +38,7 @@ use pg_ha_router_api::backend::{Command, EMPTY_STATE};
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
+pub use self::crashes::Crashes;
 pub use self::link::{Link, Parameters};
 use self::listening::Listening;
 pub use self::listening::Move;

@@ -2,7 +2,7 @@
 
 use pg_ha_router_api::backend::{BackendReport, REPORT};
 use pg_ha_router_api::outcome::{Answer, Bookmark, Completion, Evidence, ServerRun, Tag};
-use pg_ha_routing::session::{Link, Loss, Need, Recovery, Registry, Session};
+use pg_ha_routing::session::{Crashes, Link, Loss, Need, Recovery, Registry, Session};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 const BOOKMARK: Bookmark = Bookmark {
@@ -657,11 +657,13 @@ fn a_statement_that_was_prepared_without_a_sync_is_sent_again_alone() {
 }
 
 #[test]
-fn a_request_that_may_have_crashed_its_server_does_not_run_there_again() {
+fn a_request_that_may_have_crashed_its_server_does_not_run_again() {
     let shutdown = messages(&[(b'E', "VFATAL\0C57P01\0\0")]);
+    let crash = messages(&[(b'N', "VWARNING\0C57P02\0\0")]);
     for (last_words, timeline, instance, is_refused) in [
         (&[][..], 1, 2, true),
         (&[], 2, 2, false),
+        (&crash, 2, 2, true),
         (&[], 1, 1, false),
         (&shutdown, 1, 2, false),
     ] {
@@ -677,12 +679,17 @@ fn a_request_that_may_have_crashed_its_server_does_not_run_there_again() {
             server_run: Some(ServerRun { timeline, instance }),
             ..BackendReport::default()
         };
+        let crashes = Crashes::default();
+        crashes.note(&client.link);
         let mut next = Link::default();
         assert!(
             next.note_parameter(format!("{REPORT}\0{}\0", report.encode()).as_bytes())
                 .is_ok()
         );
-        assert_eq!(client.session.refuses_second_attempt(&next), Ok(is_refused));
+        assert_eq!(
+            client.session.refuses_second_attempt(&next, &crashes),
+            Ok(is_refused)
+        );
         assert_eq!(
             client.ask_router(&request),
             if is_refused { "40001 E" } else { "..." }

@@ -50,8 +50,8 @@ impl Backend {
         _ = self.connection.send(b"X\0\0\0\x04");
     }
 
-    /// Reads the last words of a free backend. Returns whether an administrator has ended it.
-    pub(super) fn was_terminated(&mut self, buffer: &mut [u8]) -> bool {
+    /// Reads the last words of a free backend into its link.
+    pub(super) fn read_last_words(&mut self, buffer: &mut [u8]) {
         self.connection.wake(true);
         while let Received::Bytes(_) = self.connection.fill(buffer) {}
         let mut rest = &self.connection.input[..];
@@ -59,10 +59,11 @@ impl Backend {
             if tag == b'S' {
                 // The backend is closed whatever it has sent.
                 _ = self.link.note_parameter(body);
+            } else if tag == b'N' {
+                self.link.note_notice(body);
             }
             rest = &rest[HEADER + body.len()..];
         }
-        self.link.is_terminated
     }
 
     /// Ends a backend that has served nobody, and waits until its connection slot is free.

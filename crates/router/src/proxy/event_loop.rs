@@ -98,9 +98,10 @@ impl EventLoop {
                         .pools
                         .remove_idle(|backend| backend.connection.fd() == fd && backend.connection.has_news())
                 });
-                if let Some(mut backend) = exiting
-                    && backend.was_terminated(&mut self.context.buffer)
-                {
+                let Some(mut backend) = exiting else { return };
+                backend.read_last_words(&mut self.context.buffer);
+                self.context.shared.crashes.note(&backend.link);
+                if backend.link.is_terminated {
                     let (pool, last_user) = (backend.pool, backend.last_user);
                     self.context
                         .shared

@@ -41,6 +41,7 @@ pub(super) struct Shared {
     pub(super) cancel_keys: CancelKeys,
     pub(super) passwords: ClearPasswords,
     pub(super) statements: session::Registry,
+    pub(super) crashes: session::Crashes,
     /// Connections that have not finished their login.
     pub(super) logging_in: Arc<AtomicUsize>,
     pub(super) logins: AtomicU64,
@@ -69,6 +70,7 @@ impl Shared {
             cancel_keys: CancelKeys::default(),
             passwords: ClearPasswords::default(),
             statements: session::Registry::default(),
+            crashes: session::Crashes::default(),
             logging_in: Arc::default(),
             logins: AtomicU64::new(0),
             login_failures: AtomicU64::new(0),

@@ -107,6 +107,8 @@ pub struct Link {
     pub fatal: Option<SqlError>,
     /// An administrator has ended it, and not its whole server.
     pub is_terminated: bool,
+    /// It has ended because another process of its server has crashed.
+    pub(super) has_seen_crash: bool,
     /// For a standalone router: the latest report on its server, until the caller takes it.
     pub server_report: Option<Box<ServerReport>>,
     /// It has run nothing since its last ReadyForQuery, and exits.
@@ -148,6 +150,7 @@ impl Default for Link {
             position: 0,
             fatal: None,
             is_terminated: false,
+            has_seen_crash: false,
             server_report: None,
             has_refused: false,
             pool_limit: None,

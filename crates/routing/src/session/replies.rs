@@ -55,8 +55,7 @@ impl Session {
                 b'D' => self.type_oids.is_watching() && length <= MAX_READ,
                 b't' => self.awaits_shape() || self.type_oids.has_moved(),
                 b'T' => self.awaits_shape(),
-                b'N' => self.outstanding.holds() && length <= MAX_READ,
-                _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A') && length <= MAX_READ,
+                _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A' | b'N') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
@@ -163,9 +162,7 @@ impl Session {
                 return Ok(false);
             }
             // The warning of a crash or an immediate shutdown is no part of the answer. Other notices must not wait.
-            (b'N', _) if matches!(wire::error_field(body, b'C'), Some(b"57P01" | b"57P02")) => {
-                return Ok(false);
-            }
+            (b'N', _) if link.note_notice(body) => return Ok(false),
             (b'N' | b'A' | b'H' | b'W', _) => self.outstanding.facts.is_unanswered = false,
             (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
             (b'C', _) => {

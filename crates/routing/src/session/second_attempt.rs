@@ -5,7 +5,7 @@ use pg_ha_router_api::outcome::ServerRun;
 
 use super::recovery::in_doubt;
 use super::statements::text_of;
-use super::{IDLE, IN_BLOCK, Link, Reply, Session, Undo, lost_transaction};
+use super::{Crashes, IDLE, IN_BLOCK, Link, Reply, Session, Undo, lost_transaction};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -153,12 +153,14 @@ impl Session {
 
     /// Whether the request that is sent again must not run on this backend. [`Session::advance`] then answers it.
     #[inline]
-    pub fn refuses_second_attempt(&mut self, link: &Link) -> Result<bool, SqlError> {
+    pub fn refuses_second_attempt(&mut self, link: &Link, crashes: &Crashes) -> Result<bool, SqlError> {
         let Some(attempt) = self.outstanding.second_attempt else {
             return Ok(false);
         };
-        let runs = attempt.suspect_of.zip(link.tags.server_run);
-        let reason = if runs.is_some_and(|(lost, present)| present.is_restart_of(lost)) {
+        let has_crashed = attempt.suspect_of.is_some_and(|lost| {
+            crashes.contains(lost) || link.tags.server_run.is_some_and(|run| run.is_restart_of(lost))
+        });
+        let reason = if has_crashed {
             "It was not sent again, because it may have crashed the server."
         } else if attempt.needs_same_data && !link.tags.counts_statements {
             "It was not sent again, because the server runs a release of pg_ha before 0.7.0."

@@ -140,7 +140,10 @@ pub(super) fn obtain(
         return Ok(false);
     }
     if let Some(checkout) = client.state.checkout_at(Stage::Granted) {
-        if client.session.refuses_second_attempt(&checkout.backend.link)? {
+        if client
+            .session
+            .refuses_second_attempt(&checkout.backend.link, &context.shared.crashes)?
+        {
             return Ok(false);
         }
         client

@@ -56,6 +56,7 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
         was_standby: checkout.backend.link.is_standby() || checkout.backend.link.has_refused,
     };
     let (subpool, link) = (checkout.subpool, &mut checkout.backend.link);
+    context.shared.crashes.note(link);
     if link.is_terminated && !loss.is_server_leaving {
         let (pool, last_user) = (subpool.pool, checkout.backend.last_user);
         context

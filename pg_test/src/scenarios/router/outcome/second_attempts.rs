@@ -69,27 +69,46 @@ pub(super) fn unlogged_tables(stage: &Stage) -> Result<()> {
     new.expect("SELECT count(*) FROM orders", "0")
 }
 
-/// The kernel kills a backend, and its server recovers in place.
+const SLEEP: &str = "INSERT INTO orders (client) SELECT 1 FROM pg_sleep(600)";
+const SLEEPING: &str = "FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+
+/// The kernel kills a backend. Its server recovers in place, or is replaced.
 pub(super) fn crash(stage: &Stage) -> Result<()> {
-    const SLEEP: &str = "INSERT INTO orders (client) SELECT 1 FROM pg_sleep(600)";
-    const SLEEPING: &str = "FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     let shop = Shop::start(stage, |plan| plan)?;
     let primary = shop.cluster.node(1)?;
     primary.exec("SELECT ha.pause()")?;
     for is_in_block in [false, true] {
-        let mut client = start(&shop, is_in_block, SLEEP)?;
-        await_waiting(primary, "PgSleep", 1)?;
-        let backend = primary.text(&format!("SELECT pid {SLEEPING}"))?;
-        process::signal(backend.parse()?, Signal::SIGKILL);
-        let status = client.expect(LOST)?.status;
-        ensure!(
-            status == Some(if is_in_block { 'E' } else { 'I' }),
-            "its status is {status:?}"
-        );
-        client.check(&format!("ROLLBACK; SELECT count(*) {SLEEPING}"), "0")?;
+        kill_statement(&shop, is_in_block)?;
         group::wait_complete(&shop.cluster)?;
     }
-    Ok(())
+
+    primary.exec("SELECT ha.resume()")?;
+    primary.exec("ALTER SYSTEM SET restart_after_crash = off")?;
+    primary.exec("SELECT pg_reload_conf()")?;
+    primary.eventually("SHOW restart_after_crash", "off")?;
+    // One of these two backends stays free, and reports the crash.
+    let mut others = [shop.connect(2, true)?, shop.connect(2, true)?];
+    for sql in ["BEGIN", "ROLLBACK"] {
+        others.iter_mut().try_for_each(|other| other.run(sql).map(drop))?;
+    }
+    kill_statement(&shop, false)?;
+    group::other_primary(&shop.cluster, primary).map(drop)
+}
+
+fn kill_statement(shop: &Shop, is_in_block: bool) -> Result<()> {
+    let primary = shop.cluster.node(1)?;
+    let mut client = start(shop, is_in_block, SLEEP)?;
+    await_waiting(primary, "PgSleep", 1)?;
+    let backend = primary.text(&format!("SELECT pid {SLEEPING}"))?;
+    process::signal(backend.parse()?, Signal::SIGKILL);
+    let status = client.expect(LOST)?.status;
+    ensure!(
+        status == Some(if is_in_block { 'E' } else { 'I' }),
+        "its status is {status:?}"
+    );
+    client
+        .check(&format!("ROLLBACK; SELECT count(*) {SLEEPING}"), "0")
+        .map(drop)
 }
 
 fn start(shop: &Shop, is_in_block: bool, sql: &str) -> Result<Wire> {
