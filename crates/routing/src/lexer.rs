@@ -14,8 +14,12 @@ pub enum Kind {
     Read,
     /// Another statement that may run a query or write, and acts only within its transaction.
     Write,
-    /// One that acts only on its session or on savepoints, such as SET or CLOSE; and the empty statement.
+    /// One that acts only on its session, such as SET, CLOSE or SAVEPOINT; and the empty statement.
     Session,
+    /// ROLLBACK TO a savepoint.
+    RollbackTo,
+    /// RELEASE of a savepoint.
+    Release,
     /// CALL, DO, COPY, DDL and all others that cannot end a transaction block.
     Other,
     /// One that may take effect without a commit here, such as ALTER SYSTEM or COMMIT PREPARED.
@@ -145,7 +149,8 @@ fn kind_of_statement(text: &[u8]) -> Kind {
         b"insert" | b"update" | b"delete" | b"merge" | b"lock" | b"notify" => Kind::Write,
         b"declare" | b"fetch" | b"move" => Kind::Write,
         b"set" | b"show" | b"reset" | b"discard" | b"close" | b"deallocate" => Kind::Session,
-        b"listen" | b"unlisten" | b"savepoint" | b"release" => Kind::Session,
+        b"listen" | b"unlisten" | b"savepoint" => Kind::Session,
+        b"release" => Kind::Release,
         b"begin" | b"start" => Kind::Begin,
         b"commit" | b"end" => kind_of_ending(rest, Kind::Commit, Kind::CommitAndChain),
         b"rollback" | b"abort" => kind_of_ending(rest, Kind::Rollback, Kind::RollbackAndChain),
@@ -173,7 +178,7 @@ fn kind_of_ending(text: &[u8], plain: Kind, chained: Kind) -> Kind {
     } else if is_any(word, &["prepared"]) {
         Kind::NonTransactional
     } else if is_any(word, &["to"]) && plain == Kind::Rollback {
-        Kind::Session
+        Kind::RollbackTo
     } else if is_any(word, &["and"]) && is_any(next, &["chain"]) {
         chained
     } else if is_any(word, &["and"]) && is_any(next, &["no"]) && is_any(split_word(after_next).0, &["chain"])
@@ -230,7 +235,7 @@ mod tests {
             ("prepare\x0btransaction e'x'", Kind::PrepareTransaction),
             ("prepare transaction as select 1", Kind::Other),
             ("rollback", Kind::Rollback),
-            ("rollback transaction to s", Kind::Session),
+            ("rollback transaction to s", Kind::RollbackTo),
             ("abort and chain", Kind::RollbackAndChain),
             ("alter system set a = 1", Kind::NonTransactional),
             ("alter table t add a int", Kind::Other),

@@ -696,3 +696,33 @@ fn a_request_that_may_have_crashed_its_server_does_not_run_again() {
         );
     }
 }
+
+#[test]
+fn a_client_may_undo_an_ordinary_error_before_it_hears_of_the_loss() {
+    let steps = [("ROLLBACK TO s", "ROLLBACK"), ("RELEASE s", "RELEASE")];
+    for (done, is_in_flight) in [(0, false), (0, true), (1, false), (1, true)] {
+        let mut client = Client::in_block();
+        client.send(&query("insert"));
+        client.receive(&[replies("E"), messages(&[(b'Z', "E")])].concat());
+        for (text, _) in &steps[..done] {
+            client.send(&query(text));
+            client.receive(&messages(&[(b'C', "ROLLBACK\0"), (b'Z', "T")]));
+        }
+        client.got.clear();
+        let request = if is_in_flight {
+            query(steps[done].0)
+        } else {
+            Vec::new()
+        };
+        assert_eq!(
+            client.outcome(&request, "", &NO_TAG),
+            if is_in_flight { "again" } else { "" }
+        );
+        for (text, completion) in &steps[done..] {
+            assert_eq!(client.ask_router(&query(text)), format!("{completion} T"));
+        }
+        assert_eq!(client.ask_router(&query("insert")), "40001 E");
+        assert_eq!(client.ask_router(&query("ROLLBACK TO s")), "40001 E");
+        assert_eq!(client.ask_router(&query("commit")), "40001 I");
+    }
+}

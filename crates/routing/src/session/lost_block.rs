@@ -2,6 +2,9 @@
 //!
 //! The router answers such a client itself, since a backend in a failed block would answer `COMMIT` without an error. A
 //! driver may have swallowed any number of errors by then.
+//!
+//! A client that is undoing an ordinary error with a savepoint may finish that, and hears of the loss afterwards. Django
+//! would hide an error of those statements, and end the outer block with ROLLBACK as if it had succeeded.
 
 use super::long_text::{LongText, Purpose};
 use super::requests::{Request, string};
@@ -45,7 +48,9 @@ impl Session {
                 self.close_locally(target)?;
                 wire::put(to_client, b'3', &[]);
             }
-            _ if !ends_block(statement.kind) => self.fail(request.tag, &lost_transaction(), false, to_client),
+            _ if !(ends_block(statement.kind) || self.is_undo_step(statement.kind)) => {
+                self.fail(request.tag, &lost_transaction(), false, to_client)
+            }
             (b'P', head) => self.parse_locally(registry, head, statement, now, to_client)?,
             (b'B', head) => {
                 self.portals.bind(string(head)?.0, statement);
@@ -58,7 +63,7 @@ impl Session {
                 wire::put(to_client, b'n', &[]);
             }
             _ if statement.kind.commits_block() => self.fail(b'E', &lost_transaction(), true, to_client),
-            _ => self.roll_back(statement.kind, to_client),
+            _ => self.run_locally(statement.kind, to_client),
         }
         Ok(Need::Input)
     }
@@ -95,9 +100,10 @@ impl Session {
         } else {
             Scanner::new(self.syntax()).feed(request.start, &mut add);
         }
-        match first.filter(|kind| kind.rolls_block_back()) {
-            Some(kind) if count == 1 && request.is_whole() => {
-                self.roll_back(kind, to_client);
+        let is_alone = count == 1 && request.is_whole();
+        match first.filter(|kind| kind.rolls_block_back() || is_alone && self.is_undo_step(*kind)) {
+            Some(kind) if is_alone => {
+                self.run_locally(kind, to_client);
                 wire::put_ready(to_client, self.status);
             }
             Some(_) => {
@@ -115,6 +121,7 @@ impl Session {
 
     /// Answers a message with an error. A commit that fails ends its block: psycopg2 sends no `ROLLBACK` after it.
     pub(super) fn fail(&mut self, tag: u8, error: &SqlError, is_commit: bool, to_client: &mut Vec<u8>) {
+        self.outstanding.undo_step = None;
         if is_commit {
             self.end_block();
         } else if self.status != IDLE {
@@ -127,17 +134,33 @@ impl Session {
         }
     }
 
-    fn roll_back(&mut self, kind: Kind, to_client: &mut Vec<u8>) {
-        self.end_block();
+    fn is_undo_step(&self, kind: Kind) -> bool {
+        self.outstanding.undo_step == Some(kind)
+    }
+
+    /// Runs a statement that rolls the block back, or a step that undoes an error. After that step the block is still lost.
+    fn run_locally(&mut self, kind: Kind, to_client: &mut Vec<u8>) {
+        if kind.rolls_block_back() {
+            self.end_block();
+        } else {
+            self.status = IN_BLOCK;
+            self.outstanding.undo_step = (kind == Kind::RollbackTo).then_some(Kind::Release);
+        }
         if kind == Kind::RollbackAndChain {
             self.begin_empty_block();
         }
-        wire::put(to_client, b'C', &[b"ROLLBACK\0"]);
+        let completion: &[u8] = if kind == Kind::Release {
+            b"RELEASE\0"
+        } else {
+            b"ROLLBACK\0"
+        };
+        wire::put(to_client, b'C', &[completion]);
     }
 
     pub(super) fn end_block(&mut self) {
         self.status = IDLE;
         self.is_block_lost = false;
+        self.outstanding.undo_step = None;
         self.portals.clear();
     }
 

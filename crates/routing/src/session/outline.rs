@@ -47,7 +47,7 @@ impl Outline {
                 self.queries = self.queries.saturating_add(1);
                 self.commits_at_end |= !self.ends_in_block;
             }
-            Kind::Session | Kind::RollbackAndChain => {}
+            Kind::Session | Kind::RollbackTo | Kind::Release | Kind::RollbackAndChain => {}
             Kind::Other | Kind::NonTransactional => {
                 self.is_unrepeatable = true;
                 self.commits_early |= !self.ends_in_block;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use super::outline::Outline;
 use super::second_attempt::SecondAttempt;
-use super::{IDLE, IN_BLOCK};
+use super::{FAILED, IDLE, IN_BLOCK};
 use crate::lexer::Kind;
 
 /// A longer request is not sent again, and a longer answer is not held back.
@@ -71,6 +71,8 @@ pub(super) struct Outstanding {
     pub(super) lost_begin: Option<Box<[u8]>>,
     /// The present backend has got that BEGIN, and what a second attempt needs.
     pub(super) is_restored: bool,
+    /// The statement with which the client would go on to undo an error of the server's: ROLLBACK TO, and then RELEASE.
+    pub(super) undo_step: Option<Kind>,
 }
 
 fn empty(buffer: &mut Vec<u8>) {
@@ -88,7 +90,7 @@ impl Outstanding {
         match self.phase {
             Phase::Nothing => {
                 self.latest = Outline::new(status != IDLE);
-                self.facts.is_kept = status == IDLE || !self.begin.is_empty();
+                self.facts.is_kept = status == IDLE || !self.begin.is_empty() || self.undo_step.is_some();
                 self.facts.is_unanswered = true;
             }
             Phase::Sent => self.begin_next(),
@@ -205,6 +207,12 @@ impl Outstanding {
         } else if !is_plain || self.latest.statements > 0 {
             empty(&mut self.begin);
         }
+        self.undo_step = match status {
+            FAILED => Some(Kind::RollbackTo),
+            _ if is_plain && self.latest.statements == 0 => self.undo_step,
+            _ if is_plain && self.latest.is_only(Kind::RollbackTo) => Some(Kind::Release),
+            _ => None,
+        };
         self.second_attempt = None;
         self.lost_begin = None;
         self.take_back();

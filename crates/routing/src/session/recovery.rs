@@ -149,6 +149,9 @@ impl Session {
             self.abandon(link);
             return Ok(Recovery::Done);
         }
+        if let Some(request) = self.take_undo_step(link) {
+            return Ok(Recovery::Resend(request));
+        }
         let is_rollback = self.is_only_rollback();
         if !is_rollback {
             if let Some(request) = self.take_for_second_attempt(link, was_standby) {
@@ -211,6 +214,9 @@ impl Session {
         let mut has_failed = outstanding.facts.has_failed;
         // The statements of the first request may all have been answered, and are lost all the same.
         let mut has_lost_work = outstanding.latest.statements > 0 || !outstanding.earlier.is_empty();
+        let undo_step = outstanding
+            .undo_step
+            .filter(|_| outstanding.phase == Phase::Nothing);
         let mut blocks = std::mem::take(&mut outstanding.earlier);
         let ends_in_block = match outstanding.phase {
             Phase::Nothing => self.status != IDLE,
@@ -243,6 +249,7 @@ impl Session {
         let unsent = self.request.length;
         self.outstanding.end(IDLE);
         self.abandon(link);
+        self.outstanding.undo_step = undo_step;
         self.request.length = unsent;
         self.is_skipping = has_failed;
         self.is_implicit_transaction_lost = owes_error;

@@ -117,13 +117,30 @@ impl Session {
             may_be_pools_own,
             fails_in_block: outline.fails_in_block(),
         };
+        let request = self.take_request(link);
+        self.outstanding.second_attempt = Some(attempt);
+        Some(request)
+    }
+
+    /// Takes back a step that undoes an error, for the [lost block](super::lost_block) to answer.
+    pub(super) fn take_undo_step(&mut self, link: &mut Link) -> Option<Vec<u8>> {
+        let step = self.outstanding.undo_step?;
+        let can_stay = link.reports_pins_at_once && !link.pins.any();
+        if !(self.outstanding.latest.is_only(step) && self.is_repeatable() && can_stay) {
+            return None;
+        }
+        self.is_block_lost = true;
+        Some(self.take_request(link))
+    }
+
+    /// Gives the messages of the outstanding request, and forgets the statements that they have prepared.
+    fn take_request(&mut self, link: &mut Link) -> Vec<u8> {
         let request = std::mem::take(&mut self.outstanding.request);
         for name in std::mem::take(&mut self.outstanding.prepared) {
             self.names.set(&name, None);
         }
         self.abandon(link);
-        self.outstanding.second_attempt = Some(attempt);
-        Some(request)
+        request
     }
 
     /// Keeps a block in which no request is outstanding and no statement has run. False if it is lost.
