@@ -18,6 +18,8 @@ use crate::time::micros;
 const UNUSED_FOR: Duration = Duration::from_millis(2500);
 /// It is forgotten, with its statistics, after this time.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// Beyond this many pools without clients, the oldest are forgotten earlier.
+const MAX_UNUSED: usize = 256;
 /// A backend is replaced at this age, which bounds the growth of its caches.
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// The pause after a failed attempt to open a backend.
@@ -670,6 +672,17 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         self.maintain(now);
     }
 
+    /// Since when the youngest pool beyond [`MAX_UNUSED`] has had no client.
+    fn last_surplus_pool(&self) -> Option<u64> {
+        if self.pools.len() <= MAX_UNUSED {
+            return None;
+        }
+        let unused = self.pools.values().filter(|pool| pool.clients == 0);
+        let mut times: Vec<u64> = unused.map(|pool| pool.unused_since).collect();
+        times.sort_unstable();
+        times.into_iter().nth_back(MAX_UNUSED)
+    }
+
     /// Closes the backends that are no longer wanted and retries failed subpools. Called several times a second.
     pub fn maintain(&mut self, now: u64) {
         let keys: Vec<SubpoolKey> = self.subpools.keys().copied().collect();
@@ -704,10 +717,12 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
         for key in keys {
             self.supply(key, now);
         }
+        let last_surplus = self.last_surplus_pool();
         let (subpools, actions) = (&mut self.subpools, &mut self.actions);
         self.pools.retain(|id, pool| {
             let own = SubpoolKey::first_of(*id)..SubpoolKey::first_of(id + 1);
-            let is_kept = !is_unused(pool, FORGET_AFTER)
+            let is_surplus = is_unused(pool, UNUSED_FOR) && Some(pool.unused_since) <= last_surplus;
+            let is_kept = !(is_surplus || is_unused(pool, FORGET_AFTER))
                 || subpools
                     .range(own.clone())
                     .any(|(_, subpool)| subpool.total() > 0);

@@ -288,3 +288,18 @@ fn a_full_subpool_reads_its_limit_again_once_for_each_doubt() {
     );
     assert!(!pools.is_full(key) && pools.has_room(key, 9 * SECOND));
 }
+
+#[test]
+fn only_the_youngest_unused_pools_are_kept() {
+    let mut pools = pools(10, 100);
+    let resident = join(&mut pools, 0).pool;
+    for user in 1..=1000 {
+        let pool = join(&mut pools, user).pool;
+        pools.leave(pool, user as u64);
+    }
+    pools.maintain(SECOND);
+    assert_eq!(pools.pools().len(), 1001);
+    pools.maintain(5 * SECOND);
+    let kept: Vec<u64> = pools.pools().keys().copied().collect();
+    assert_eq!(kept, [resident].into_iter().chain(746..=1001).collect::<Vec<_>>());
+}

@@ -1,6 +1,6 @@
 //! What the proxy's threads share: the pools, and a mailbox for each event loop. It calls none of those threads' code.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::RawFd;
@@ -176,8 +176,8 @@ impl Shared {
                 Action::Unused(id) => {
                     if let Some(pool) = data.get(&id) {
                         *lock(&pool.access) = PoolLogin::default();
-                        lock(&pool.greetings).clear();
-                        lock(&pool.refused).clear();
+                        *lock(&pool.greetings) = VecDeque::new();
+                        *lock(&pool.refused) = HashMap::new();
                     }
                 }
                 Action::Forget(id) => _ = data.remove(&id),

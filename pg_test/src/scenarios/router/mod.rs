@@ -13,6 +13,7 @@ mod listeners;
 mod login;
 mod login_cache;
 mod login_limits;
+mod login_memory;
 mod lost_host;
 mod memory;
 mod outcome;
@@ -53,6 +54,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     differential::SCENARIOS,
     lost_host::SCENARIOS,
+    login_memory::SCENARIOS,
     budgets::SCENARIOS,
     pooling::SCENARIOS,
     listeners::SCENARIOS,
