@@ -10,6 +10,7 @@ pub mod account;
 pub mod application;
 pub mod cleanup;
 pub mod command;
+pub mod drivers;
 pub mod group;
 pub mod host;
 pub mod installation;

@@ -35,6 +35,8 @@ pub(crate) enum Need {
     Haproxy,
     /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
     Drivers,
+    /// PHP, with PDO's driver.
+    Php,
     /// Python, to install real applications from PyPI.
     Python,
     /// Node.js, to install real applications from npm.
@@ -124,6 +126,7 @@ impl Need {
                         .iter()
                         .all(|path| Path::new(path).exists())
             }
+            Need::Php => testkit::drivers::has_php(),
             Need::Python => testkit::application::is_available(),
             Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
@@ -181,6 +184,7 @@ impl Need {
             Need::Drivers => {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
+            Need::Php => "needs the Debian packages php-cli and php-pgsql",
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
             Need::NodeJs => {
                 "needs Node.js 24 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"

@@ -10,7 +10,7 @@ use devkit::console::Step;
 use devkit::extension::{Profile, plain_cargo};
 use devkit::server::{self, Major, Server};
 use devkit::{apt, prerequisites, process};
-use testkit::application;
+use testkit::{application, drivers};
 
 use super::plan::{Tier, VersionPlan};
 use super::release;
@@ -42,6 +42,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
         ],
     ),
     ("Haproxy", Tier::Full, &["haproxy"]),
+    ("Php", Tier::Full, drivers::PHP_PACKAGES),
     ("Python", Tier::Full, &[application::PACKAGE]),
     ("Etcd", Tier::Full, &["etcd-server"]),
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),

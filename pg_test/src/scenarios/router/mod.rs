@@ -3,6 +3,7 @@
 mod budgets;
 mod differential;
 mod directory;
+mod driver_outcomes;
 mod drivers;
 mod eviction;
 mod failover;
@@ -43,6 +44,7 @@ use crate::runner::scenario::{Scenario, Stage};
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    driver_outcomes::SCENARIOS,
     outcome::SCENARIOS,
     failover::SCENARIOS,
     standalone::SCENARIOS,
