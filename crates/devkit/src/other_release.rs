@@ -27,7 +27,7 @@ pub struct Selection<'a> {
     pub foreign_machine: Option<&'a str>,
     pub with_dependencies: &'a [&'a str],
     pub without_dependencies: &'a [&'a str],
-    /// The directory with the programs that will be run, relative to the root.
+    /// The directory with the programs that will be run, relative to the root. Empty if they are linked statically.
     pub programs: &'a str,
 }
 
@@ -51,6 +51,7 @@ pub fn unpack(selection: &Selection<'_>, root: &Path, step: &mut Step) -> Result
     }
     step.progress("setting the library paths of the programs");
     match selection.foreign_machine {
+        None if selection.programs.is_empty() => {}
         None => adopt_libraries(&tree, root, selection.programs)?,
         Some(machine) => {
             patch_programs(&tree, root, &tree.join(selection.programs), machine)?;
@@ -127,11 +128,14 @@ fn fetch(selection: &Selection<'_>, partial: &Path, log: &Path, step: &mut Step)
         command.args(["-q", "-y"]).args(words).current_dir(&archives);
         command
     };
-    for words in [
+    let mut commands = vec![
         vec!["update"],
         [&["install", "--download-only"], selection.with_dependencies].concat(),
-        [&["download"], selection.without_dependencies].concat(),
-    ] {
+    ];
+    if !selection.without_dependencies.is_empty() {
+        commands.push([&["download"], selection.without_dependencies].concat());
+    }
+    for words in commands {
         let succeeded = process::logged(apt(&words), log, Duration::from_secs(900), &mut |line| {
             step.progress(line.unwrap_or_default());
         })?;
@@ -154,7 +158,7 @@ fn fetch(selection: &Selection<'_>, partial: &Path, log: &Path, step: &mut Step)
         .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
         .filter(|path| !useless.iter().any(|start| file_name(path).starts_with(start)))
         .collect();
-    if selection.foreign_machine.is_none() && !has_newer_libc(&packages)? {
+    if selection.foreign_machine.is_none() && !selection.programs.is_empty() && !has_newer_libc(&packages)? {
         packages.retain(|path| {
             !SYSTEM_LIBRARIES
                 .iter()

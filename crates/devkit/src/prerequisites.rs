@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::console::Step;
+use crate::other_release::{self, Selection};
 use crate::server::{self, Major};
 use crate::{apt, layout, process};
 
@@ -78,6 +79,22 @@ pub fn node() -> Result<PathBuf> {
         format!("the scenarios with packages from npm need Node.js {version} in the path")
     })?;
     Ok(prefix.join("bin"))
+}
+
+/// The directory into which Go and pgx 5 of Debian testing are unpacked.
+pub fn pgx() -> Result<PathBuf> {
+    let root = layout::cache()?.join("pgx-forky");
+    if !root.exists() {
+        let mut step = other_release::begin("fetching Go and pgx (Debian forky packages)")?;
+        let selection = Selection {
+            codename: "forky",
+            with_dependencies: testkit::drivers::PGX_PACKAGES,
+            ..Selection::default()
+        };
+        other_release::unpack(&selection, &root, &mut step)?;
+        step.done("");
+    }
+    Ok(root)
 }
 
 /// The directories with the programs of a Kubernetes node and Helm, as in `PATH`.

@@ -103,17 +103,13 @@ pub fn has_node() -> bool {
     succeeds(node_program("node").args(["--eval", &check])) && succeeds(node_program("npm").arg("--version"))
 }
 
-/// Gives `directory` the `node_modules` of `applications/node/`, and the scripts that use them.
-pub fn install_node_packages(directory: &Path) -> Result<()> {
-    let versions = include_str!("../applications/node/package-lock.json");
+/// Installs packages from npm into the cache. Returns their `node_modules`.
+pub(crate) fn node_modules(manifest: &str, versions: &str) -> Result<PathBuf> {
     let (root, _lock) = lock_in_cache("node", versions)?;
     let complete = root.join("complete");
     if !complete.exists() {
         fs::create_dir_all(&root)?;
-        fs::write(
-            root.join("package.json"),
-            include_str!("../applications/node/package.json"),
-        )?;
+        fs::write(root.join("package.json"), manifest)?;
         fs::write(root.join("package-lock.json"), versions)?;
         let install = [
             "ci",
@@ -125,7 +121,16 @@ pub fn install_node_packages(directory: &Path) -> Result<()> {
         run(node_program("npm").args(install).current_dir(&root))?;
         fs::write(complete, "")?;
     }
-    std::os::unix::fs::symlink(root.join("node_modules"), directory.join("node_modules"))?;
+    Ok(root.join("node_modules"))
+}
+
+/// Gives `directory` the `node_modules` of `applications/node/`, and the scripts that use them.
+pub fn install_node_packages(directory: &Path) -> Result<()> {
+    let modules = node_modules(
+        include_str!("../applications/node/package.json"),
+        include_str!("../applications/node/package-lock.json"),
+    )?;
+    std::os::unix::fs::symlink(modules, directory.join("node_modules"))?;
     for (name, script) in [
         (
             "graphile_worker.mjs",
@@ -152,7 +157,7 @@ fn lock_in_cache(name: &str, versions: &str) -> Result<(PathBuf, File)> {
 }
 
 /// Returns the environment's `bin` directory.
-fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
+pub(crate) fn environment(name: &str, requirements: &str) -> Result<PathBuf> {
     environment_of("python3", name, requirements)
 }
 

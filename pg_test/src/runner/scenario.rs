@@ -37,6 +37,10 @@ pub(crate) enum Need {
     Drivers,
     /// PHP, with PDO's driver.
     Php,
+    /// Ruby and Java, each with its driver and its pool.
+    Pools,
+    /// Go and pgx 5.
+    Pgx,
     /// Python, to install real applications from PyPI.
     Python,
     /// Node.js, to install real applications from npm.
@@ -127,6 +131,8 @@ impl Need {
                         .all(|path| Path::new(path).exists())
             }
             Need::Php => testkit::drivers::has_php(),
+            Need::Pools => testkit::drivers::has_pools(),
+            Need::Pgx => std::env::var_os(testkit::drivers::PGX_ROOT).is_some(),
             Need::Python => testkit::application::is_available(),
             Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
@@ -185,6 +191,10 @@ impl Need {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"
             }
             Need::Php => "needs the Debian packages php-cli and php-pgsql",
+            Need::Pools => {
+                "needs a JDK, libpostgresql-jdbc-java, libhikaricp-java, ruby-pg and ruby-connection-pool"
+            }
+            Need::Pgx => "needs Go and pgx 5 of Debian testing, unpacked in PG_HA_PGX",
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
             Need::NodeJs => {
                 "needs Node.js 24 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"

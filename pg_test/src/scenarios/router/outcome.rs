@@ -3,7 +3,6 @@
 //!
 //! This is the oracle. Its writes are not idempotent, and its clients never repeat one.
 
-mod drivers;
 mod lost_blocks;
 mod questions;
 mod requests;
@@ -29,13 +28,6 @@ const POINTS: &[Need] = &[Need::InjectionPoints];
 const WRONG: &str = "after the loss of the primary a client gets no outcome for its commit, or a wrong one";
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "router_outcome_drivers",
-        "psycopg or JDBC gets 08007, loses its connection or gets a wrong outcome in one of many losses of the primary",
-        drivers::scenario,
-    )
-    .needs(&[Need::Drivers])
-    .full_only(),
     Scenario::new("router_outcome_twice", WRONG, |stage| oracle(stage, Fault::KillTwo))
         .needs(POINTS)
         .full_only(),

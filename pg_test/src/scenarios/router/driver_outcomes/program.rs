@@ -1,6 +1,7 @@
 //! A running program of a driver, with its output in files.
 
-use std::fs::{self, File};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -17,6 +18,9 @@ use crate::runner::scenario::Stage;
 pub(super) struct Program {
     child: Child,
     output: PathBuf,
+    reader: BufReader<File>,
+    /// The start of a line that it is printing.
+    partial: String,
     _registration: Registration,
 }
 
@@ -39,11 +43,18 @@ impl Program {
             _registration: cleanup::register(stage.name, Resource::Process(child.id())),
             child,
             output: output.to_owned(),
+            reader: BufReader::new(File::open(output)?),
+            partial: String::new(),
         })
     }
 
-    /// The complete lines that it has printed. Fails if it has failed.
-    pub(super) fn lines(&mut self) -> Result<Vec<String>> {
+    pub(super) fn send(&mut self, line: &str) -> Result<()> {
+        let input = self.child.stdin.as_mut().context("its input has ended")?;
+        Ok(input.write_all(format!("{line}\n").as_bytes())?)
+    }
+
+    /// The complete lines that it has printed since the last call. Fails if it has failed.
+    pub(super) fn new_lines(&mut self) -> Result<Vec<String>> {
         ensure!(
             self.child.try_wait()?.is_none_or(|status| status.success()),
             "the program that writes {} has failed:\n{}\n{}",
@@ -51,18 +62,20 @@ impl Program {
             tail(&self.output, 5),
             tail(&self.output.with_extension("err"), 25)
         );
-        let text = fs::read_to_string(&self.output)?;
-        let complete = text.rsplit_once('\n').unwrap_or_default().0;
-        Ok(complete.lines().map(str::to_owned).collect())
+        let mut lines = Vec::new();
+        while self.reader.read_line(&mut self.partial)? > 0 && self.partial.ends_with('\n') {
+            lines.push(std::mem::take(&mut self.partial).trim_end().to_owned());
+        }
+        Ok(lines)
     }
 
-    /// Ends its input, and returns all that it has printed when it exits.
+    /// Ends its input, and returns its further lines when it exits.
     pub(super) fn finish(mut self) -> Result<Vec<String>> {
         drop(self.child.stdin.take());
         wait::until("the program exits", TIMEOUT, || {
             Ok(Probe::when(self.child.try_wait()?.is_some(), "it runs"))
         })?;
-        self.lines()
+        self.new_lines()
     }
 }
 
