@@ -51,6 +51,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/cli/src/commands/import/relax.sql", "= %s, pg_temp'"),
     ("crates/cli/src/commands/import/relax.sql", "RESET"),
     ("crates/cli/src/commands/import/relax.sql", "'search_path='"),
+    // An event trigger of an import's source gets the path of the role's ordinary sessions, if it fails without.
+    ("crates/cli/src/commands/import/publication.rs", "'search_path"),
     // It looks up the name that the user has typed, in a new session and with a statement that qualifies all others.
     ("crates/cli/src/commands/compare.rs", "TO DEFAULT"),
     // An owner's own session.

@@ -9,8 +9,8 @@ use pg_ha_model::sql::{quote_identifier, quote_literal};
 use serde::Deserialize;
 
 use super::group::ROLE;
-use super::record::Record;
-use super::sql;
+use super::record::{Choices, Record};
+use super::{renames, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::dump;
 use crate::terminal::error::Result;
@@ -20,8 +20,20 @@ const SUPERUSER: usize = 0;
 const INHERIT: usize = 1;
 const LOGIN: usize = 4;
 
-pub(super) fn read(connection: &Connection, database: &str) -> Result<Access> {
+fn read(connection: &Connection, database: &str) -> Result<Access> {
     sql::row(connection, include_str!("access.sql"), &[&database])
+}
+
+/// The source's access, with the names that its roles have here.
+pub(super) fn read_source(there: &Connection, database: &str, choices: &Choices) -> Result<Access> {
+    let mut access = read(there, database)?;
+    renames::apply(&mut access, choices);
+    Ok(access)
+}
+
+/// The source's superusers, with the names that they have here.
+pub(super) fn source_superusers(there: &Connection, choices: &Choices) -> Result<Vec<String>> {
+    Ok(choices.roles_here(&there.column("SELECT rolname FROM pg_roles WHERE rolsuper", &[])?))
 }
 
 /// The roles here that the source must neither change nor join: superusers, pg_ha's own, those that reach the server's
@@ -167,7 +179,11 @@ pub(super) fn synchronize(there: &Connection, here: &Connection, record: &mut Re
     undo(here, record)?;
     let (reserved, mut omitted) = (reserved_roles(here)?, BTreeSet::new());
     for database in record.databases.clone() {
-        let wanted = restrict(read(there, &database)?, &reserved, &mut omitted);
+        let wanted = restrict(
+            read_source(there, &database, &record.choices)?,
+            &reserved,
+            &mut omitted,
+        );
         let existing = read(here, &database)?.roles;
         for role in &wanted.roles {
             if !existing.iter().any(|known| known.name == role.name) {
@@ -206,8 +222,24 @@ pub(super) fn synchronize(there: &Connection, here: &Connection, record: &mut Re
             }
         }
     }
+    drop_vanished_roles(there, here, record)?;
     close(here, record)?;
     Ok(omitted.into_iter().collect())
+}
+
+/// Drops the roles that the import has created, and that the source has dropped since. One that still has objects here
+/// waits for a later run.
+fn drop_vanished_roles(there: &Connection, here: &Connection, record: &mut Record) -> Result<()> {
+    let wanted = record
+        .choices
+        .roles_here(&there.column("SELECT rolname FROM pg_roles", &[])?);
+    for role in std::mem::take(&mut record.created_roles) {
+        let drop = format!("DROP ROLE IF EXISTS {}", quote_identifier(&role));
+        if wanted.contains(&role) || sql::attempt(here, || here.execute(&drop, &[]))?.is_some() {
+            record.created_roles.push(role);
+        }
+    }
+    Ok(())
 }
 
 fn close(here: &Connection, record: &mut Record) -> Result<()> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pg_ha_model::Conninfo;
 
 use super::group::{self, Group};
+use super::model::{Model, Restored};
 use super::publication::Publication;
 use super::record::{Choices, CopyState};
 use super::report::Report;
@@ -23,7 +24,7 @@ pub(super) struct Database<'a> {
     pub(super) here: Connection,
     pub(super) publication: Publication,
     programs: &'a Programs,
-    choices: Choices,
+    pub(super) choices: Choices,
     /// The subscription's.
     login: Conninfo,
 }
@@ -111,20 +112,70 @@ impl<'a> Database<'a> {
         if copy.is_none() {
             // A new copy takes over nothing of an earlier one.
             self.publication.remove()?;
-            self.step("copy the schema");
-            let mut new = CopyState {
-                history,
-                ..CopyState::default()
-            };
-            self.restore(&self.read_schema()?, &mut new)?;
-            copy = Some(new);
+            copy = Some(self.create(history)?);
         }
         copy.filter(|copy| !copy.is_subscribed)
             .map_or(Ok(()), |copy| self.subscribe(copy))
     }
 
+    /// A model with the source's schema. The model must outlive its database's connection.
+    fn model(&self, schema: &Schema) -> Result<(Model<'a>, Restored)> {
+        let mut model = Model::start(&self.here, self.programs, &self.choices)?;
+        model.add_database(self.there())?;
+        model.add_roles(&self.here, self.there())?;
+        let restored = model.restore(schema, self.there())?;
+        if !self.choices.skip_failed {
+            let mut report = self.report();
+            rehearsal::report_failures(&restored.failures, &self.choices, &mut report);
+            report.require_none("import")?;
+        }
+        Ok((model, restored))
+    }
+
+    /// Gives an empty database the source's schema.
+    fn create(&self, history: History) -> Result<CopyState> {
+        self.step("copy the schema");
+        let schema = self.read_schema()?;
+        let mut copy = CopyState {
+            history,
+            entries: schema.digests.clone(),
+            ..CopyState::default()
+        };
+        if self.choices.renames.is_empty() {
+            self.restore_all(&schema, self.there(), Vec::new(), &mut copy)?;
+        } else {
+            let (_model, restored) = self.model(&schema)?;
+            let renamed = Schema::read(self.programs, &restored.connection, &self.choices, &[])?;
+            self.restore_all(&renamed, &restored.connection, restored.differences, &mut copy)?;
+        }
+        Ok(copy)
+    }
+
+    /// `origin` has the schema, with these differences from the source.
+    fn restore_all(
+        &self,
+        schema: &Schema,
+        origin: &Connection,
+        mut differences: Vec<String>,
+        copy: &mut CopyState,
+    ) -> Result<()> {
+        let here = &self.here;
+        sql::transaction(here, || {
+            schema.restore(origin, here, &BTreeSet::new(), self.choices.skip_failed)?;
+            copy.save(here)
+        })?;
+        differences.extend(schema.differences(self.programs, origin, here)?);
+        copy.differences = Some(differences);
+        self.report_differences(copy);
+        sql::transaction(here, || self.relax(copy).and_then(|()| copy.save(here)))
+    }
+
     /// Adds the source's new objects to a copy, or discards a copy that cannot become complete.
     fn update(&self, mut copy: CopyState, history: History) -> Result<Option<CopyState>> {
+        // The run that has created the schema was interrupted.
+        if copy.differences.is_none() {
+            return group::discard_copy(&self.here).map(|()| None);
+        }
         stream::empty_unsubscribed(&self.here)?;
         let now = self.observe(&copy, history)?;
         let Some(staleness) = now.staleness else {
@@ -132,7 +183,7 @@ impl<'a> Database<'a> {
             return copy.save(&self.here).map(|()| Some(copy));
         };
         let mut reason = staleness.to_string();
-        if staleness == Staleness::NewObjects && copy.is_subscribed {
+        if staleness == Staleness::NewObjects && copy.is_subscribed && self.choices.renames.is_empty() {
             self.step("add the source's new objects");
             // A new constraint holds only for the rows that the source has now.
             stream::await_mark(
@@ -184,14 +235,6 @@ impl<'a> Database<'a> {
 
     fn subscribe(&self, mut copy: CopyState) -> Result<()> {
         let here = &self.here;
-        if copy.differences.is_none() {
-            copy.differences = Some(
-                self.read_schema()?
-                    .differences(self.programs, self.there(), here)?,
-            );
-            self.report_differences(&copy);
-            sql::transaction(here, || self.relax(&mut copy).and_then(|()| copy.save(here)))?;
-        }
         self.step("publish the tables");
         self.publication
             .publish(&self.relations()?, &self.choices, stream::exists(here)?)?;

@@ -48,6 +48,16 @@ impl Entry {
         )
     }
 
+    /// A digest without the heading's owner. An extension's objects belong to each server's own superuser, and any other
+    /// object has a statement for its owner.
+    fn content(&self) -> u64 {
+        digest(
+            [&self.label(), &self.access_method]
+                .into_iter()
+                .chain(&self.statements),
+        )
+    }
+
     fn starts_with(&self, starts: &[&str]) -> bool {
         let first = self.statements.first().map_or("", String::as_str);
         starts.iter().any(|start| first.starts_with(start))
@@ -163,14 +173,24 @@ impl Dump {
             .collect()
     }
 
+    fn contents(&self) -> BTreeSet<u64> {
+        self.entries.iter().map(Entry::content).collect()
+    }
+
     /// How a `copy` differs from this dump, with a line for each object.
     pub(super) fn differences(&self, copy: &Dump) -> Vec<String> {
-        let (own, copied) = (self.digests(), copy.digests());
-        let mut found: BTreeMap<String, &str> = self
-            .beyond(&copied)
-            .map(|entry| (entry.label(), "is missing"))
-            .collect();
-        for entry in copy.beyond(&own) {
+        let own = self.contents();
+        let copied = copy.contents();
+        let missing = self
+            .entries
+            .iter()
+            .filter(|entry| !copied.contains(&entry.content()));
+        let mut found: BTreeMap<String, &str> = missing.map(|entry| (entry.label(), "is missing")).collect();
+        for entry in copy
+            .entries
+            .iter()
+            .filter(|entry| !own.contains(&entry.content()))
+        {
             let verdict = found.entry(entry.label()).or_insert("exists only here");
             if *verdict == "is missing" {
                 *verdict = "differs";
@@ -222,6 +242,13 @@ mod tests {
                 .differences(&dump(&[&b, &a]))
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn the_superusers_name_is_no_difference() {
+        let grant = entry("ACL", "FUNCTION f()", "GRANT ALL ON FUNCTION f() TO reader;");
+        let of_other = grant.replace("Owner: app", "Owner: postgres");
+        assert!(dump(&[&grant]).differences(&dump(&[&of_other])).is_empty());
     }
 
     #[test]

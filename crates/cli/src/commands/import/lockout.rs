@@ -85,11 +85,13 @@ fn release_statement(publication: &Publication, changes: &Changes) -> Option<Str
     let mut after = changes.clone();
     after.lockout = None;
     let body = format!(
-        "BEGIN PERFORM pg_advisory_xact_lock({LOCK}); IF {}::json #>> '{{lockout, 0}}' = {} THEN {}; {}; END IF; END",
+        "BEGIN PERFORM pg_advisory_xact_lock({LOCK}); IF {}::json #>> '{{lockout, 0}}' = {} THEN {}; \
+         BEGIN {note}; EXCEPTION WHEN syntax_error_or_access_rule_violation THEN PERFORM {}; {note}; END; END IF; END",
         publication.comment(),
         quote_literal(attempt),
         statements.join("; "),
-        publication.note(&after)
+        publication.path_setting(),
+        note = publication.note(&after)
     );
     Some(format!("DO {}", quote_literal(&body)))
 }
@@ -183,12 +185,10 @@ impl Lockout {
 
     /// Keeps new sessions out.
     pub(super) fn close(&self, publication: &Publication) -> Result<()> {
-        let there = &publication.there;
-        sql::transaction(there, || {
-            there.execute(&format!("SELECT pg_advisory_xact_lock({LOCK})"), &[])?;
-            sql::execute_all(there, self.closings.iter().map(|closing| &closing.close))?;
-            there.execute(&publication.note(&self.changes), &[])
-        })
+        let mut statements = vec![format!("SELECT pg_catalog.pg_advisory_xact_lock({LOCK})")];
+        statements.extend(self.closings.iter().map(|closing| closing.close.clone()));
+        statements.push(publication.note(&self.changes));
+        publication.alter(statements)
     }
 
     /// Ends the sessions, and locks the tables. Returns whether a client has used a role that can still connect.

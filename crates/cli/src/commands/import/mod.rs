@@ -8,13 +8,19 @@ mod entries;
 mod finish;
 mod group;
 mod lockout;
+mod members;
+mod model;
+mod opening;
 mod passwords;
+mod pause;
 mod publication;
 mod record;
 mod rehearsal;
 mod remainder;
+mod renames;
 mod reopening;
 mod report;
+mod rights;
 mod schema;
 mod selection;
 mod source;
@@ -24,6 +30,7 @@ mod start;
 mod stream;
 mod survey;
 mod tables;
+mod views;
 
 use std::path::PathBuf;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::record::{Choices, Record};
 use super::report::Report;
-use super::{access, sql};
+use super::{access, entries, sql};
 use crate::cluster::connection::Connection;
 use crate::host::password;
 use crate::terminal::error::{Context, Error, Result};
@@ -39,35 +40,50 @@ fn parse_line(line: &str) -> Option<(String, &str)> {
 pub(super) struct Passwords<'a> {
     /// The source's roles that log in.
     roles: Vec<String>,
+    /// Those whose passwords an earlier run was given, and may have changed unseen.
+    earlier: Vec<String>,
     here: &'a Connection,
+    choices: &'a Choices,
     verifiers: &'a mut BTreeMap<String, String>,
 }
 
 impl<'a> Passwords<'a> {
-    /// Adds to `verifiers` the file's passwords, and those that the source shows.
+    /// Adds to the record the file's passwords, and those that the source shows. The later of the two holds.
     pub(super) fn collect(
         there: &Connection,
         here: &'a Connection,
         file: Option<&Path>,
-        verifiers: &'a mut BTreeMap<String, String>,
+        record: &'a mut Record,
     ) -> Result<Passwords<'a>> {
         let roles = access::login_roles(
-            &access::read(there, &there.database())?,
+            &access::read_source(there, &there.database(), &record.choices)?,
             &access::reserved_roles(here)?,
         );
-        if there.exists("SELECT WHERE has_table_privilege('pg_authid', 'SELECT')", &[])? {
-            let query = "SELECT rolname, rolpassword FROM pg_authid WHERE starts_with(rolpassword, $1)";
-            for row in there.query(query, &[&VERIFIER_START])?.iter() {
-                verifiers
-                    .entry(row.text("rolname").to_owned())
-                    .or_insert_with(|| row.text("rolpassword").to_owned());
+        let is_shown = there.exists("SELECT WHERE has_table_privilege('pg_authid', 'SELECT')", &[])?;
+        if is_shown {
+            for row in there
+                .query("SELECT rolname, rolpassword FROM pg_authid", &[])?
+                .iter()
+            {
+                let role = record.choices.role_here(row.text("rolname")).to_owned();
+                let stored = row.text("rolpassword").to_owned();
+                let digest = entries::digest([&stored]);
+                let before = record.source_passwords.insert(role.clone(), digest);
+                if before != Some(digest) && stored.starts_with(VERIFIER_START) {
+                    record.verifiers.insert(role, stored);
+                } else if before.is_some_and(|before| before != digest) {
+                    record.verifiers.remove(&role);
+                }
             }
         }
-        verifiers.retain(|role, _| roles.contains(role));
+        record.verifiers.retain(|role, _| roles.contains(role));
+        let earlier = record.verifiers.keys().filter(|_| !is_shown).cloned().collect();
         let mut passwords = Passwords {
             roles,
+            earlier,
             here,
-            verifiers,
+            choices: &record.choices,
+            verifiers: &mut record.verifiers,
         };
         file.map_or(Ok(()), |file| passwords.read(file))?;
         Ok(passwords)
@@ -83,6 +99,7 @@ impl<'a> Passwords<'a> {
             ))
         })?;
         for (role, password) in lines {
+            let role = self.choices.role_here(&role).to_owned();
             if !self.roles.contains(&role) {
                 return Err(
                     Error::new(format!("cannot set a password for role \"{role}\"")).detail(format!(
@@ -101,6 +118,7 @@ impl<'a> Passwords<'a> {
             true => password.to_owned(),
             false => self.here.verifier(&role, password)?,
         };
+        self.earlier.retain(|other| *other != role);
         self.verifiers.insert(role, verifier);
         Ok(())
     }
@@ -132,6 +150,11 @@ impl<'a> Passwords<'a> {
             "These roles get no password",
             &missing,
             "Pass --passwords FILE, with a line ROLE:PASSWORD for each.",
+        );
+        report.note(
+            "These roles get the passwords that an earlier run was given",
+            &self.earlier,
+            "The source does not show whether one has changed since. If so, pass --passwords again, or set it here.",
         );
         Ok(())
     }

@@ -35,6 +35,8 @@ pub(super) struct Publication {
     pub(super) name: String,
     pub(super) slot: String,
     group_id: String,
+    /// The search path of the role's ordinary sessions, after `pg_catalog`.
+    path: String,
 }
 
 impl Publication {
@@ -45,12 +47,63 @@ impl Publication {
             "SELECT oid FROM pg_database WHERE datname = current_database()",
             &[],
         )?;
+        let path = "SELECT substr(item, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) item \
+                     WHERE starts_with(item, 'search_path=') AND setdatabase IN (0, $1) \
+                       AND (setrole = 0 OR pg_get_userbyid(setrole) = session_user) ORDER BY setrole DESC, setdatabase DESC";
+        let path = there.value(path, &[&database])?;
         Ok(Publication {
+            path: format!(
+                "pg_catalog, {}, pg_temp",
+                path.as_deref().unwrap_or("\"$user\", public")
+            ),
             there,
             slot: format!("{name}_{}", database.unwrap_or_default()),
             name,
             group_id: group_id.to_owned(),
         })
+    }
+
+    /// A call that sets that path until the transaction ends. The import's own DDL resolves no name by it.
+    pub(super) fn path_setting(&self) -> String {
+        format!(
+            "pg_catalog.set_config('search_path', {}, true)",
+            quote_literal(&self.path)
+        )
+    }
+
+    /// Runs DDL in a transaction of its own. If an event trigger does not find a name, it gets the role's ordinary path.
+    pub(super) fn alter<S: AsRef<str>>(&self, statements: impl IntoIterator<Item = S>) -> Result<()> {
+        let there = &self.there;
+        let statements: Vec<S> = statements.into_iter().collect();
+        match sql::transaction(there, || sql::execute_all(there, &statements)) {
+            Err(error) if error.sqlstate().starts_with("42") => sql::transaction(there, || {
+                there.execute(&format!("SELECT {}", self.path_setting()), &[])?;
+                sql::execute_all(there, &statements)
+            }),
+            outcome => outcome,
+        }
+    }
+
+    fn creation(&self) -> [String; 2] {
+        [
+            format!("CREATE PUBLICATION {}", self.name),
+            self.note(&Changes::default()),
+        ]
+    }
+
+    /// Why an event trigger of the source would not let the publication be created, if so.
+    pub(super) fn objection(&self) -> Result<Option<Error>> {
+        let query = "SELECT FROM pg_event_trigger WHERE evtenabled IN ('O', 'A') \
+                        AND NOT EXISTS (SELECT FROM pg_publication WHERE pubname = $1) \
+                        AND has_database_privilege(current_database(), 'CREATE')";
+        if !self.there.exists(query, &[&self.name])? {
+            return Ok(None);
+        }
+        let rest = [
+            format!("DROP PUBLICATION {}", self.name),
+            "ROLLBACK AND CHAIN".to_owned(),
+        ];
+        sql::failure(self.alter(self.creation().into_iter().chain(rest)))
     }
 
     /// An expression for the comment.
@@ -134,17 +187,11 @@ impl Publication {
 
     /// Publishes the tables whose route is the stream. With `is_in_use`, a subscription reads the publication already.
     pub(super) fn publish(&self, relations: &[Relation], choices: &Choices, is_in_use: bool) -> Result<()> {
-        let (there, name) = (&self.there, &self.name);
-        let mut changes = match self.changes()? {
-            Some(changes) => changes,
-            None => {
-                let create = [
-                    format!("CREATE PUBLICATION {name}"),
-                    self.note(&Changes::default()),
-                ];
-                sql::transaction(there, || sql::execute_all(there, create)).map(|()| Changes::default())?
-            }
-        };
+        let name = &self.name;
+        if self.changes()?.is_none() {
+            self.alter(self.creation())?;
+        }
+        let mut changes = self.changes()?.unwrap_or_default();
         let published = self.signatures(relations)?;
         for table in
             tables::of_kind(relations, Kind::Table).filter(|table| !published.contains_key(&table.name))
@@ -152,7 +199,7 @@ impl Publication {
             let add = format!("ALTER PUBLICATION {name} ADD TABLE ONLY {}", table.name);
             match table.route(choices) {
                 Route::CutOver(_) => {}
-                Route::Stream if !is_in_use => there.execute(&add, &[])?,
+                Route::Stream if !is_in_use => self.alter([add])?,
                 // Older minor releases can skip a table's changes if a transaction that writes it spans its addition.
                 Route::Stream => self.with_brief_lock(&table.name, "SHARE ROW EXCLUSIVE", &[add])?,
                 Route::StreamWholeRows => {
@@ -179,9 +226,7 @@ impl Publication {
         ];
         let began = Instant::now();
         loop {
-            match sql::transaction(&self.there, || {
-                sql::execute_all(&self.there, locks.iter().chain(statements))
-            }) {
+            match self.alter(locks.iter().chain(statements)) {
                 Err(error) if error.sqlstate() == "55P03" && began.elapsed() > BUSY_LIMIT => {
                     return Err(Error::new(format!("could not lock table {table} on the source"))
                         .hint("End the long transactions that use it, and run this command again."));
@@ -244,10 +289,7 @@ impl Publication {
             return Ok(());
         }
         // A published table without an identity would refuse updates.
-        self.there.execute(
-            &format!("ALTER PUBLICATION {} SET (publish = '')", self.name),
-            &[],
-        )?;
+        self.alter([format!("ALTER PUBLICATION {} SET (publish = '')", self.name)])?;
         for table in self.altered_tables()? {
             self.with_brief_lock(
                 &table,
@@ -255,7 +297,6 @@ impl Publication {
                 &[format!("ALTER TABLE ONLY {table} REPLICA IDENTITY DEFAULT")],
             )?;
         }
-        self.there
-            .execute(&format!("DROP PUBLICATION {}", self.name), &[])
+        self.alter([format!("DROP PUBLICATION {}", self.name)])
     }
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::renames::Rename;
 use super::sql;
 use super::staleness::History;
 use crate::cluster::connection::Connection;
@@ -26,9 +27,25 @@ pub(super) struct Choices {
     /// Give the source's tables without a key REPLICA IDENTITY FULL meanwhile, so that the cut-over need not copy them
     #[arg(long)]
     pub(super) replica_identity_full: bool,
+    /// Give a role of the source another name here, such as postgres=owner; can be repeated
+    #[arg(long = "rename-role", value_name = "OLD=NEW")]
+    #[serde(default)]
+    pub(super) renames: Vec<Rename>,
     /// Run this role's code although it could reach other roles' data, or would be a superuser's here; can be repeated
     #[arg(long = "trust-role", value_name = "ROLE")]
     pub(super) trusted_roles: Vec<String>,
+}
+
+impl Choices {
+    /// The name that a role of the source has here.
+    pub(super) fn role_here<'a>(&'a self, role: &'a str) -> &'a str {
+        let rename = self.renames.iter().find(|rename| rename.old == role);
+        rename.map_or(role, |rename| &rename.new)
+    }
+
+    pub(super) fn roles_here(&self, roles: &[String]) -> Vec<String> {
+        roles.iter().map(|role| self.role_here(role).to_owned()).collect()
+    }
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,8 +84,14 @@ pub(super) struct Record {
     pub(super) opening: Vec<String>,
     /// The stored forms of the passwords that roles get with the opening.
     pub(super) verifiers: BTreeMap<String, String>,
+    /// The digests of the stored passwords that the source has shown last.
+    #[serde(default)]
+    pub(super) source_passwords: BTreeMap<String, u64>,
     /// The source's databases whose clients have used the import's own role.
     pub(super) with_shared_role: Vec<String>,
+    /// Those of them that have no slot any more, and may refuse that role too.
+    #[serde(default)]
+    pub(super) closed_for_all: Vec<String>,
 }
 
 /// A statement that must wait until the rows are complete.

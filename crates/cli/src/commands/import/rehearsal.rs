@@ -1,28 +1,21 @@
-//! The rehearsal: the roles and the schemas on a scratch server, with the steps of the import itself.
+//! The rehearsal: the steps of an import on the [model](super::model), without rows.
 
-use std::collections::BTreeSet;
-
-use pg_ha_model::sql::quote_identifier;
-
-use super::group::{self, Group, ROLE};
-use super::record::Record;
+use super::group::Group;
+use super::model::{Model, Restored};
+use super::record::{Choices, Record};
 use super::report::Report;
 use super::schema::{self, Schema};
 use super::source::Source;
-use super::{access, sql};
+use super::{rights, sql, tables, views};
 use crate::cluster::connection::Connection;
-use crate::cluster::roles;
-use crate::host::machine;
 use crate::host::programs::Programs;
-use crate::host::settings::Settings;
-use crate::setup::scratch::Scratch;
-use crate::terminal::error::Result;
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 pub(super) const ROLE_DIFFERENCES: &str = "The roles and the databases' settings differ from the source's";
 pub(super) const SCHEMA_DIFFERENCES: &str = "The schema differs from the source's";
 
-/// With `lists_differences` it also compares the result with the source.
+/// With `lists_differences` it also names how the result differs from the source.
 pub(super) fn run(
     group: &Group<'_>,
     source: &Source,
@@ -31,144 +24,138 @@ pub(super) fn run(
     lists_differences: bool,
     report: &mut Report,
 ) -> Result<()> {
-    machine::refuse_root()?;
     output::step("- rehearse on a scratch server");
-    let scratch = start(&group.first, programs)?;
-    let first = group::connect(&scratch.connect("template1", &scratch.superuser)?, "template1")?;
-    // The source may have a database of this name, with another locale.
-    first.execute("DROP DATABASE postgres", &[])?;
-    let mut record = Record {
-        choices: plan.choices.clone(),
-        ..Record::default()
-    };
+    let mut model = Model::start(&group.first, programs, &plan.choices)?;
     for name in &plan.databases {
         report.database = Some(name.clone());
-        match sql::failure(roles::create_database_like(&first, &source.connect(name)?))? {
-            Some(error) => report.obstacle(
-                "The database cannot be created here",
-                &[error.message],
-                "Install its locale on every member's host.",
-            ),
-            None => {
-                group::connect(&first, name)?.execute("CREATE EXTENSION pg_ha", &[])?;
-                record.databases.push(name.clone());
-            }
-        }
+        let failure = sql::failure(model.add_database(&source.connect(name)?))?;
+        report.obstacle(
+            "The database cannot be created here",
+            failure.map(|error| error.message).as_slice(),
+            "Install its locale on every member's host.",
+        );
     }
     report.database = None;
-    if record.databases.is_empty() {
+    if model.databases().is_empty() {
         return Ok(());
     }
-    copy_own_roles(&group.first, &first)?;
-    let there = source.connect_first()?;
-    let differences = sql::transaction(&first, || access::synchronize(&there, &first, &mut record))?;
+    let differences = model.add_roles(&group.first, &source.connect_first()?)?;
     if lists_differences {
         report.note(ROLE_DIFFERENCES, &differences, "");
     }
-    for name in &record.databases {
+    for name in model.databases() {
         report.database = Some(name.clone());
-        let (there, here) = (source.connect(name)?, group::connect(&first, name)?);
+        let there = source.connect(name)?;
+        let restored = sql::in_database(name, try_restore(&model, programs, &there, &plan.choices, report))?;
+        let Some(restored) = restored else { continue };
+        if lists_differences && (restored.failures.is_empty() || plan.choices.skip_failed) {
+            report.note(SCHEMA_DIFFERENCES, &restored.differences, "");
+        }
         sql::in_database(
             name,
-            try_schema(programs, &there, &here, &record, lists_differences, report),
+            try_cut_over(&there, &restored.connection, &plan.choices, report),
         )?;
     }
     report.database = None;
     Ok(())
 }
 
-/// A scratch server with the group's libraries and their settings.
-fn start(group: &Connection, programs: &Programs) -> Result<Scratch> {
-    let scratch = Scratch::create(
-        programs,
-        group
-            .value("SELECT pg_get_userbyid(10)", &[])?
-            .unwrap_or_default(),
-    )?;
-    let query = "SELECT name, setting FROM pg_settings \
-                  WHERE name IN ('shared_preload_libraries', 'max_locks_per_transaction') \
-                     OR source = 'configuration file' AND name ~ '[.]' AND name !~ '^(pg_)?ha[.]'";
-    let mut settings = Settings::default();
-    for row in group.query(query, &[])?.iter() {
-        settings.set(row.text("name"), row.text("setting"));
+/// `None` if the schema cannot even be tried.
+fn try_restore(
+    model: &Model<'_>,
+    programs: &Programs,
+    there: &Connection,
+    choices: &Choices,
+    report: &mut Report,
+) -> Result<Option<Restored>> {
+    let schema = match Schema::read(programs, there, choices, &[]) {
+        Ok(schema) => schema,
+        Err(error) => {
+            let reason = error.detail.unwrap_or(error.message);
+            report.obstacle(
+                "pg_dump cannot read the schema",
+                reason.lines().next().map(str::to_owned).as_slice(),
+                "Grant the import's role what it lacks, or pass --exclude-schema.",
+            );
+            return Ok(None);
+        }
+    };
+    match model.restore(&schema, there) {
+        Err(error) if error.sqlstate() == sql::OUT_OF_MEMORY => {
+            report_locks(error, report);
+            Ok(None)
+        }
+        Err(error) => Err(error),
+        Ok(restored) => {
+            report_failures(&restored.failures, choices, report);
+            Ok(Some(restored))
+        }
     }
-    scratch.start(settings).map(|()| scratch)
 }
 
-/// Gives the scratch server the group's roles. The reserved ones are reserved there too.
-fn copy_own_roles(group: &Connection, scratch: &Connection) -> Result<()> {
-    let reserved = access::reserved_roles(group)?;
-    let query = "SELECT rolname, rolsuper FROM pg_roles WHERE rolname !~ '^pg_' UNION SELECT $1, false";
-    for row in group.query(query, &[&ROLE])?.iter() {
-        let name = row.text("rolname").to_owned();
-        let attributes = match row.text("rolsuper") {
-            "t" => "SUPERUSER",
-            _ if name != ROLE && reserved.contains(&name) => "IN ROLE ha_replication",
-            _ => "",
-        };
-        if !roles::exists(scratch, &name)? {
-            scratch.execute(
-                &format!("CREATE ROLE {} {attributes}", quote_identifier(&name)),
-                &[],
-            )?;
-        }
+fn report_locks(error: Error, report: &mut Report) {
+    report.obstacle(
+        "The schema has too many objects for the group's lock table",
+        &[error.message],
+        "Raise max_locks_per_transaction, for example with SELECT ha.parameter_set('max_locks_per_transaction', '1024'); \
+         and \"pg_ha restart\".",
+    );
+}
+
+pub(super) fn report_failures(failures: &[String], choices: &Choices, report: &mut Report) {
+    if choices.skip_failed {
+        return report.note("These statements fail here, and are left out", failures, "");
+    }
+    let advice = "Install the missing extensions on every member's host, or change the objects on the source: a function that does \
+                  not find something may need ALTER FUNCTION ... SET search_path. --skip-failed leaves them out.";
+    report.obstacle("These statements fail here", failures, advice);
+}
+
+/// Tries what follows the restore. The late statements run after the decision, when nothing may fail any more.
+fn try_cut_over(there: &Connection, here: &Connection, choices: &Choices, report: &mut Report) -> Result<()> {
+    rights::check(there, here, choices, report)?;
+    let outcome = sql::transaction(here, || schema::relax(here)).and_then(|late| {
+        schema::check_reach(there, here, choices, report)?;
+        try_views(there, here, choices, report)?;
+        sql::transaction(here, || schema::run_late(here, &late))
+    });
+    match sql::failure(outcome)? {
+        Some(error) if error.sqlstate() == sql::OUT_OF_MEMORY => report_locks(error, report),
+        failure => report.obstacle(
+            "The schema cannot be prepared for the copy",
+            failure.map(|error| error.message).as_slice(),
+            "Validate the checks that are NOT VALID on the source, or drop them.",
+        ),
     }
     Ok(())
 }
 
-fn try_schema(
-    programs: &Programs,
-    there: &Connection,
-    here: &Connection,
-    record: &Record,
-    lists_differences: bool,
-    report: &mut Report,
-) -> Result<()> {
-    let schema = match Schema::read(programs, there, &record.choices, &[]) {
-        Ok(schema) => schema,
-        Err(error) => {
-            let reason = error
-                .detail
-                .unwrap_or(error.message)
-                .lines()
-                .take(1)
-                .map(str::to_owned)
-                .collect::<Vec<_>>();
-            report.obstacle(
-                "pg_dump cannot read the schema",
-                &reason,
-                "Grant the import's role what it lacks, or pass --exclude-schema.",
-            );
-            return Ok(());
-        }
-    };
-    let failures = sql::transaction(here, || schema.restore(there, here, &BTreeSet::new(), true))?;
-    if record.choices.skip_failed {
-        report.note("These statements fail here, and are left out", &failures, "");
-    } else {
-        let advice = "Install the missing extensions on every member's host, or change the objects on the source: a function that does \
-                      not find something may need ALTER FUNCTION ... SET search_path. --skip-failed leaves them out.";
-        report.obstacle("These statements fail here", &failures, advice);
-    }
-    if lists_differences && (failures.is_empty() || record.choices.skip_failed) {
+fn try_views(there: &Connection, here: &Connection, choices: &Choices, report: &mut Report) -> Result<()> {
+    // A view over a foreign table reads real rows.
+    here.execute("SET statement_timeout = '1min'", &[])?;
+    let failures = views::refresh(there, here, &tables::read_common(there, here, choices)?, choices)?;
+    here.execute("SET statement_timeout = 0", &[])?;
+    // Empty tables can cause these errors: of cardinality, data and constraints, a function's own, and an empty view.
+    let excused = ["21", "22", "23", "P0", "55000", "57014"];
+    let failures: Vec<String> = failures
+        .into_iter()
+        .filter(|error| !excused.iter().any(|class| error.sqlstate().starts_with(class)))
+        .map(|error| error.message)
+        .collect();
+    if choices.skip_failed {
         report.note(
-            SCHEMA_DIFFERENCES,
-            &schema.differences(programs, there, here)?,
-            "",
+            "These materialized views stay empty",
+            &failures,
+            "Refresh them after the cut-over.",
+        );
+    } else {
+        let advice =
+            "With --skip-failed they stay empty. Remove the cause after the cut-over, and refresh them then.";
+        report.obstacle(
+            "These materialized views cannot be refreshed here",
+            &failures,
+            advice,
         );
     }
-    // The late statements run after the decision, when nothing may fail any more.
-    let late = sql::transaction(here, || {
-        let late = schema::relax(here)?;
-        schema::check_reach(there, here, &record.choices, report)?;
-        schema::run_late(here, &late)
-    });
-    let failure = sql::failure(late)?.map(|error| error.message);
-    let advice = "Validate the checks that are NOT VALID on the source, or drop them.";
-    report.obstacle(
-        "The schema cannot be prepared for the copy",
-        failure.as_slice(),
-        advice,
-    );
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hasher};
 use pg_ha_model::sql::quote_literal;
 
 use super::group;
+use super::record::Choices;
 use super::sql;
 use super::tables::{self, Kind, Relation};
 use crate::cluster::connection::Connection;
@@ -67,7 +68,7 @@ pub(super) fn copy_sequences(there: &Connection, here: &Connection, relations: &
     })
 }
 
-pub(super) fn copy_large_objects(there: &Connection, here: &Connection) -> Result<()> {
+pub(super) fn copy_large_objects(there: &Connection, here: &Connection, choices: &Choices) -> Result<()> {
     group::remove_large_objects(here)?;
     if !there.exists("SELECT FROM pg_largeobject_metadata LIMIT 1", &[])? {
         return Ok(());
@@ -82,8 +83,10 @@ pub(super) fn copy_large_objects(there: &Connection, here: &Connection) -> Resul
         here,
         "COPY pg_temp.pieces FROM STDIN (FORMAT binary)",
     )?;
+    // COPY takes no parameter.
+    let query = include_str!("large_objects.sql").replace("$1", &quote_literal(&sql::json(&choices.renames)));
     there.copy_to(
-        &format!("COPY ({}) TO STDOUT", include_str!("large_objects.sql")),
+        &format!("COPY ({query}) TO STDOUT"),
         here,
         "COPY pg_temp.statements FROM STDIN",
     )?;
@@ -99,48 +102,6 @@ pub(super) fn copy_large_objects(there: &Connection, here: &Connection) -> Resul
         "DROP TABLE pg_temp.pieces, pg_temp.statements",
     ];
     sql::execute_all(here, statements)
-}
-
-/// Refreshes the materialized views that are populated on the source. `here` has the database's own settings.
-pub(super) fn refresh_views(here: &Connection, relations: &[Relation]) -> Result<()> {
-    // A restore has a time zone of its own.
-    let zone = quote_literal(&here.value("SHOW TimeZone", &[])?.unwrap_or_default());
-    let run = |view: &Relation, statement: String| {
-        let block = quote_literal(&format!("BEGIN SET LOCAL TimeZone = {zone}; {statement}; END"));
-        let owner = here.value(
-            "SELECT relowner::regrole FROM pg_class WHERE oid = $1::regclass",
-            &[&view.name],
-        )?;
-        group::as_restore(here, &format!("DO {block}"), owner.as_deref())
-    };
-    let mut waiting: Vec<&Relation> = Vec::new();
-    for view in tables::of_kind(relations, Kind::MaterializedView) {
-        run(
-            view,
-            format!("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.name),
-        )?;
-        waiting.extend(view.is_populated.then_some(view));
-    }
-    // One that reads an empty one fails at once, also through a function, which the catalogs would not show.
-    while !waiting.is_empty() {
-        let mut failed = Vec::new();
-        for view in &waiting {
-            let refreshed = run(view, format!("REFRESH MATERIALIZED VIEW {}", view.name));
-            match sql::failure(refreshed.and_then(|()| run(view, format!("ANALYZE {}", view.name))))? {
-                Some(error) if error.sqlstate() == "55000" && failed.len() + 1 < waiting.len() => {
-                    failed.push(*view)
-                }
-                Some(error) => {
-                    return Err(error
-                        .within(&format!("could not refresh materialized view {}", view.name))
-                        .hint("To go on without its rows, refresh it WITH NO DATA on the source."));
-                }
-                None => {}
-            }
-        }
-        waiting = failed;
-    }
-    Ok(())
 }
 
 /// Fails unless all tables and large objects have the same contents. `writer` is a session of the import's role.

@@ -10,7 +10,7 @@ use super::entries::{self, Dump};
 use super::group::{self, ROLE};
 use super::record::{Choices, LateStatement};
 use super::report::Report;
-use super::sql;
+use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::dump;
 use crate::host::programs::Programs;
@@ -60,7 +60,7 @@ impl Schema {
                 };
                 let Some(error) = failure else { continue };
                 let failure = format!("{}: {}", dump::heading(statement), error.message);
-                if !tolerant {
+                if !tolerant || error.sqlstate() == sql::OUT_OF_MEMORY {
                     return Err(Error {
                         message: failure,
                         ..error
@@ -180,8 +180,8 @@ pub(super) fn check_reach(
     choices: &Choices,
     report: &mut Report,
 ) -> Result<()> {
-    let mut trusted = there.column("SELECT rolname FROM pg_roles WHERE rolsuper", &[])?;
-    trusted.extend(choices.trusted_roles.iter().cloned());
+    let mut trusted = access::source_superusers(there, choices)?;
+    trusted.extend(choices.roles_here(&choices.trusted_roles));
     report.obstacle(
         "The code of these roles could use what belongs to others in this database",
         &here.column(include_str!("reach.sql"), &[&ROLE, &sql::json(&trusted)])?,

@@ -7,6 +7,9 @@ use serde::de::DeserializeOwned;
 use crate::cluster::connection::{Connection, Parameter};
 use crate::terminal::error::{Cause, Context, Error, Result};
 
+/// The SQLSTATE of a full lock table.
+pub(super) const OUT_OF_MEMORY: &str = "53200";
+
 pub(super) const APPLICATION: &str = "pg_ha import";
 
 /// With these, both servers write a value as the same text and read it back, and no long step is cut short. A row that a

@@ -66,6 +66,15 @@ pub(super) fn judge(then: &Snapshot<'_>, now: &Snapshot<'_>) -> Option<Staleness
     }
 }
 
+impl Staleness {
+    pub(super) fn cure(&self) -> &'static str {
+        match self {
+            Staleness::NewObjects => "\"pg_ha import\" adds them.",
+            _ => "\"pg_ha import\" copies the database again.",
+        }
+    }
+}
+
 impl fmt::Display for Staleness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -11,7 +11,7 @@ use super::record::{Choices, Record, Stage};
 use super::report::Report;
 use super::selection::{self, Selection};
 use super::source::Source;
-use super::{ImportOptions, access, rehearsal, sql, survey};
+use super::{ImportOptions, access, rehearsal, renames, sql, survey};
 use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
@@ -23,6 +23,10 @@ pub(super) fn programs(group: &Group<'_>, options: &ImportOptions) -> Result<Pro
 
 pub(super) fn no_import() -> Error {
     Error::new("no import is under way").hint("Begin one with \"pg_ha import --from DSN\".")
+}
+
+pub(super) fn load(group: &Group<'_>) -> Result<Record> {
+    Record::load(&group.first)?.ok_or_else(no_import)
 }
 
 /// Fails unless the import is still copying, and these options are those that it began with. Adds their trusted roles.
@@ -115,15 +119,11 @@ fn plan(
             record.created_databases.push(name.clone());
         }
     }
+    renames::require_valid(&source.connect_first()?, &group.first, &record.choices)?;
     survey::before_start(group, source, record, &programs, report)?;
     rehearsal::run(group, source, record, &programs, options.dry_run, report)?;
     let file = options.passwords.as_deref();
-    let mut passwords = Passwords::collect(
-        &source.connect_first()?,
-        &group.first,
-        file,
-        &mut record.verifiers,
-    )?;
+    let mut passwords = Passwords::collect(&source.connect_first()?, &group.first, file, record)?;
     if file.is_none() && !options.dry_run && report.obstacles == 0 {
         passwords.ask()?;
     }
@@ -167,7 +167,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
                 &source.connect_first()?,
                 &group.first,
                 options.passwords.as_deref(),
-                &mut record.verifiers,
+                &mut record,
             )?;
             record.save(&group.first)?;
             return Ok(Some((record, source)));

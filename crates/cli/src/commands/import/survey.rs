@@ -6,7 +6,7 @@ use super::record::{Choices, Record};
 use super::report::Report;
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, lockout, schema, sql, stream};
+use super::{access, lockout, members, schema, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -121,6 +121,14 @@ const PROPERTIES: &str = "SELECT lower(replace(concat_ws(' ', pg_encoding_to_cha
                                                          j ->> 'datlocale', j ->> 'daticulocale'), '-', '')) \
                             FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
 
+/// The command that creates a server whose databases are like this one.
+const INITDB: &str = "SELECT format('initdb --data-checksums --auth-local=peer --auth-host=scram-sha-256 --encoding=%s --lc-collate=%s --lc-ctype=%s%s', \
+                                    pg_encoding_to_char(encoding), datcollate, datctype, \
+                                    CASE j ->> 'datlocprovider' WHEN 'i' THEN ' --locale-provider=icu --icu-locale=' \
+                                                                WHEN 'b' THEN ' --locale-provider=builtin --builtin-locale=' END \
+                                    || regexp_replace(coalesce(j ->> 'datlocale', j ->> 'daticulocale'), '[^\\w@=.,-]', '?', 'g')) \
+                        FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
+
 fn run(there: &Connection, obstacles: &[Check], notes: &[Check], report: &mut Report) -> Result<()> {
     for (what, advice, query) in obstacles {
         report.obstacle(what, &there.column(query, &[])?, advice);
@@ -153,7 +161,7 @@ pub(super) fn before_start(
         let granted = there.column("SELECT parname FROM pg_parameter_acl", &[])?;
         report.note("The privileges on these settings are left out", &granted, "");
     }
-    note_roles(&group.first, &there, report)?;
+    note_roles(&group.first, &there, &record.choices, report)?;
     note_settings(&group.session.connection, &there, report)?;
     if there.password().is_some() {
         report.note(
@@ -174,10 +182,7 @@ pub(super) fn before_start(
             lockout::SIGNAL_ADVICE,
         );
         if roles::has_database(&group.first, name)? {
-            sql::in_database(
-                name,
-                check_existing(programs, &there, &group.connect(name)?, report),
-            )?;
+            sql::in_database(name, check_existing(group, programs, &there, report))?;
         }
         let publication = Publication::new(there, &group.id)?;
         let foreign = publication.foreign_owner()?;
@@ -186,21 +191,30 @@ pub(super) fn before_start(
             foreign.as_slice(),
             publication::FOREIGN_ADVICE,
         );
+        report.obstacle(
+            "An event trigger of the source refuses the import's publication",
+            publication.objection()?.map(|error| error.message).as_slice(),
+            "Give the import's role what the trigger needs, or disable the trigger until the import has ended.",
+        );
+        members::check(group, &publication.there, &record.choices, report)?;
     }
     report.database = None;
     Ok(())
 }
 
-fn note_roles(here: &Connection, there: &Connection, report: &Report) -> Result<()> {
+fn note_roles(here: &Connection, there: &Connection, choices: &Choices, report: &Report) -> Result<()> {
     if here.major() >= 16 {
         return Ok(());
     }
-    let query = "SELECT rolname FROM pg_roles r WHERE NOT rolsuper AND rolname NOT IN (SELECT json_array_elements_text($1)) \
+    let query = "SELECT rolname FROM pg_roles r WHERE NOT rolsuper \
                     AND EXISTS (SELECT FROM pg_roles WHERE rolcreaterole AND NOT rolsuper AND pg_has_role(r.oid, oid, 'MEMBER')) \
                   ORDER BY 1";
+    let reserved = access::reserved_roles(here)?;
+    let mut roles = choices.roles_here(&there.column(query, &[])?);
+    roles.retain(|role| !reserved.contains(role));
     report.note(
         "These roles have CREATEROLE, or are members of a role that has it",
-        &there.column(query, &[&sql::json(&access::reserved_roles(here)?)])?,
+        &roles,
         "On PostgreSQL 15 they can grant themselves any role but a superuser, also pg_execute_server_program and pg_ha's \
          own. Trust them like superusers, or use ALTER ROLE ... NOCREATEROLE here after the cut-over.",
     );
@@ -278,15 +292,40 @@ pub(super) fn database(
 ) -> Result<()> {
     run(there, &DATABASE_OBSTACLES, &DATABASE_NOTES, report)?;
     let mut reserved = access::reserved_roles(&group.first)?;
-    reserved.retain(|role| !choices.trusted_roles.contains(role));
+    reserved.retain(|role| !choices.trusted_roles.contains(role) && choices.role_here(role) == role);
+    // No import copies the objects of these catalogs.
     let owners = "SELECT rolname FROM pg_roles r, pg_database d \
                    WHERE datname = current_database() AND NOT rolsuper AND rolname IN (SELECT json_array_elements_text($1)) \
-                     AND (r.oid = datdba OR EXISTS (SELECT FROM pg_shdepend WHERE (dbid, refobjid, deptype) = (d.oid, r.oid, 'o')))";
+                     AND (r.oid = datdba OR EXISTS (SELECT FROM pg_shdepend WHERE (dbid, refobjid, deptype) = (d.oid, r.oid, 'o') \
+                                                       AND classid <> ALL ('{pg_publication, pg_subscription, pg_event_trigger}'::regclass[])))";
+    let owners = there.column(owners, &[&sql::json(&reserved)])?;
+    let advice = format!(
+        "Their functions would gain those privileges. Give each another name here, such as --rename-role {}=owner. Or \
+         move the objects with REASSIGN OWNED on the source, or pass --trust-role.",
+        owners.first().map_or("", String::as_str)
+    );
     report.obstacle(
         "These ordinary roles own objects, and have the names of privileged roles here",
-        &there.column(owners, &[&sql::json(&reserved)])?,
-        "Their functions would gain those privileges. Move the objects with REASSIGN OWNED on the source, or pass --trust-role.",
+        &owners,
+        &advice,
     );
+    if !choices.renames.is_empty() {
+        let query = "SELECT format('column %s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+                      WHERE attrelid >= 16384 AND relkind = 'r' AND atttypid = ANY ('{regrole, regrole[], aclitem, aclitem[]}'::regtype[]) \
+                     UNION ALL SELECT format('schema %I, which \"$user\" no longer finds', nspname) FROM pg_namespace WHERE nspname = ANY (\
+                                      SELECT \"old\" FROM json_to_recordset($1) AS renames (\"old\" name)) \
+                     UNION ALL SELECT DISTINCT format('function %s', oid::regprocedure) \
+                                 FROM pg_proc p, json_to_recordset($1) AS renames (\"old\" text) \
+                                WHERE oid >= 16384 AND strpos(prosrc, quote_literal(\"old\")) > 0 \
+                     UNION ALL SELECT DISTINCT format('policy %I on %I.%I', policyname, schemaname, tablename) \
+                                 FROM pg_policies, json_to_recordset($1) AS renames (\"old\" text) \
+                                WHERE strpos(concat(qual, with_check), quote_literal(\"old\")) > 0";
+        report.note(
+            "These may name a renamed role, and keep the old name",
+            &there.column(query, &[&sql::json(&choices.renames)])?,
+            "Change them here after the cut-over.",
+        );
+    }
     let excluded = "SELECT nspname FROM pg_namespace WHERE nspname IN (SELECT json_array_elements_text($1))";
     report.note(
         "These schemas are left out",
@@ -356,11 +395,12 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
 
 /// A database that the group has already must be like a new one.
 fn check_existing(
+    group: &Group<'_>,
     programs: &Programs,
     there: &Connection,
-    here: &Connection,
     report: &mut Report,
 ) -> Result<()> {
+    let here = &group.connect(&there.database())?;
     let mut objects = schema::read_here(programs, here)?.objects();
     objects.truncate(10);
     objects.extend(here.value("SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1", &[])?);
@@ -374,11 +414,19 @@ fn check_existing(
         .value_beside(here, PROPERTIES)?
         .map(Option::unwrap_or_default);
     let differing = (wanted != present).then(|| format!("{present} instead of {wanted}"));
-    let advice = "Drop the database here. If it is the group's first, run \"pg_ha init\" again without --dbname, or with the source's locale.";
+    let name = there.database();
+    let advice = if name == "postgres" || name == group.first.database() {
+        let initdb = there.value(INITDB, &[])?.unwrap_or_default();
+        format!(
+            "The group needs this database, so create the group again. On its first member, run \"{initdb} -D DIR\" before \"pg_ha init\"."
+        )
+    } else {
+        "Drop the database here, after \"pg_ha database remove\" if it is replicated.".to_owned()
+    };
     report.obstacle(
         "The database has another encoding or locale here",
         differing.as_slice(),
-        advice,
+        &advice,
     );
     if roles::is_node(here)? {
         let state = here.column(

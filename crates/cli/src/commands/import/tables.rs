@@ -158,7 +158,7 @@ mod tests {
             for identity in ['d', 'f', 'n', 'i'] {
                 let table = Relation {
                     identity,
-                    has_key: is(0) && "di".contains(identity),
+                    has_key: is(0) && "dfi".contains(identity),
                     is_owned: is(1),
                     is_unlogged: is(2),
                     has_generated_identity: is(3),

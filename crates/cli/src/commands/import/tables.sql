@@ -20,11 +20,13 @@ SELECT format('"%s"."%s"', replace(n.nspname, '"', '""'), replace(c.relname, '"'
                FROM pg_extension, unnest(extconfig, extcondition) AS listed (relation, condition)) configuration
          ON configuration.relation = c.oid
   LEFT JOIN pg_index key ON key.indrelid = c.oid AND key.indimmediate AND key.indisvalid
-        AND CASE c.relreplident WHEN 'd' THEN key.indisprimary WHEN 'i' THEN key.indisreplident END,
+        AND CASE WHEN c.relreplident IN ('d', 'f') THEN key.indisprimary ELSE key.indisreplident END,
        LATERAL (SELECT coalesce(string_agg(quoted, ', ' ORDER BY attnum), '') AS columns,
                        coalesce(string_agg(quoted, ', ' ORDER BY attnum) FILTER (WHERE attgenerated = ''), '') AS stored_columns,
                        coalesce(array_agg(DISTINCT atttypid::regtype::text), '{}') AS types,
-                       coalesce(bool_or(attgenerated <> '' AND coalesce(attnum = ANY (key.indkey), true)), false)
+                       coalesce(bool_or(attgenerated <> '' AND (coalesce(attnum = ANY (key.indkey), true)
+                                    -- From PostgreSQL 18 on, such a table refuses updates while it is published.
+                                    OR c.relreplident = 'f' AND current_setting('server_version_num')::int >= 180000)), false)
                            AS has_generated_identity,
                        md5(string_agg(concat(attnum, ':', pg_attribute.xmin), ' ' ORDER BY attnum)) AS versions
                   FROM pg_attribute, format('"%s"', replace(attname, '"', '""')) AS quoted

@@ -1,0 +1,196 @@
+//! The pause of a cut-over, in which nobody can write, and the checks that come before it.
+
+use std::time::{Duration, Instant};
+
+use super::database::{Database, Observation};
+use super::group::Group;
+use super::lockout::{self, Lockout};
+use super::passwords::Passwords;
+use super::record::{CopyState, Record};
+use super::report::Report;
+use super::selection::Selection;
+use super::source::Source;
+use super::staleness::History;
+use super::tables::{self, Kind, Relation};
+use super::{ImportOptions, rehearsal, remainder, rights, schema, sql, start, stream, survey, views};
+use crate::cluster::access;
+use crate::cluster::connection::Connection;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+/// How long the stream may stand still while the writers are kept out.
+const STALL_LIMIT: Duration = Duration::from_secs(30);
+/// A round of catching up that is this short leaves little for the pause.
+const SHORT_ROUND: Duration = Duration::from_secs(2);
+const ROUNDS: usize = 10;
+
+/// A database that is ready for the cut-over.
+pub(super) struct Move<'a> {
+    database: &'a Database<'a>,
+    copy: CopyState,
+    /// The source's relations just before the lockout.
+    relations: Vec<Relation>,
+    /// A session of the import's role.
+    writer: Connection,
+    /// A superuser's session with the database's own time zone, which a view's rows may depend on.
+    refresher: Connection,
+}
+
+pub(super) fn incomplete() -> Error {
+    Error::new("the copy is not complete").hint("\"pg_ha import\" continues it, and waits for it.")
+}
+
+/// Fails if the source is no longer what was copied.
+fn require_current(database: &Database<'_>, copy: &CopyState, history: History) -> Result<Observation> {
+    let now = database.observe(copy, history)?;
+    let Some(staleness) = &now.staleness else {
+        return Ok(now);
+    };
+    Err(Error::new(output::printable(&staleness.to_string()))
+        .detail(now.changed_objects(&copy.entries).join("\n"))
+        .hint(format!("{} Then run this command again.", staleness.cure())))
+}
+
+/// All that can be checked or done while the application runs.
+pub(super) fn prepare<'a>(
+    group: &Group<'_>,
+    source: &Source,
+    record: &mut Record,
+    databases: &'a [Database<'a>],
+    options: &ImportOptions,
+) -> Result<Vec<Move<'a>>> {
+    output::step("- check both servers");
+    group.require_plain()?;
+    let mut report = Report::default();
+    Selection::read(source, &record.databases)?.report(source, &report);
+    let mut moves = Vec::new();
+    for (database, writer) in databases.iter().zip(group.log_in_as_role(&record.databases)?) {
+        report.database = Some(database.name.clone());
+        moves.push(sql::in_database(
+            &database.name,
+            Move::check(group, database, writer, &mut report),
+        )?);
+    }
+    report.database = None;
+    report.require_none("cut over")?;
+
+    output::step("- catch up");
+    for _ in 0..ROUNDS {
+        let began = Instant::now();
+        for database in databases {
+            sql::in_database(&database.name, database.catch_up())?;
+        }
+        if began.elapsed() < SHORT_ROUND {
+            break;
+        }
+    }
+
+    let there = source.connect_first()?;
+    Passwords::collect(&there, &group.first, options.passwords.as_deref(), record)?.report(&report)?;
+    let differences = start::copy_access(group, source, record)?;
+    report.note(rehearsal::ROLE_DIFFERENCES, &differences, "");
+    for database in databases {
+        report.database = Some(database.name.clone());
+        rights::check(database.there(), &database.here, &record.choices, &mut report)?;
+    }
+    report.database = None;
+    report.require_none("cut over")?;
+    let changes = [
+        format!("only role {} keeps CONNECT", there.user()),
+        "default_transaction_read_only is on".to_owned(),
+    ];
+    report.note(
+        "The cut-over changes the source's databases for good",
+        &changes,
+        "",
+    );
+    Ok(moves)
+}
+
+/// The pause. Returns the databases whose clients have used the import's role.
+pub(super) fn move_rest(
+    group: &Group<'_>,
+    moves: &[Move<'_>],
+    lockouts: &[Lockout],
+    options: &ImportOptions,
+) -> Result<Vec<String>> {
+    let mut shared = Vec::new();
+    for (Move { database, .. }, lockout) in moves.iter().zip(lockouts) {
+        sql::in_database(&database.name, lockout.close(&database.publication))?;
+    }
+    for (
+        Move {
+            database, relations, ..
+        },
+        lockout,
+    ) in moves.iter().zip(lockouts)
+    {
+        if sql::in_database(&database.name, lockout.drain(database.there(), relations))? {
+            shared.push(database.name.clone());
+        }
+    }
+    for it in moves {
+        sql::in_database(&it.database.name, it.copy_rest(group.history()?, options))?;
+    }
+    for (Move { database, .. }, lockout) in moves.iter().zip(lockouts) {
+        if sql::in_database(&database.name, lockout.verify(&database.publication))? {
+            shared.push(database.name.clone());
+        }
+    }
+    Ok(shared)
+}
+
+impl<'a> Move<'a> {
+    fn check(
+        group: &Group<'_>,
+        database: &'a Database<'a>,
+        writer: Connection,
+        report: &mut Report,
+    ) -> Result<Self> {
+        let copy = CopyState::load(&database.here)?
+            .filter(|copy| copy.is_subscribed)
+            .ok_or_else(incomplete)?;
+        survey::database(group, database.there(), &database.choices, report)?;
+        schema::check_reach(database.there(), &database.here, &database.choices, report)?;
+        lockout::check(database.there(), report)?;
+        let relations = require_current(database, &copy, group.history()?)?.relations;
+        database.report_differences(&copy);
+        // A member may have been down when the database was added.
+        access::admit_database(group.session, &database.name)?;
+        let refresher = group.session.connection.in_database(&database.name)?;
+        refresher.execute("SET default_transaction_read_only = off", &[])?;
+        Ok(Move {
+            database,
+            copy,
+            relations,
+            writer,
+            refresher,
+        })
+    }
+
+    fn copy_rest(&self, history: History, options: &ImportOptions) -> Result<()> {
+        let database = self.database;
+        let there = database.there();
+        database.step("copy the rest");
+        let mark = stream::mark(&database.publication)?;
+        let relations = require_current(database, &self.copy, history)?.relations;
+        stream::await_mark(&database.here, &database.publication, mark, Some(STALL_LIMIT))?;
+        let late: Vec<&Relation> = tables::of_kind(&relations, Kind::Table)
+            .filter(|table| !self.copy.followed.contains_key(&table.name))
+            .collect();
+        remainder::copy_tables(there, &self.writer, &late)?;
+        remainder::copy_sequences(there, &database.here, &relations)?;
+        remainder::copy_large_objects(there, &database.here, &database.choices)?;
+        for failure in views::refresh(there, &self.refresher, &relations, &database.choices)? {
+            if !database.choices.skip_failed {
+                return Err(failure.hint("To go on without its rows, refresh it WITH NO DATA on the source."));
+            }
+            output::warn(&output::printable(&failure.message));
+        }
+        if options.no_compare {
+            return Ok(());
+        }
+        database.step("compare the contents");
+        remainder::compare(there, &database.here, &self.writer, &relations)
+    }
+}
