@@ -86,6 +86,9 @@ pub(crate) struct Connection {
     overrides: String,
 }
 
+// SAFETY: libpq allows any thread to use a connection, as long as no two do at once. The type is not `Sync`.
+unsafe impl Send for Connection {}
+
 impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {

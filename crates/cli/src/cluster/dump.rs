@@ -1,5 +1,7 @@
 //! A database's schema as `pg_dump` writes it, and what a restore must know besides.
 
+use std::process::Command;
+
 use pg_ha_model::sql::quote_identifier;
 use pg_ha_replication::dump_script::column_order::{self, ReorderedTable};
 use pg_ha_replication::dump_script::{Extension, Subscriber};
@@ -12,7 +14,17 @@ const SHOWN_CHARACTERS: usize = 120;
 
 /// The script, without pg_ha's schema and these others.
 pub(crate) fn schema(programs: &Programs, connection: &Connection, excluded: &[String]) -> Result<String> {
+    run(programs.command("pg_dump"), connection, excluded)
+}
+
+/// The same with comments that give each entry's OID and dependencies.
+pub(crate) fn verbose_schema(programs: &Programs, connection: &Connection) -> Result<String> {
     let mut dump = programs.command("pg_dump");
+    dump.arg("--verbose");
+    run(dump, connection, &[])
+}
+
+fn run(mut dump: Command, connection: &Connection, excluded: &[String]) -> Result<String> {
     dump.args(["--schema-only", "--quote-all-identifiers", "--encoding=UTF8"]);
     dump.args(["--no-publications", "--no-subscriptions", "--no-tablespaces"]);
     for schema in excluded.iter().map(String::as_str).chain(["ha"]) {

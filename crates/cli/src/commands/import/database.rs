@@ -13,7 +13,7 @@ use super::schema::{self, Schema};
 use super::source::Source;
 use super::staleness::{self, History, Snapshot, Staleness};
 use super::tables::{self, Relation};
-use super::{lockout, rehearsal, sql, stream};
+use super::{deferred, lockout, rehearsal, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
 use crate::terminal::error::Result;
@@ -87,7 +87,7 @@ impl<'a> Database<'a> {
             history: copy.history,
             entries: &copy.entries,
             tables: &copy.followed,
-            has_slot: copy.is_subscribed || is_subscribed,
+            has_slot: !self.choices.offline && (copy.is_subscribed || is_subscribed),
         };
         let now = Snapshot {
             history,
@@ -164,10 +164,18 @@ impl<'a> Database<'a> {
             schema.restore(origin, here, &BTreeSet::new(), self.choices.skip_failed)?;
             copy.save(here)
         })?;
-        differences.extend(schema.differences(self.programs, origin, here)?);
+        let dump = schema::read_here(self.programs, here)?;
+        differences.extend(schema.differences(&dump, origin, here)?);
         copy.differences = Some(differences);
         self.report_differences(copy);
-        sql::transaction(here, || self.relax(copy).and_then(|()| copy.save(here)))
+        sql::transaction(here, || {
+            self.relax(copy)?;
+            // A foreign key costs nothing now: it is not checked for the rows that arrive.
+            let mut indexes = deferred::candidates(here, !self.choices.offline)?;
+            indexes.retain(|candidate| candidate.root.is_some());
+            deferred::defer(here, &dump, &indexes, copy)?;
+            copy.save(here)
+        })
     }
 
     /// Adds the source's new objects to a copy, or discards a copy that cannot become complete.
@@ -183,7 +191,12 @@ impl<'a> Database<'a> {
             return copy.save(&self.here).map(|()| Some(copy));
         };
         let mut reason = staleness.to_string();
-        if staleness == Staleness::NewObjects && copy.is_subscribed && self.choices.renames.is_empty() {
+        if staleness == Staleness::NewObjects
+            && copy.is_subscribed
+            && self.choices.renames.is_empty()
+            && !self.choices.offline
+            && copy.deferred.is_empty()
+        {
             self.step("add the source's new objects");
             // A new constraint holds only for the rows that the source has now.
             stream::await_mark(
@@ -243,8 +256,10 @@ impl<'a> Database<'a> {
             copy.followed.entry(table).or_insert(signature);
         }
         copy.save(here)?;
-        self.step("subscribe");
-        stream::subscribe(here, &self.publication, &self.login)?;
+        if !self.choices.offline {
+            self.step("subscribe");
+            stream::subscribe(here, &self.publication, &self.login)?;
+        }
         copy.is_subscribed = true;
         copy.save(here)
     }
@@ -257,20 +272,35 @@ impl<'a> Database<'a> {
         );
     }
 
-    /// Waits for the rows that the source has now.
-    pub(super) fn catch_up(&self) -> Result<stream::State> {
-        let state = stream::await_mark(
+    /// Waits for the rows that the source has now, and builds their indexes.
+    pub(super) fn catch_up(&self) -> Result<()> {
+        if self.choices.offline {
+            return Ok(());
+        }
+        stream::await_mark(
             &self.here,
             &self.publication,
             stream::mark(&self.publication)?,
             None,
         )?;
-        if CopyState::load(&self.here)?.is_some_and(|copy| !copy.is_analyzed) {
+        self.complete_tables(false)
+    }
+
+    /// Builds the deferred indexes, and computes the statistics. `has_all_rows` holds in the pause.
+    pub(super) fn complete_tables(&self, has_all_rows: bool) -> Result<()> {
+        let Some(copy) = CopyState::load(&self.here)? else {
+            return Ok(());
+        };
+        if !copy.deferred.is_empty() {
+            self.step("build the indexes");
+            group::with_copy_lock(&self.here, || deferred::build(&self.here, has_all_rows))?;
+        }
+        if !copy.is_analyzed || self.choices.offline {
             self.step("compute the statistics");
             schema::analyze(&self.here)?;
             CopyState::set_analyzed(&self.here)?;
         }
-        Ok(state)
+        Ok(())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pg_ha_model::sql::lexer;
 use pg_ha_replication::dump_script::Part;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -11,16 +12,62 @@ pub(super) struct Entry {
     /// The settings that are in force for it, if it creates a table.
     access_method: String,
     statements: Vec<String>,
+    /// These three are only in a verbose dump: its number, and those of the entries that it depends on.
+    pub(super) number: u32,
+    pub(super) dependencies: Vec<u32>,
+    /// `None` for an entry that adds to another object, such as a comment.
+    pub(super) object: Option<Object>,
 }
+
+/// The OIDs of a catalog, and of a row in it.
+pub(super) type Object = (u32, u32);
 
 #[derive(Debug, Default)]
 pub(super) struct Dump {
     /// The settings before the first entry.
     preamble: Vec<String>,
-    entries: Vec<Entry>,
+    pub(super) entries: Vec<Entry>,
 }
 
 impl Entry {
+    /// The entry that begins in the text between two statements, if one does. pg_dump replaces the line breaks in names.
+    fn begin(between: &str) -> Option<Entry> {
+        let mut lines = between
+            .lines()
+            .rev()
+            .skip_while(|line| !line.starts_with("-- Name: "));
+        let mut entry = Entry {
+            heading: lines.next()?.to_owned(),
+            ..Entry::default()
+        };
+        for line in lines.take(2) {
+            let numbers = line.split([' ', ')']).filter_map(|word| word.parse().ok());
+            let numbers: Vec<u32> = numbers.collect();
+            if line.starts_with("-- Dependencies: ") {
+                entry.dependencies = numbers;
+            } else if line.starts_with("-- TOC entry ")
+                && let [number, class, oid] = numbers[..]
+            {
+                entry.number = number;
+                entry.object = Some((class, oid)).filter(|_| class != 0);
+            }
+        }
+        Some(entry)
+    }
+
+    /// The partition or its index that it attaches, quoted. No dump lists that as a dependency.
+    pub(super) fn attached(&self) -> Option<String> {
+        let is_attachment = self.is_of_type("TABLE ATTACH") || self.is_of_type("INDEX ATTACH");
+        let statement = self.statements.first().filter(|_| is_attachment)?;
+        let mut tokens = lexer::tokens(statement.as_bytes(), true).skip_while(|token| !token.is("PARTITION"));
+        tokens.next()?;
+        String::from_utf8(tokens.take(3).flat_map(|token| token.text).copied().collect()).ok()
+    }
+
+    pub(super) fn statements(&self) -> &[String] {
+        &self.statements
+    }
+
     /// Such as `TABLE public.orders`.
     pub(super) fn label(&self) -> String {
         let fields = || {
@@ -36,11 +83,11 @@ impl Entry {
         }
     }
 
-    fn is_of_type(&self, kind: &str) -> bool {
+    pub(super) fn is_of_type(&self, kind: &str) -> bool {
         self.heading.contains(&format!("; Type: {kind}; "))
     }
 
-    fn digest(&self) -> u64 {
+    pub(super) fn digest(&self) -> u64 {
         digest(
             [&self.heading, &self.access_method]
                 .into_iter()
@@ -93,15 +140,8 @@ impl Dump {
         for statement in whole.commands() {
             // Each is a slice of the script. A heading counts only between statements, where no user can write one.
             let start = statement.as_ptr().addr() - whole.text.as_ptr().addr();
-            let heading = whole.text[end..start]
-                .lines()
-                .rev()
-                .find(|line| line.starts_with("-- Name: "));
+            dump.entries.extend(Entry::begin(&whole.text[end..start]));
             end = start + statement.len();
-            dump.entries.extend(heading.map(|heading| Entry {
-                heading: heading.to_owned(),
-                ..Entry::default()
-            }));
             if statement.starts_with("SET default_table_access_method ") {
                 access_method = statement;
             } else if statement.starts_with('\\') || ignored.iter().any(|text| text == statement) {
@@ -249,6 +289,25 @@ mod tests {
         let grant = entry("ACL", "FUNCTION f()", "GRANT ALL ON FUNCTION f() TO reader;");
         let of_other = grant.replace("Owner: app", "Owner: postgres");
         assert!(dump(&[&grant]).differences(&dump(&[&of_other])).is_empty());
+    }
+
+    #[test]
+    fn a_verbose_dump_has_the_same_digests_and_tells_the_objects() {
+        let plain = entry("INDEX", "i", "CREATE INDEX i ON t (a);");
+        let verbose = plain.replace(
+            "-- Name",
+            "-- TOC entry 7 (class 1259 OID 16400)\n-- Dependencies: 5 6\n-- Name",
+        );
+        let parsed = dump(&[&verbose, &verbose.replace("class 1259", "class 0")]);
+        assert_eq!(parsed.digests(), dump(&[&plain]).digests());
+        let [index, addition] = &parsed.entries[..] else {
+            panic!()
+        };
+        assert_eq!(
+            (index.number, &*index.dependencies, index.object),
+            (7, &[5, 6][..], Some((1259, 16400)))
+        );
+        assert_eq!(addition.object, None);
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
             Err(error) => return Err(error),
         }
     }
-    let moves = pause::prepare(group, &source, &mut record, &databases, options)?;
+    let mut moves = pause::prepare(group, &source, &mut record, &databases, options)?;
     let mut lockouts = Vec::new();
     for database in &databases {
         let guard = source.connect(&database.name)?;
@@ -91,7 +91,7 @@ fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
 
     output::step("- keep the writers out of the source");
     let began = Instant::now();
-    let moved = pause::move_rest(group, &moves, &lockouts, options).and_then(|shared| {
+    let moved = pause::move_rest(group, &mut moves, &lockouts, options).and_then(|shared| {
         record.with_shared_role = shared;
         output::step("- decide");
         lockouts.iter_mut().try_for_each(Lockout::keep)

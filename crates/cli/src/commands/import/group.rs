@@ -93,6 +93,14 @@ fn lock(connection: &Connection, key: i64) -> Result<()> {
     })
 }
 
+/// Keeps other runs from changing a database's copy during `work`.
+pub(super) fn with_copy_lock<T>(here: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    lock(here, COPY_LOCK)?;
+    let outcome = work();
+    let unlocked = here.execute(&format!("SELECT pg_advisory_unlock({COPY_LOCK})"), &[]);
+    outcome.and_then(|value| unlocked.map(|()| value))
+}
+
 impl<'s> Group<'s> {
     /// `session` is on the primary.
     pub(super) fn claim(session: &'s Session) -> Result<Group<'s>> {
@@ -197,27 +205,29 @@ impl<'s> Group<'s> {
         )
     }
 
-    /// Sessions of [`ROLE`] in these databases. A function can undo `SET ROLE`, but not a login.
-    pub(super) fn log_in_as_role(&self, databases: &[String]) -> Result<Vec<Connection>> {
+    /// Gives [`ROLE`] a new password, and returns it.
+    pub(super) fn new_login(&self) -> Result<String> {
         let password = password::generate()?;
         let verifier = quote_literal(&self.first.verifier(ROLE, &password)?);
         self.first
             .execute(&format!("ALTER ROLE {ROLE} PASSWORD {verifier}"), &[])?;
+        Ok(password)
+    }
+
+    /// A session of [`ROLE`]. A function can undo `SET ROLE`, but not a login.
+    pub(super) fn log_in_as_role(&self, database: &str, password: &str) -> Result<Connection> {
         let node = self.session.node(&self.session.name)?;
-        let log_in = |database: &String| {
-            let login = [("user", ROLE), ("password", &password), ("dbname", database)];
-            let address = [
-                ("host", node.host()),
-                ("hostaddr", node.dsn.get("hostaddr").unwrap_or_default()),
-                ("port", node.port()),
-            ];
-            let session = self
-                .first
-                .again_with(&[login, address].concat())
-                .or_else(|error| self.first.again_with(&login).map_err(|_| error))?;
-            sql::execute_all(&session, ["SET client_min_messages = error", "SET jit = off"]).map(|()| session)
-        };
-        databases.iter().map(log_in).collect()
+        let login = [("user", ROLE), ("password", password), ("dbname", database)];
+        let address = [
+            ("host", node.host()),
+            ("hostaddr", node.dsn.get("hostaddr").unwrap_or_default()),
+            ("port", node.port()),
+        ];
+        let session = self
+            .first
+            .again_with(&[login, address].concat())
+            .or_else(|error| self.first.again_with(&login).map_err(|_| error))?;
+        sql::execute_all(&session, ["SET client_min_messages = error", "SET jit = off"]).map(|()| session)
     }
 
     /// Removes [`ROLE`] from these databases, and then from the server, together with the last step on the record.

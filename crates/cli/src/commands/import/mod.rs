@@ -4,9 +4,11 @@
 mod access;
 mod cancel;
 mod database;
+mod deferred;
 mod entries;
 mod finish;
 mod group;
+mod jobs;
 mod lockout;
 mod members;
 mod model;

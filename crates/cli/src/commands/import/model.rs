@@ -7,7 +7,7 @@ use pg_ha_model::sql::quote_identifier;
 
 use super::group::{self, ROLE};
 use super::record::{Choices, Record};
-use super::schema::Schema;
+use super::schema::{self, Schema};
 use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
@@ -122,7 +122,12 @@ impl<'a> Model<'a> {
         let outcome = sql::transaction(&connection, || {
             schema.restore(there, &connection, &BTreeSet::new(), true)
         })
-        .and_then(|failures| Ok((failures, schema.differences(self.programs, there, &renamer)?)));
+        .and_then(|failures| {
+            Ok((
+                failures,
+                schema.differences(&schema::read_here(self.programs, &renamer)?, there, &renamer)?,
+            ))
+        });
         for (to, from) in renames.iter().rev() {
             rename_role(&renamer, from, to)?;
         }

@@ -7,12 +7,13 @@ use super::group::Group;
 use super::lockout::{self, Lockout};
 use super::passwords::Passwords;
 use super::record::{CopyState, Record};
+use super::remainder::{self, Copier};
 use super::report::Report;
 use super::selection::Selection;
 use super::source::Source;
 use super::staleness::History;
 use super::tables::{self, Kind, Relation};
-use super::{ImportOptions, rehearsal, remainder, rights, schema, sql, start, stream, survey, views};
+use super::{ImportOptions, jobs, rehearsal, rights, schema, sql, start, stream, survey, views};
 use crate::cluster::access;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
@@ -30,8 +31,8 @@ pub(super) struct Move<'a> {
     copy: CopyState,
     /// The source's relations just before the lockout.
     relations: Vec<Relation>,
-    /// A session of the import's role.
-    writer: Connection,
+    /// There is at least one.
+    copiers: Vec<Copier>,
     /// A superuser's session with the database's own time zone, which a view's rows may depend on.
     refresher: Connection,
 }
@@ -64,12 +65,11 @@ pub(super) fn prepare<'a>(
     let mut report = Report::default();
     Selection::read(source, &record.databases)?.report(source, &report);
     let mut moves = Vec::new();
-    for (database, writer) in databases.iter().zip(group.log_in_as_role(&record.databases)?) {
+    let login = group.new_login()?;
+    for database in databases {
         report.database = Some(database.name.clone());
-        moves.push(sql::in_database(
-            &database.name,
-            Move::check(group, database, writer, &mut report),
-        )?);
+        let checked = Move::check(group, source, database, &login, &mut report);
+        moves.push(sql::in_database(&database.name, checked)?);
     }
     report.database = None;
     report.require_none("cut over")?;
@@ -110,7 +110,7 @@ pub(super) fn prepare<'a>(
 /// The pause. Returns the databases whose clients have used the import's role.
 pub(super) fn move_rest(
     group: &Group<'_>,
-    moves: &[Move<'_>],
+    moves: &mut [Move<'_>],
     lockouts: &[Lockout],
     options: &ImportOptions,
 ) -> Result<Vec<String>> {
@@ -129,8 +129,9 @@ pub(super) fn move_rest(
             shared.push(database.name.clone());
         }
     }
-    for it in moves {
-        sql::in_database(&it.database.name, it.copy_rest(group.history()?, options))?;
+    for it in moves.iter_mut() {
+        let copied = it.copy_rest(group.history()?, options);
+        sql::in_database(&it.database.name, copied)?;
     }
     for (Move { database, .. }, lockout) in moves.iter().zip(lockouts) {
         if sql::in_database(&database.name, lockout.verify(&database.publication))? {
@@ -141,10 +142,12 @@ pub(super) fn move_rest(
 }
 
 impl<'a> Move<'a> {
+    /// `login` is the password of the import's role here.
     fn check(
         group: &Group<'_>,
+        source: &Source,
         database: &'a Database<'a>,
-        writer: Connection,
+        login: &str,
         report: &mut Report,
     ) -> Result<Self> {
         let copy = CopyState::load(&database.here)?
@@ -159,26 +162,35 @@ impl<'a> Move<'a> {
         access::admit_database(group.session, &database.name)?;
         let refresher = group.session.connection.in_database(&database.name)?;
         refresher.execute("SET default_transaction_read_only = off", &[])?;
+        let mut copiers = Vec::new();
+        for _ in 0..jobs::workers(tables::of_kind(&relations, Kind::Table).count()).max(1) {
+            copiers.push(Copier {
+                reader: source.connect(&database.name)?,
+                writer: group.log_in_as_role(&database.name, login)?,
+            });
+        }
         Ok(Move {
             database,
             copy,
             relations,
-            writer,
+            copiers,
             refresher,
         })
     }
 
-    fn copy_rest(&self, history: History, options: &ImportOptions) -> Result<()> {
+    fn copy_rest(&mut self, history: History, options: &ImportOptions) -> Result<()> {
         let database = self.database;
         let there = database.there();
         database.step("copy the rest");
         let mark = stream::mark(&database.publication)?;
         let relations = require_current(database, &self.copy, history)?.relations;
-        stream::await_mark(&database.here, &database.publication, mark, Some(STALL_LIMIT))?;
-        let late: Vec<&Relation> = tables::of_kind(&relations, Kind::Table)
-            .filter(|table| !self.copy.followed.contains_key(&table.name))
-            .collect();
-        remainder::copy_tables(there, &self.writer, &late)?;
+        if !database.choices.offline {
+            stream::await_mark(&database.here, &database.publication, mark, Some(STALL_LIMIT))?;
+        }
+        let late = tables::of_kind(&relations, Kind::Table)
+            .filter(|table| !self.copy.followed.contains_key(&table.name));
+        remainder::copy_tables(&mut self.copiers, late.collect())?;
+        database.complete_tables(true)?;
         remainder::copy_sequences(there, &database.here, &relations)?;
         remainder::copy_large_objects(there, &database.here, &database.choices)?;
         for failure in views::refresh(there, &self.refresher, &relations, &database.choices)? {
@@ -191,6 +203,6 @@ impl<'a> Move<'a> {
             return Ok(());
         }
         database.step("compare the contents");
-        remainder::compare(there, &database.here, &self.writer, &relations)
+        remainder::compare(there, &database.here, &mut self.copiers, &relations)
     }
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::deferred::Deferred;
 use super::renames::Rename;
 use super::sql;
 use super::staleness::History;
@@ -27,6 +28,10 @@ pub(super) struct Choices {
     /// Give the source's tables without a key REPLICA IDENTITY FULL meanwhile, so that the cut-over need not copy them
     #[arg(long)]
     pub(super) replica_identity_full: bool,
+    /// Copy all rows during the pause of --finish, so that the source needs no logical replication
+    #[arg(long, conflicts_with = "replica_identity_full")]
+    #[serde(default)]
+    pub(super) offline: bool,
     /// Give a role of the source another name here, such as postgres=owner; can be repeated
     #[arg(long = "rename-role", value_name = "OLD=NEW")]
     #[serde(default)]
@@ -95,7 +100,7 @@ pub(super) struct Record {
 }
 
 /// A statement that must wait until the rows are complete.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct LateStatement {
     pub(super) text: String,
     /// Quoted.
@@ -111,6 +116,8 @@ pub(super) struct CopyState {
     /// How the dump here differs, once that was compared.
     pub(super) differences: Option<Vec<String>>,
     pub(super) late: Vec<LateStatement>,
+    #[serde(default)]
+    pub(super) deferred: Vec<Deferred>,
     /// The tables whose changes arrive, each with its signature on the source.
     pub(super) followed: BTreeMap<String, String>,
     /// Whether the subscription has all of those.

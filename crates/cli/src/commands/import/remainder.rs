@@ -1,17 +1,18 @@
 //! The remainder: what the stream does not bring, and is copied while nobody can write. Each step replaces what an earlier
 //! attempt has left. The comparison comes last.
 
+use std::cmp::Reverse;
 use std::hash::{DefaultHasher, Hasher};
+use std::sync::mpsc;
 
 use pg_ha_model::sql::quote_literal;
 
-use super::group;
 use super::record::Choices;
-use super::sql;
 use super::tables::{self, Kind, Relation};
+use super::{group, jobs, sql};
 use crate::cluster::connection::Connection;
-use crate::terminal::error::{Error, Result};
-use crate::terminal::output::{self, Progress};
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::output;
 
 /// How many sequences one statement reads.
 const BATCH: usize = 200;
@@ -32,17 +33,25 @@ fn unconverted(there: &Connection) -> Result<String> {
     Ok(format!("(ENCODING '{}')", encoding.unwrap_or_default()))
 }
 
-/// `writer` is a session of the import's role here.
-pub(super) fn copy_tables(there: &Connection, writer: &Connection, tables: &[&Relation]) -> Result<()> {
-    let options = unconverted(there)?;
-    let copy = |table: &&Relation| {
+/// The sessions of one job.
+pub(super) struct Copier {
+    /// On the source.
+    pub(super) reader: Connection,
+    /// Of the import's role here.
+    pub(super) writer: Connection,
+}
+
+pub(super) fn copy_tables(copiers: &mut [Copier], mut tables: Vec<&Relation>) -> Result<()> {
+    tables.sort_by_key(|table| Reverse(table.size));
+    jobs::run("copying", copiers, &tables, |Copier { reader, writer }, table| {
+        let options = unconverted(reader)?;
         let into = format!("COPY {} FROM STDIN {options}", table.copy_target());
-        writer
-            .execute(&format!("DELETE {}", table.rows()), &[])
-            .and_then(|()| there.copy_to(&table.copy_out(&options), writer, &into))
-            .map_err(|error| error.within(&format!("table {}", table.name)))
-    };
-    sql::transaction(writer, || tables.iter().try_for_each(copy))
+        let copied = sql::transaction(writer, || {
+            writer.execute(&format!("DELETE {}", table.rows()), &[])?;
+            reader.copy_to(&table.copy_out(&options), writer, &into)
+        });
+        copied.map_err(|error| error.within(&format!("table {}", table.name)))
+    })
 }
 
 pub(super) fn copy_sequences(there: &Connection, here: &Connection, relations: &[Relation]) -> Result<()> {
@@ -104,30 +113,36 @@ pub(super) fn copy_large_objects(there: &Connection, here: &Connection, choices:
     sql::execute_all(here, statements)
 }
 
-/// Fails unless all tables and large objects have the same contents. `writer` is a session of the import's role.
+/// The query for the number of these rows, and the sum of their hashes.
+fn digest(columns: &str, rows: &str) -> String {
+    format!(
+        "SELECT concat(count(*), ' ', sum(hashtextextended(ROW({columns})::text COLLATE \"C\", 0))) {rows}"
+    )
+}
+
+/// Fails unless all tables and large objects have the same contents.
 pub(super) fn compare(
     there: &Connection,
     here: &Connection,
-    writer: &Connection,
+    copiers: &mut [Copier],
     relations: &[Relation],
 ) -> Result<()> {
-    let digest = |columns: &str, rows: &str| {
-        format!(
-            "SELECT concat(count(*), ' ', sum(hashtextextended(ROW({columns})::text COLLATE \"C\", 0))) {rows}"
-        )
-    };
     let all: Vec<&Relation> = tables::of_kind(relations, Kind::Table).collect();
-    let (mut progress, mut differing) = (Progress::new("comparing"), Vec::new());
-    for (done, table) in all.iter().enumerate() {
-        progress.update(Some(100.0 * done as f64 / all.len() as f64), &table.name);
+    let (sender, found) = mpsc::channel();
+    jobs::run("comparing", copiers, &all, |Copier { reader, writer }, table| {
         // On the source, an owner's function would run as the import's role.
-        let digests = match table.has_planned_code {
-            true => unplanned_digests([there, writer], table),
-            false => there.value_beside(writer, &digest(&table.columns, &table.rows())),
+        let digests = if table.has_planned_code {
+            unplanned_digests([reader, writer], table)
+        } else {
+            reader.value_beside(writer, &digest(&table.columns, &table.rows()))
         };
         let digests = digests.map_err(|error| error.within(&format!("table {}", table.name)))?;
-        differing.extend(difference(&table.name, &digests));
-    }
+        sender
+            .send(difference(&table.name, &digests))
+            .context(|| "could not compare".to_owned())
+    })?;
+    let mut differing: Vec<String> = found.try_iter().flatten().collect();
+    differing.sort();
     let digests = there.value_beside(
         here,
         &digest("oid, start, data", &format!("FROM ({PIECES}) pieces")),

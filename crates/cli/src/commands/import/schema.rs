@@ -72,14 +72,14 @@ impl Schema {
         Ok(failures)
     }
 
-    /// How the schema here differs.
+    /// How the schema here, which has this dump, differs.
     pub(super) fn differences(
         &self,
-        programs: &Programs,
+        dump: &Dump,
         there: &Connection,
         here: &Connection,
     ) -> Result<Vec<String>> {
-        let mut differences = self.dump.differences(&read_here(programs, here)?);
+        let mut differences = self.dump.differences(dump);
         let present = here.query(EXTENSIONS, &[])?;
         for wanted in there.query(EXTENSIONS, &[])?.iter() {
             let (name, version) = (wanted.text("extname"), wanted.text("extversion"));
@@ -97,8 +97,9 @@ impl Schema {
     }
 }
 
+/// A verbose dump of a copy or a model.
 pub(super) fn read_here(programs: &Programs, here: &Connection) -> Result<Dump> {
-    Ok(Dump::parse(dump::schema(programs, here, &[])?, &[]))
+    Ok(Dump::parse(dump::verbose_schema(programs, here)?, &[]))
 }
 
 /// Each extension keeps its version if this server has that.
@@ -161,16 +162,18 @@ pub(super) fn relax(here: &Connection) -> Result<Vec<LateStatement>> {
     let mut late = Vec::new();
     for Relaxation { now, later, owner } in sql::rows(here, include_str!("relax.sql"), &[&ROLE])? {
         group::as_restore(here, &now, owner.as_deref())?;
-        // A constraint is then dumped with the same text as before.
-        let parts = later
-            .iter()
-            .flat_map(|text| dump_script::adapt(&format!("{text};"), &Subscriber::default()));
-        late.extend(parts.map(|part| LateStatement {
-            text: part.text,
+        late.extend(later.iter().map(|text| LateStatement {
+            text: adapt(&format!("{text};")),
             owner: owner.clone(),
         }));
     }
     Ok(late)
+}
+
+/// Statements that the server has written, changed so that their objects are dumped with the same text as before.
+pub(super) fn adapt(statements: &str) -> String {
+    let parts = dump_script::adapt(statements, &Subscriber::default());
+    parts.into_iter().map(|part| part.text).collect()
 }
 
 /// Reports the roles whose code would gain a right by running as [`ROLE`]. In the transaction of [`relax`].

@@ -9,6 +9,7 @@ use crate::terminal::error::{Cause, Context, Error, Result};
 
 /// The SQLSTATE of a full lock table.
 pub(super) const OUT_OF_MEMORY: &str = "53200";
+pub(super) const DEADLOCK: &str = "40P01";
 
 pub(super) const APPLICATION: &str = "pg_ha import";
 

@@ -11,7 +11,7 @@ use super::record::{Choices, Record, Stage};
 use super::report::Report;
 use super::selection::{self, Selection};
 use super::source::Source;
-use super::{ImportOptions, access, rehearsal, renames, sql, survey};
+use super::{ImportOptions, access, rehearsal, renames, sql, stream, survey};
 use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
@@ -235,10 +235,17 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
         databases.push(sql::in_database(name, advance())?);
     }
     group.release()?;
+    if record.choices.offline {
+        say!(
+            "The schema is here. To stop the source's writers, copy the rows and cut over, run: pg_ha import --finish"
+        );
+        return Ok(());
+    }
     output::step("- copy the rows; the group goes on with that if this command ends");
     let mut lines = Vec::new();
     for database in &databases {
-        let state = sql::in_database(&database.name, database.catch_up())?;
+        sql::in_database(&database.name, database.catch_up())?;
+        let state = stream::state(&database.here, &database.publication)?;
         lines.push(vec![
             database.name.clone(),
             format!("{} of {}", state.ready, state.tables),

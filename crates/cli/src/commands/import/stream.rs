@@ -1,5 +1,6 @@
 //! The stream: a database's subscription, and the waits for it.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
@@ -131,8 +132,8 @@ pub(super) struct State {
     pub(super) tables: i64,
     /// The tables that are copied, and follow the stream.
     pub(super) ready: i64,
-    /// Of the tables that are being copied.
-    copied_bytes: i64,
+    /// The bytes that each worker has copied of its table, by its process id.
+    copies: BTreeMap<String, i64>,
     copy_errors: i64,
     apply_errors: i64,
     has_worker: bool,
@@ -148,8 +149,8 @@ pub(super) fn state(here: &Connection, publication: &Publication) -> Result<Stat
     let query = format!(
         "SELECT (SELECT count(*) FROM pg_subscription_rel WHERE srsubid = s.oid) AS tables, \
                 (SELECT count(*) FROM pg_subscription_rel WHERE srsubid = s.oid AND srsubstate = 'r') AS ready, \
-                (SELECT coalesce(sum(bytes_processed), 0) FROM pg_stat_progress_copy JOIN pg_stat_subscription USING (pid) \
-                  WHERE subid = s.oid) AS copied_bytes, \
+                (SELECT coalesce(json_object_agg(pid, bytes_processed), '{{}}') FROM pg_stat_progress_copy JOIN pg_stat_subscription USING (pid) \
+                  WHERE subid = s.oid) AS copies, \
                 (SELECT sync_errors FROM pg_stat_subscription_stats t, to_jsonb(t) j, \
                         CAST(coalesce(j ->> 'sync_error_count', j ->> 'sync_table_error_count') AS bigint) sync_errors \
                   WHERE subid = s.oid) AS copy_errors, \
@@ -192,6 +193,35 @@ impl Baseline {
     }
 }
 
+/// The bytes of rows and of WAL that arrive in a second, over the last few seconds.
+struct Rate {
+    samples: VecDeque<(Instant, i64)>,
+    total: i64,
+}
+
+impl Rate {
+    const SPAN: Duration = Duration::from_secs(10);
+
+    fn new() -> Rate {
+        Rate {
+            samples: VecDeque::from([(Instant::now(), 0)]),
+            total: 0,
+        }
+    }
+
+    fn update(&mut self, before: &State, now: &State) -> i64 {
+        let rows = now
+            .copies
+            .iter()
+            .map(|(worker, bytes)| bytes - before.copies.get(worker).unwrap_or(&0));
+        self.total += rows.sum::<i64>() + now.confirmed - before.confirmed;
+        let (since, then) = self.samples.front().copied().unwrap_or((Instant::now(), 0));
+        self.samples.retain(|(at, _)| at.elapsed() < Self::SPAN);
+        self.samples.push_back((Instant::now(), self.total));
+        ((self.total - then).max(0) as f64 / since.elapsed().as_secs_f64().max(0.01)) as i64
+    }
+}
+
 /// The source's position after every commit so far.
 pub(super) fn mark(publication: &Publication) -> Result<i64> {
     // This transaction's commit comes after the position, and makes the source flush up to there.
@@ -215,6 +245,7 @@ pub(super) fn await_mark(
     let (mut baseline, mut stall) = (Baseline(now.clone()), Stall::default());
     let mut progress = Progress::new(&output::printable(&here.database()));
     let (began, mut advanced, mut seen) = (Instant::now(), Instant::now(), Instant::now());
+    let mut rate = Rate::new();
     while now.ready < now.tables || now.confirmed < mark {
         std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_secs(1)));
         let before = std::mem::replace(&mut now, state(here, publication)?);
@@ -229,7 +260,7 @@ pub(super) fn await_mark(
                 "{} of {} tables, and {} of the next",
                 now.ready,
                 now.tables,
-                output::bytes(now.copied_bytes)
+                output::bytes(now.copies.values().sum())
             ),
             false => format!("{} of WAL to go", output::bytes((mark - now.confirmed).max(0))),
         };
@@ -242,7 +273,10 @@ pub(super) fn await_mark(
                        If it is a TRUNCATE that cannot be applied, run \"pg_ha import --cancel\", and import again."));
         }
         let percent = (now.ready < now.tables).then(|| 100.0 * now.ready as f64 / now.tables as f64);
-        progress.update(percent, &point);
+        progress.update(
+            percent,
+            &format!("{point}, {}/s", output::bytes(rate.update(&before, &now))),
+        );
     }
     Ok(now)
 }

@@ -18,18 +18,11 @@ const OLDEST_SOURCE: u32 = 13;
 /// What is found, the advice, and a query that lists it.
 type Check = (&'static str, &'static str, &'static str);
 
-const SERVER_OBSTACLES: [Check; 2] = [
-    (
-        "The source's wal_level is not logical",
-        "Set wal_level = logical there, or your provider's parameter for logical replication, and restart it.",
-        "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
-    ),
-    (
-        "The source is a standby",
-        "Name its primary.",
-        "SELECT 'it is in recovery' WHERE pg_is_in_recovery()",
-    ),
-];
+const SERVER_OBSTACLES: [Check; 1] = [(
+    "The source is a standby",
+    "Name its primary.",
+    "SELECT 'it is in recovery' WHERE pg_is_in_recovery()",
+)];
 
 const SERVER_NOTES: [Check; 3] = [
     (
@@ -163,14 +156,16 @@ pub(super) fn before_start(
     }
     note_roles(&group.first, &there, &record.choices, report)?;
     note_settings(&group.session.connection, &there, report)?;
-    if there.password().is_some() {
+    if there.password().is_some() && !record.choices.offline {
         report.note(
             "The group stores the password of this role, also in a dry run",
             &[there.user()],
             "It stays in the WAL and in backups. Change it on the source when the import has ended.",
         );
     }
-    check_replication(group, source, record, report)?;
+    if !record.choices.offline {
+        check_replication(group, source, record, report)?;
+    }
     for name in &record.databases {
         report.database = Some(name.clone());
         let there = source.connect(name)?;
@@ -246,6 +241,16 @@ fn check_replication(group: &Group<'_>, source: &Source, record: &Record, report
         )
     };
     let there = source.connect(&record.databases[0])?;
+    let level = there.column(
+        "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
+        &[],
+    )?;
+    report.obstacle(
+        "The source's wal_level is not logical",
+        &level,
+        "Set wal_level = logical there, or your provider's parameter for logical replication, and restart it. Or pass \
+         --offline, which copies everything while nobody can write.",
+    );
     let query = lacking(
         "('max_replication_slots', (SELECT count(*) FROM pg_replication_slots)), \
                          ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))",
@@ -270,7 +275,7 @@ fn check_replication(group: &Group<'_>, source: &Source, record: &Record, report
         report.obstacle(
             "The import's role may not replicate",
             &[error.message],
-            "Give it the attribute REPLICATION, or your provider's role for that.",
+            "Give it the attribute REPLICATION, or your provider's role for that. Or pass --offline.",
         );
     } else if let Some(error) = stream::objection(&group.first, &source.parameters(&there.database())?)? {
         let advice = "The source must admit every member, and each must have the files that the connection string names.";
@@ -370,7 +375,17 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
         Route::CutOver(reason) => Some(format!("{} ({}; {reason})", table.name, size(table))),
         _ => None,
     });
-    let late: Vec<String> = late.collect();
+    let mut late: Vec<String> = late.collect();
+    if choices.offline {
+        let total = tables::of_kind(all, Kind::Table)
+            .filter_map(|table| table.size)
+            .sum();
+        late = vec![format!(
+            "all {} ({}), and it builds their indexes",
+            late.len(),
+            output::bytes(total)
+        )];
+    }
     let advice = match late.iter().any(|line| line.ends_with("no key)")) {
         true => {
             "To shorten the pause, give a large one a primary key, or begin the import with --replica-identity-full."

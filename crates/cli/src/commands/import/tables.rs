@@ -64,6 +64,7 @@ impl Relation {
     /// A table is published only if no statement on the source can fail for that, and each change finds its row here.
     pub(super) fn route(&self, choices: &Choices) -> Route {
         let reason = match self.identity {
+            _ if choices.offline => "offline",
             _ if self.condition.is_some() => "of an extension",
             _ if self.is_unlogged => "unlogged",
             _ if !self.is_owned => "of another owner",

@@ -1,0 +1,158 @@
+//! Deferred indexes and constraints: those that are built after their tables have their rows, several at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::entries::{Dump, Entry, Object};
+use super::record::{CopyState, LateStatement};
+use super::{group, jobs, schema, sql};
+use crate::cluster::connection::Connection;
+use crate::terminal::error::Result;
+
+const FOREIGN_KEY_VIOLATION: &str = "23503";
+/// How often a build may lose a deadlock, with the subscription or with another build.
+const ATTEMPTS: usize = 10;
+
+/// An entry of a dump that has yet to run.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Deferred {
+    /// The index or constraint, as `pg_identify_object()` names it. `None` for an addition to one, which can be repeated.
+    name: Option<String>,
+    statement: LateStatement,
+}
+
+/// A row of `deferrable.sql`.
+#[derive(Deserialize)]
+pub(super) struct Deferrable {
+    pub(super) object: Object,
+    name: String,
+    owner: String,
+    /// Its index, quoted as in a dump.
+    index: Option<String>,
+    /// The OID of the topmost index of its partitioned table, or its own. A foreign key has none.
+    pub(super) root: Option<u32>,
+    /// Only a root and a foreign key have one.
+    pub(super) removal: Option<String>,
+}
+
+/// With `keeps_keys`, changes will arrive, and each table's key is no candidate.
+pub(super) fn candidates(connection: &Connection, keeps_keys: bool) -> Result<Vec<Deferrable>> {
+    sql::rows(
+        connection,
+        include_str!("deferrable.sql"),
+        &[&keeps_keys.to_string()],
+    )
+}
+
+/// The entries of these objects in a verbose dump, and those that add to them, each with its digest.
+pub(super) fn entries(dump: &Dump, chosen: &[Deferrable]) -> Vec<(u64, Deferred)> {
+    let indexes: BTreeSet<&String> = chosen.iter().flat_map(|it| &it.index).collect();
+    let chosen: BTreeMap<Object, &Deferrable> = chosen.iter().map(|it| (it.object, it)).collect();
+    let mut numbers = BTreeSet::new();
+    let mut found = Vec::new();
+    for entry in &dump.entries {
+        let own = entry.object.and_then(|object| chosen.get(&object));
+        let is_addition =
+            entry.object.is_none() && entry.dependencies.iter().any(|number| numbers.contains(number));
+        let is_attachment = entry.attached().is_some_and(|index| indexes.contains(&index));
+        if own.is_some() || is_addition || is_attachment {
+            numbers.insert(entry.number);
+            found.push((entry.digest(), Deferred::new(entry, own.copied())));
+        }
+    }
+    found
+}
+
+impl Deferred {
+    fn new(entry: &Entry, object: Option<&Deferrable>) -> Deferred {
+        Deferred {
+            name: object.map(|object| object.name.clone()),
+            statement: LateStatement {
+                text: schema::adapt(&entry.statements().join("\n")),
+                owner: object.map(|object| object.owner.clone()),
+            },
+        }
+    }
+}
+
+/// Drops these objects of a copy until [`build`]. `dump` is its verbose dump. In a transaction, which must also save `copy`.
+pub(super) fn defer(
+    here: &Connection,
+    dump: &Dump,
+    chosen: &[Deferrable],
+    copy: &mut CopyState,
+) -> Result<()> {
+    for object in chosen {
+        if let Some(removal) = &object.removal {
+            group::as_restore(here, removal, Some(&object.owner))?;
+        }
+    }
+    copy.deferred
+        .extend(entries(dump, chosen).into_iter().map(|(_, deferred)| deferred));
+    Ok(())
+}
+
+/// Builds what is deferred. Unless the rows are `complete`, a foreign key that they violate stays deferred: its other table
+/// may be one that the cut-over copies. `here` has the copy's lock.
+pub(super) fn build(here: &Connection, complete: bool) -> Result<()> {
+    let Some(mut copy) = CopyState::load(here)?.filter(|copy| !copy.deferred.is_empty()) else {
+        return Ok(());
+    };
+    let present = existing(here)?;
+    let missing: Vec<&Deferred> = copy
+        .deferred
+        .iter()
+        .filter(|it| it.name.as_ref().is_some_and(|name| !present.contains(name)))
+        .collect();
+    let mut workers = Vec::new();
+    for _ in 0..jobs::workers(missing.len()) {
+        let worker = group::connect(here, &here.database())?;
+        let memory = "SELECT set_config(name, '256MB', false) FROM pg_settings WHERE name = 'maintenance_work_mem' AND source = 'default'";
+        worker.execute(memory, &[])?;
+        workers.push(worker);
+    }
+    jobs::run("indexes", &mut workers, &missing, |worker, deferred| {
+        match run(worker, &deferred.statement) {
+            Err(error) if !complete && error.sqlstate() == FOREIGN_KEY_VIOLATION => Ok(()),
+            outcome => outcome.map_err(|error| error.within(deferred.name.as_deref().unwrap_or_default())),
+        }
+    })?;
+    if !complete && count(here, &copy)? > 0 {
+        return Ok(());
+    }
+    for addition in std::mem::take(&mut copy.deferred)
+        .iter()
+        .filter(|it| it.name.is_none())
+    {
+        run(here, &addition.statement)?;
+    }
+    copy.save(here)
+}
+
+/// How many indexes and constraints are still to be built.
+pub(super) fn count(here: &Connection, copy: &CopyState) -> Result<usize> {
+    let present = existing(here)?;
+    Ok(copy
+        .deferred
+        .iter()
+        .filter_map(|it| it.name.as_ref())
+        .filter(|name| !present.contains(*name))
+        .count())
+}
+
+fn existing(here: &Connection) -> Result<BTreeSet<String>> {
+    let query = "SELECT (pg_identify_object(tableoid, oid, 0)).identity FROM pg_class WHERE relkind IN ('i', 'I') AND oid >= 16384 \
+                 UNION ALL SELECT (pg_identify_object(tableoid, oid, 0)).identity FROM pg_constraint WHERE conrelid >= 16384";
+    Ok(here.column(query, &[])?.into_iter().collect())
+}
+
+fn run(here: &Connection, statement: &LateStatement) -> Result<()> {
+    let mut attempts = 1;
+    loop {
+        match group::as_restore(here, &statement.text, statement.owner.as_deref()) {
+            Err(error) if error.sqlstate() == sql::DEADLOCK && attempts < ATTEMPTS => attempts += 1,
+            outcome => return outcome,
+        }
+    }
+}
