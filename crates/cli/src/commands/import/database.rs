@@ -1,29 +1,33 @@
 //! One imported database on both servers, and the steps that bring its copy up to date.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::Conninfo;
 
 use super::group::{self, Group};
 use super::model::{Model, Restored};
 use super::publication::Publication;
-use super::record::{Choices, CopyState};
+use super::realign::Realignment;
+use super::record::{Choices, CopyState, LateStatement};
 use super::report::Report;
 use super::schema::{self, Schema};
 use super::source::Source;
 use super::staleness::{self, History, Snapshot, Staleness};
-use super::tables::{self, Relation};
+use super::tables::{self, Kind, Relation, Route};
 use super::{deferred, lockout, rehearsal, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
+/// How often a realignment begins again, because the source has changed once more.
+const REALIGNMENTS: usize = 5;
+
 pub(super) struct Database<'a> {
     pub(super) name: String,
     pub(super) here: Connection,
     pub(super) publication: Publication,
-    programs: &'a Programs,
+    pub(super) programs: &'a Programs,
     pub(super) choices: Choices,
     /// The subscription's.
     login: Conninfo,
@@ -34,6 +38,8 @@ pub(super) struct Observation {
     pub(super) schema: Schema,
     pub(super) relations: Vec<Relation>,
     pub(super) staleness: Option<Staleness>,
+    /// Of the published tables.
+    signatures: BTreeMap<String, String>,
 }
 
 impl<'a> Database<'a> {
@@ -89,17 +95,20 @@ impl<'a> Database<'a> {
             tables: &copy.followed,
             has_slot: !self.choices.offline && (copy.is_subscribed || is_subscribed),
         };
+        let signatures = self.publication.signatures(&relations)?;
         let now = Snapshot {
             history,
             entries: &schema.digests,
-            tables: &self.publication.signatures(&relations)?,
+            tables: &signatures,
             has_slot: is_subscribed && self.publication.has_slot()?,
         };
-        let staleness = staleness::judge(&then, &now);
+        let staleness =
+            staleness::judge(&then, &now).or(copy.is_changing.then_some(Staleness::ChangedSchema));
         Ok(Observation {
             schema,
             relations,
             staleness,
+            signatures,
         })
     }
 
@@ -169,7 +178,7 @@ impl<'a> Database<'a> {
         copy.differences = Some(differences);
         self.report_differences(copy);
         sql::transaction(here, || {
-            self.relax(copy)?;
+            copy.late = self.relax(here)?;
             // A foreign key costs nothing now: it is not checked for the rows that arrive.
             let mut indexes = deferred::candidates(here, !self.choices.offline)?;
             indexes.retain(|candidate| candidate.root.is_some());
@@ -178,65 +187,90 @@ impl<'a> Database<'a> {
         })
     }
 
-    /// Adds the source's new objects to a copy, or discards a copy that cannot become complete.
+    /// Carries the source's changes over to a copy, or discards a copy that cannot become complete.
     fn update(&self, mut copy: CopyState, history: History) -> Result<Option<CopyState>> {
-        // The run that has created the schema was interrupted.
+        // The run that has created the schema, or discarded it, was interrupted.
         if copy.differences.is_none() {
             return group::discard_copy(&self.here).map(|()| None);
         }
         stream::empty_unsubscribed(&self.here)?;
-        let now = self.observe(&copy, history)?;
-        let Some(staleness) = now.staleness else {
-            copy.history = history;
-            return copy.save(&self.here).map(|()| Some(copy));
-        };
-        let mut reason = staleness.to_string();
-        if staleness == Staleness::NewObjects
-            && copy.is_subscribed
-            && self.choices.renames.is_empty()
-            && !self.choices.offline
-            && copy.deferred.is_empty()
-        {
-            self.step("add the source's new objects");
-            // A new constraint holds only for the rows that the source has now.
-            stream::await_mark(
-                &self.here,
-                &self.publication,
-                stream::mark(&self.publication)?,
-                None,
-            )?;
-            match sql::failure(self.restore(&now.schema, &mut copy))? {
-                None => return Ok(Some(copy)),
-                // A refusal, or a deadlock with the subscription.
-                Some(error) if matches!(error.sqlstate(), "" | "40P01") => return Err(error),
-                Some(error) => reason = error.message,
+        let mut now = self.observe(&copy, history)?;
+        let mut attempts = 1;
+        let reason = loop {
+            let Some(staleness) = &now.staleness else {
+                copy.history = history;
+                return copy.save(&self.here).map(|()| Some(copy));
+            };
+            // Without a subscription there are no rows to keep.
+            if staleness.has_lost_rows() || !stream::exists(&self.here)? {
+                break staleness.to_string();
             }
-        }
+            self.step(match staleness {
+                Staleness::NewObjects => "add the source's new objects",
+                _ => "carry the source's changes over",
+            });
+            let Some(error) = sql::failure(self.realign(&now, &mut copy))? else {
+                copy.history = history;
+                return copy.save(&self.here).map(|()| Some(copy));
+            };
+            let schema = self.read_schema()?;
+            // A refusal of the command's, a lack of resources or a wait would not be cured by a new copy.
+            let is_passing = error.sqlstate().is_empty()
+                || ["40", "53", "55P03", "57", "58"]
+                    .iter()
+                    .any(|class| error.sqlstate().starts_with(class));
+            if schema.digests == now.schema.digests && !is_passing {
+                break error.message;
+            }
+            if schema.digests == now.schema.digests || attempts == REALIGNMENTS {
+                return Err(error);
+            }
+            attempts += 1;
+            copy = CopyState::load(&self.here)?.unwrap_or_default();
+            now = self.observe(&copy, history)?;
+        };
         self.step(&format!("discard the copy, since {reason}"));
         group::discard_copy(&self.here).map(|()| None)
     }
 
-    /// Creates the objects that the copy lacks.
-    fn restore(&self, schema: &Schema, copy: &mut CopyState) -> Result<()> {
-        let known = std::mem::replace(&mut copy.entries, schema.digests.clone());
-        (copy.is_subscribed, copy.is_analyzed) = (false, false);
-        sql::transaction(&self.here, || {
-            let failures = schema.restore(self.there(), &self.here, &known, self.choices.skip_failed)?;
-            if let Some(differences) = &mut copy.differences {
-                differences.extend(failures);
-                // The subscription may be running, and must never see the new objects as they are.
-                self.relax(copy)?;
-            }
-            copy.save(&self.here)
-        })
+    /// Gives a copy the schema that the source has `now`. Nothing changes here until the model has accepted it.
+    fn realign(&self, now: &Observation, copy: &mut CopyState) -> Result<()> {
+        let (_model, restored) = self.model(&now.schema)?;
+        let model = &restored.connection;
+        let late = sql::transaction(model, || self.relax(model))?;
+        let dump = schema::read_here(self.programs, model)?;
+        let realignment = Realignment {
+            database: self,
+            model,
+            wanted: Schema {
+                digests: dump.digests(),
+                dump,
+            },
+        };
+        copy.is_changing = true;
+        copy.is_subscribed = false;
+        copy.save(&self.here)?;
+        realignment.clear(&staleness::replaced_tables(&copy.followed, &now.signatures))?;
+        // A new constraint holds only for the rows that the source has now.
+        self.await_rows()?;
+        realignment.complete(copy)?;
+        copy.entries = now.schema.digests.clone();
+        copy.late = late;
+        copy.is_changing = false;
+        copy.is_analyzed = false;
+        if copy.differences.replace(restored.differences) != copy.differences {
+            self.report_differences(copy);
+        }
+        Ok(())
     }
 
-    /// Makes the schema ready for the rows, unless an owner's code would gain by that. In a transaction.
-    fn relax(&self, copy: &mut CopyState) -> Result<()> {
-        copy.late.extend(schema::relax(&self.here)?);
+    /// Makes the schema of the copy or of a model ready for the rows, unless an owner's code would gain by that. In a
+    /// transaction.
+    fn relax(&self, connection: &Connection) -> Result<Vec<LateStatement>> {
+        let late = schema::relax(connection)?;
         let mut report = self.report();
-        schema::check_reach(self.there(), &self.here, &self.choices, &mut report)?;
-        report.require_none("import")
+        schema::check_reach(self.there(), connection, &self.choices, &mut report)?;
+        report.require_none("import").map(|()| late)
     }
 
     fn report(&self) -> Report {
@@ -249,6 +283,16 @@ impl<'a> Database<'a> {
     fn subscribe(&self, mut copy: CopyState) -> Result<()> {
         let here = &self.here;
         self.step("publish the tables");
+        if stream::exists(here)? && !copy.followed.is_empty() {
+            let relations = self.relations()?;
+            let new = tables::of_kind(&relations, Kind::Table).filter(|table| {
+                !copy.followed.contains_key(&table.name)
+                    && !matches!(table.route(&self.choices), Route::CutOver(_))
+            });
+            new.for_each(|table| {
+                output::step(&output::printable(&format!("  {} is to be copied", table.name)))
+            });
+        }
         self.publication
             .publish(&self.relations()?, &self.choices, stream::exists(here)?)?;
         // The signatures are taken before the first row is read.
@@ -277,13 +321,41 @@ impl<'a> Database<'a> {
         if self.choices.offline {
             return Ok(());
         }
-        stream::await_mark(
-            &self.here,
-            &self.publication,
-            stream::mark(&self.publication)?,
-            None,
-        )?;
+        self.await_rows()?;
         self.complete_tables(false)
+    }
+
+    /// Waits until the subscription has all that the source has now. A TRUNCATE cannot be applied while a table that it
+    /// does not include has a foreign key to it, so after a failure such keys are deferred.
+    fn await_rows(&self) -> Result<()> {
+        let here = &self.here;
+        let mark = stream::mark(&self.publication)?;
+        let error = match stream::await_mark(here, &self.publication, mark, None) {
+            Err(error) if error.sqlstate() == sql::APPLY_FAILS => error,
+            outcome => return outcome,
+        };
+        let mut keys = deferred::candidates(here, true)?;
+        keys.retain(|candidate| candidate.blocks_truncate);
+        if keys.is_empty() {
+            return Err(error);
+        }
+        self.step("set the foreign keys aside that could stop a TRUNCATE");
+        group::with_copy_lock(here, || {
+            let dump = schema::read_here(self.programs, here)?;
+            let mut copy = CopyState::load(here)?.ok_or(error)?;
+            sql::transaction(here, || {
+                deferred::defer(here, &dump, &keys, &mut copy).and_then(|()| copy.save(here))
+            })
+        })?;
+        stream::await_mark(here, &self.publication, mark, None)
+    }
+
+    /// Whether the copy is no longer of the source as it is.
+    pub(super) fn is_stale(&self, history: History) -> Result<bool> {
+        match CopyState::load(&self.here)? {
+            Some(copy) => Ok(self.observe(&copy, history)?.staleness.is_some()),
+            None => Ok(false),
+        }
     }
 
     /// Builds the deferred indexes, and computes the statistics. `has_all_rows` holds in the pause.

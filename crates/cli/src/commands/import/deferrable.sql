@@ -23,6 +23,7 @@ SELECT ARRAY[o.class, o.oid]::bigint[] AS object, (pg_identify_object(o.class, o
        t.relowner::regrole AS owner, root::bigint,
        (SELECT format('"%s"."%s"', replace(nspname, '"', '""'), replace(relname, '"', '""'))
           FROM pg_class i JOIN pg_namespace n ON n.oid = relnamespace WHERE i.oid = index) AS index,
+       root IS NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE (srrelid, srsubstate) = (relation, 'r')) AS blocks_truncate,
        CASE WHEN root <> index THEN NULL
             WHEN conname IS NULL THEN format('DROP INDEX %s', o.oid::regclass)
             ELSE format('ALTER TABLE %s DROP CONSTRAINT %I', relation::regclass, conname) END AS removal

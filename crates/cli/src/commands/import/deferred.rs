@@ -32,6 +32,8 @@ pub(super) struct Deferrable {
     index: Option<String>,
     /// The OID of the topmost index of its partitioned table, or its own. A foreign key has none.
     pub(super) root: Option<u32>,
+    /// Whether it is a foreign key from a table that a replicated TRUNCATE does not include.
+    pub(super) blocks_truncate: bool,
     /// Only a root and a foreign key have one.
     pub(super) removal: Option<String>,
 }

@@ -1,4 +1,4 @@
--- The statements that remove all but pg_ha from a database.
+-- The statements that remove all but pg_ha and the default privileges from a database.
 SELECT format('DROP %s IF EXISTS %s CASCADE', kind, (pg_identify_object(class, object, 0)).identity)
   FROM (SELECT 'EXTENSION', tableoid, oid FROM pg_extension WHERE extname NOT IN ('plpgsql', 'pg_ha')
         UNION ALL SELECT 'SCHEMA', tableoid, oid FROM pg_namespace
@@ -9,13 +9,3 @@ SELECT format('DROP %s IF EXISTS %s CASCADE', kind, (pg_identify_object(class, o
         UNION ALL SELECT 'CAST', tableoid, oid FROM pg_cast WHERE oid >= 16384
         UNION ALL SELECT 'TRANSFORM', tableoid, oid FROM pg_transform) AS listed (kind, class, object)
  WHERE kind = 'EXTENSION' OR NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (class, object, 'e'))
-UNION ALL
--- Default privileges that equal the built-in ones are not stored.
-SELECT format('ALTER DEFAULT PRIVILEGES FOR ROLE %1$s REVOKE ALL ON %2$s FROM %3$s; '
-              'ALTER DEFAULT PRIVILEGES FOR ROLE %1$s GRANT ALL ON %2$s TO %1$s%4$s',
-              defaclrole::regrole,
-              CASE defaclobjtype WHEN 'r' THEN 'TABLES' WHEN 'S' THEN 'SEQUENCES' WHEN 'f' THEN 'FUNCTIONS'
-                                 WHEN 'T' THEN 'TYPES' WHEN 'n' THEN 'SCHEMAS' ELSE 'LARGE OBJECTS' END,
-              concat_ws(', ', 'PUBLIC', (SELECT string_agg(DISTINCT nullif(grantee, 0)::regrole::text, ', ') FROM aclexplode(defaclacl))),
-              CASE WHEN defaclobjtype IN ('f', 'T') THEN ', PUBLIC' END)
-  FROM pg_default_acl WHERE defaclnamespace = 0

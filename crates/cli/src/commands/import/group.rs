@@ -104,14 +104,23 @@ pub(super) fn with_copy_lock<T>(here: &Connection, work: impl FnOnce() -> Result
 impl<'s> Group<'s> {
     /// `session` is on the primary.
     pub(super) fn claim(session: &'s Session) -> Result<Group<'s>> {
+        let group = Group::watch(session)?;
+        group.reclaim().map(|()| group)
+    }
+
+    /// The same without the lock, for a run that changes nothing.
+    pub(super) fn watch(session: &'s Session) -> Result<Group<'s>> {
         let first = connect(&session.connection, &session.connection.database())?;
-        lock(&first, RECORD_LOCK)?;
         let id = first.value("SELECT system_identifier FROM pg_control_system()", &[])?;
         Ok(Group {
             session,
             first,
             id: id.unwrap_or_default().replace('-', ""),
         })
+    }
+
+    pub(super) fn reclaim(&self) -> Result<()> {
+        lock(&self.first, RECORD_LOCK)
     }
 
     /// Lets other runs work, while this one only watches.
@@ -256,10 +265,30 @@ pub(super) fn as_restore(here: &Connection, statement: &str, owner: Option<&str>
 
 /// Makes a database that has a copy as empty as it was found.
 pub(super) fn discard_copy(here: &Connection) -> Result<()> {
-    remove_large_objects(here)?;
+    // From here on, a run that finds this copy discards it too.
     sql::transaction(here, || {
         stream::unsubscribe(here)?;
-        for statement in here.column(include_str!("discard.sql"), &[])? {
+        CopyState::default().save(here)
+    })?;
+    remove_large_objects(here)?;
+    // One transaction for all tables could overflow the lock table.
+    let tables = "SELECT format('DROP TABLE IF EXISTS %s CASCADE', oid::regclass) FROM pg_class c \
+                   WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
+                     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))";
+    for batch in here.column(tables, &[])?.chunks(100) {
+        as_restore(here, &batch.join("; "), None)?;
+    }
+    sql::transaction(here, || {
+        let defaults = format!(
+            "SELECT removal FROM ({}) all_rows",
+            include_str!("default_privileges.sql")
+        );
+        for statement in [
+            here.column(&defaults, &[])?,
+            here.column(include_str!("discard.sql"), &[])?,
+        ]
+        .concat()
+        {
             as_restore(here, &statement, None)?;
         }
         let public = [

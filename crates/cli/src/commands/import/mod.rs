@@ -16,6 +16,7 @@ mod opening;
 mod passwords;
 mod pause;
 mod publication;
+mod realign;
 mod record;
 mod rehearsal;
 mod remainder;

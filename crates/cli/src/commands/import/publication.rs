@@ -1,7 +1,7 @@
 //! The import's objects in a database of the source: a publication and a slot. The publication's comment lists what else
 //! was changed there, and is written in the same transaction as each change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::sql::quote_literal;
@@ -151,11 +151,11 @@ impl Publication {
 
     /// The quoted names of the tables whose replica identity is still the import's.
     fn altered_tables(&self) -> Result<Vec<String>> {
-        let query = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')) \
-                       FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-                      WHERE relreplident = 'f' AND c.oid IN (SELECT json_array_elements_text($1)::oid)";
         self.there.column(
-            query,
+            &format!(
+                "{} WHERE relreplident = 'f' AND c.oid IN (SELECT json_array_elements_text($1)::oid)",
+                tables::NAMES
+            ),
             &[&sql::json(&self.changes()?.unwrap_or_default().full_identity)],
         )
     }
@@ -183,6 +183,23 @@ impl Publication {
             Some((table.name.clone(), format!("{} {entry}", table.signature)))
         };
         Ok(relations.iter().filter_map(signature).collect())
+    }
+
+    /// The published tables, with their names as in a dump.
+    pub(super) fn tables(&self) -> Result<Vec<String>> {
+        let query = format!(
+            "{} WHERE c.oid IN (SELECT prrelid FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid WHERE pubname = $1)",
+            tables::NAMES
+        );
+        self.there.column(&query, &[&self.name])
+    }
+
+    /// Takes all other tables out.
+    pub(super) fn retain(&self, kept: &BTreeSet<String>) -> Result<()> {
+        let mut others = self.tables()?.into_iter().filter(|table| !kept.contains(table));
+        others.try_for_each(|table| {
+            self.alter([format!("ALTER PUBLICATION {} DROP TABLE ONLY {table}", self.name)])
+        })
     }
 
     /// Publishes the tables whose route is the stream. With `is_in_use`, a subscription reads the publication already.

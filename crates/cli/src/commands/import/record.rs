@@ -123,6 +123,9 @@ pub(super) struct CopyState {
     /// Whether the subscription has all of those.
     pub(super) is_subscribed: bool,
     pub(super) is_analyzed: bool,
+    /// Whether a realignment has begun, so that the schema here may be neither the old one nor the new one.
+    #[serde(default)]
+    pub(super) is_changing: bool,
 }
 
 fn load<T: DeserializeOwned>(connection: &Connection, kind: &str) -> Result<Option<T>> {

@@ -10,6 +10,9 @@ use crate::terminal::error::{Cause, Context, Error, Result};
 /// The SQLSTATE of a full lock table.
 pub(super) const OUT_OF_MEMORY: &str = "53200";
 pub(super) const DEADLOCK: &str = "40P01";
+/// Those of the command's own errors: a change cannot be carried over; the subscription cannot apply a transaction.
+pub(super) const UNSUPPORTED: &str = "0A000";
+pub(super) const APPLY_FAILS: &str = "55000";
 
 pub(super) const APPLICATION: &str = "pg_ha import";
 
@@ -73,6 +76,14 @@ pub(super) fn failure(outcome: Result<()>) -> Result<Option<Error>> {
     match outcome {
         Err(error) if is_outage(&error) => Err(error),
         outcome => Ok(outcome.err()),
+    }
+}
+
+/// An error of the command's own, by whose SQLSTATE a caller decides.
+pub(super) fn error(sqlstate: &str, message: String) -> Error {
+    Error {
+        of_server: Some(Box::new([sqlstate.to_owned(), String::new()])),
+        ..Error::new(message)
     }
 }
 

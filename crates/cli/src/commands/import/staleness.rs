@@ -41,18 +41,25 @@ pub(super) struct Snapshot<'a> {
 pub(super) enum Staleness {
     LostCommits,
     LostSlot,
+    /// The copy can be realigned after this one and the next two.
     ChangedSchema,
     ReplacedTables(Vec<String>),
-    /// Only this one needs no new copy.
     NewObjects,
 }
 
-pub(super) fn judge(then: &Snapshot<'_>, now: &Snapshot<'_>) -> Option<Staleness> {
+/// The tables that no longer have their signatures.
+pub(super) fn replaced_tables(
+    then: &BTreeMap<String, String>,
+    now: &BTreeMap<String, String>,
+) -> Vec<String> {
     let replaced = then
-        .tables
         .iter()
-        .filter(|(name, signature)| now.tables.get(*name) != Some(*signature));
-    let replaced: Vec<String> = replaced.map(|(name, _)| name.clone()).collect();
+        .filter(|(name, signature)| now.get(*name) != Some(*signature));
+    replaced.map(|(name, _)| name.clone()).collect()
+}
+
+pub(super) fn judge(then: &Snapshot<'_>, now: &Snapshot<'_>) -> Option<Staleness> {
+    let replaced = replaced_tables(then.tables, now.tables);
     if then.history.may_have_lost_commits(now.history) {
         Some(Staleness::LostCommits)
     } else if then.has_slot && !now.has_slot {
@@ -67,10 +74,15 @@ pub(super) fn judge(then: &Snapshot<'_>, now: &Snapshot<'_>) -> Option<Staleness
 }
 
 impl Staleness {
+    pub(super) fn has_lost_rows(&self) -> bool {
+        matches!(self, Staleness::LostCommits | Staleness::LostSlot)
+    }
+
     pub(super) fn cure(&self) -> &'static str {
-        match self {
-            Staleness::NewObjects => "\"pg_ha import\" adds them.",
-            _ => "\"pg_ha import\" copies the database again.",
+        if self.has_lost_rows() {
+            "\"pg_ha import\" copies the database again."
+        } else {
+            "\"pg_ha import\" carries that over."
         }
     }
 }

@@ -205,8 +205,18 @@ pub(super) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Recor
 }
 
 pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
+    while !copy(group, options)? {
+        group.reclaim()?;
+        // Another run may have canceled the import, and this one must not begin a new one.
+        load(group)?;
+    }
+    Ok(())
+}
+
+/// Returns false if the source's schema has changed meanwhile, and stopped the subscription.
+fn copy(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
     let Some((mut record, source)) = begin(group, options)? else {
-        return Ok(());
+        return Ok(true);
     };
     interrupt::RESUMABLE.store(true, SeqCst);
     let programs = programs(group, options)?;
@@ -239,12 +249,17 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
         say!(
             "The schema is here. To stop the source's writers, copy the rows and cut over, run: pg_ha import --finish"
         );
-        return Ok(());
+        return Ok(true);
     }
     output::step("- copy the rows; the group goes on with that if this command ends");
     let mut lines = Vec::new();
     for database in &databases {
-        sql::in_database(&database.name, database.catch_up())?;
+        if let Some(error) = sql::failure(database.catch_up())? {
+            if database.is_stale(group.history()?)? {
+                return Ok(false);
+            }
+            return sql::in_database(&database.name, Err(error));
+        }
         let state = stream::state(&database.here, &database.publication)?;
         lines.push(vec![
             database.name.clone(),
@@ -257,5 +272,5 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
         "The group follows {}. To cut over, run: pg_ha import --finish",
         record.address
     );
-    Ok(())
+    Ok(true)
 }

@@ -1,6 +1,6 @@
 //! The stream: a database's subscription, and the waits for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Conninfo;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::group::{self, ROLE};
 use super::publication::Publication;
-use super::sql;
+use super::{sql, tables};
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
@@ -81,10 +81,23 @@ pub(super) fn empty_unsubscribed(here: &Connection) -> Result<()> {
     })
 }
 
+/// The subscription's tables, with their names as in a dump.
+pub(super) fn tables(here: &Connection) -> Result<BTreeSet<String>> {
+    let query = format!(
+        "{} WHERE c.oid IN (SELECT srrelid FROM pg_subscription_rel)",
+        tables::NAMES
+    );
+    Ok(here.column(&query, &[])?.into_iter().collect())
+}
+
+pub(super) fn refresh(here: &Connection) -> Result<()> {
+    here.execute(&format!("ALTER SUBSCRIPTION {NAME} REFRESH PUBLICATION"), &[])
+}
+
 /// Subscribes to all that is published.
 pub(super) fn subscribe(here: &Connection, publication: &Publication, source: &Conninfo) -> Result<()> {
     if exists(here)? {
-        return here.execute(&format!("ALTER SUBSCRIPTION {NAME} REFRESH PUBLICATION"), &[]);
+        return refresh(here);
     }
     publication.create_slot()?;
     // PostgreSQL 15 gives a subscription only to a superuser. No other transaction sees the role as one.
@@ -240,7 +253,7 @@ pub(super) fn await_mark(
     publication: &Publication,
     mark: i64,
     limit: Option<Duration>,
-) -> Result<State> {
+) -> Result<()> {
     let mut now = state(here, publication)?;
     let (mut baseline, mut stall) = (Baseline(now.clone()), Stall::default());
     let mut progress = Progress::new(&output::printable(&here.database()));
@@ -267,10 +280,11 @@ pub(super) fn await_mark(
         let is_late =
             limit.is_some_and(|limit| advanced.elapsed() > limit) || stall.is_too_long(&point, false);
         if baseline.is_failing(&now) || seen.elapsed() > START_LIMIT || is_late {
-            return Err(Error::new(format!("the subscription does not advance, at {point}"))
+            let cannot_apply = now.apply_errors - baseline.0.apply_errors >= FAILURES;
+            let sqlstate = if cannot_apply { sql::APPLY_FAILS } else { "" };
+            return Err(sql::error(sqlstate, format!("the subscription does not advance, at {point}"))
                 .detail(last_error(here).unwrap_or_default())
-                .hint("The primary's log has the reason, and the subscription keeps trying. Put that right, and run \"pg_ha import\" again. \
-                       If it is a TRUNCATE that cannot be applied, run \"pg_ha import --cancel\", and import again."));
+                .hint("The primary's log has the reason, and the subscription keeps trying. Put that right, and run \"pg_ha import\" again."));
         }
         let percent = (now.ready < now.tables).then(|| 100.0 * now.ready as f64 / now.tables as f64);
         progress.update(
@@ -278,7 +292,7 @@ pub(super) fn await_mark(
             &format!("{point}, {}/s", output::bytes(rate.update(&before, &now))),
         );
     }
-    Ok(now)
+    Ok(())
 }
 
 /// The last error in the primary's log, if that is in one of the usual places. No view has a subscription's.

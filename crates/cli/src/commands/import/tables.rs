@@ -9,6 +9,10 @@ use super::sql;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::Result;
 
+/// The start of a query for relations' names, quoted as in a dump.
+pub(super) const NAMES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')) \
+                                  FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace";
+
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub(super) enum Kind {
     #[default]
