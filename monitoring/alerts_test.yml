@@ -22,6 +22,7 @@ tests:
       - { series: 'pg_ha_subscription_exceptions{scope="g",name="n1",subscription="s"}', values: 0x9 2x120 }
       - { series: 'pg_ha_slot_retained_bytes{scope="g",name="n1",slot="a"}', values: 1000x9 11000000000x120 }
       - { series: 'pg_ha_slot_lost{scope="g",name="n1",slot="a"}', values: 0x9 1x120 }
+      - { series: 'pg_ha_import_running{scope="g",name="n1",database="d"}', values: 1x9 0x120 }
       - { series: 'pg_ha_doctor_check_failed{scope="g",name="n1",check="library"}', values: _x10 1x120 }
       - { series: 'pg_ha_monitor_up{scope="g",name="n1"}', values: 1x9 0x120 }
       - { series: 'patroni_postgres_running{scope="g",name="n1"}', values: 1x9 1x120 }
@@ -135,6 +136,13 @@ tests:
             exp_annotations:
               summary: "Slot a on n1 has lost its WAL."
               runbook: "docs/guides/alerts.md#pghaslotlost"
+      - alertname: PgHaImportStalled
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, database: d }
+            exp_annotations:
+              summary: "The source of database d retains WAL for an import. Run pg_ha import --status."
+              runbook: "docs/guides/alerts.md#pghaimportstalled"
       - alertname: PgHaDoctorFinding
         eval_time: 80m
         exp_alerts:

@@ -45,6 +45,15 @@ BEGIN
 END
 $suspend$;
 
+-- Imports -----------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.import_subscriptions(OUT database name, OUT running boolean, OUT errors bigint, OUT retained_bytes bigint)
+    RETURNS SETOF record
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'import_subscriptions_wrapper';
+COMMENT ON FUNCTION ha.import_subscriptions() IS 'internal: the subscriptions of an import, and the WAL that its source retains';
+REVOKE ALL ON FUNCTION ha.import_subscriptions() FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -765,6 +765,12 @@ CREATE TABLE ha.import_state (
     PRIMARY KEY (kind)
 );
 
+CREATE OR REPLACE FUNCTION ha.import_subscriptions(OUT database name, OUT running boolean, OUT errors bigint, OUT retained_bytes bigint)
+ RETURNS SETOF record
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$import_subscriptions_wrapper$function$;
+
 CREATE OR REPLACE FUNCTION ha.insert_resolver()
  RETURNS trigger
  LANGUAGE plpgsql

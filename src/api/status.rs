@@ -341,6 +341,22 @@ fn database_states() -> TableIterator<
 }
 
 #[pg_extern(sql = false)]
+fn import_subscriptions() -> TableIterator<
+    'static,
+    (
+        name!(database, Name),
+        name!(running, bool),
+        name!(errors, i64),
+        name!(retained_bytes, Option<i64>),
+    ),
+> {
+    TableIterator::new(or_raise(doctor::import::all()).into_iter().map(|import| {
+        let retained = import.retained_bytes();
+        (Name(import.database), import.is_running, import.errors, retained)
+    }))
+}
+
+#[pg_extern(sql = false)]
 fn slot_outlooks() -> TableIterator<
     'static,
     (

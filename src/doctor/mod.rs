@@ -11,6 +11,7 @@ mod decoding;
 mod divergence;
 mod forced_promotion;
 pub(crate) mod group;
+pub(crate) mod import;
 mod join;
 mod large_objects;
 mod member;
@@ -231,6 +232,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     }
     if !pg_server::in_recovery() {
         checks.extend(join::checks()?);
+        checks.extend(import::checks(scope >= Scope::Connections)?);
         checks.extend(replication::checks()?);
         checks.extend(slots::checks());
         checks.extend(decoding::checks());

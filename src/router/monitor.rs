@@ -128,7 +128,11 @@ const VIEWS: &[Section] = &[
 /// The sections that each further database has rows in.
 const PER_DATABASE: [&str; 4] = ["subscriptions", "comparisons", "write_sets", "exceptions"];
 
-const DOCTOR: &[Section] = &[("doctor", "SELECT * FROM ha.doctor()")];
+/// These wait for other servers.
+const DOCTOR: &[Section] = &[
+    ("doctor", "SELECT * FROM ha.doctor()"),
+    ("imports", "SELECT * FROM ha.import_subscriptions()"),
+];
 
 /// The agent's record of the monitors that it last started.
 #[derive(Default)]

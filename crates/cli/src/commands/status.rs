@@ -83,6 +83,9 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         if !report.regions.is_empty() {
             object["regions"] = report.regions.into();
         }
+        if !report.imports.is_empty() {
+            object["imports"] = report.imports.into();
+        }
         if !report.shards.groups.is_empty() {
             object["shard_groups"] = report.shards.groups.into();
             object["rebalance"] = report.shards.rebalance;

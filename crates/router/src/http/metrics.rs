@@ -331,6 +331,14 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
         }
         out.add_columns("pg_ha_write_set", WRITE_SET, &pairs, row);
     }
+    for row in snapshot.rows("imports") {
+        let columns = [
+            ("running", "running", "1 if the subscription of an import runs."),
+            ("errors_total", "errors", "Errors of the subscription and of its tables' copies."),
+            ("retained_bytes", "retained_bytes", "The WAL that the source keeps for the import."),
+        ];
+        out.add_columns("pg_ha_import", &columns, &[("database", text(row, "database"))], row);
+    }
     for row in snapshot.rows("certificates") {
         out.add_columns("pg_ha_certificate", CERTIFICATE, &[("kind", text(row, "kind"))], row);
     }

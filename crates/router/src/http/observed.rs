@@ -22,7 +22,7 @@ const BUSY_BYTES: u64 = 16 << 10;
 fn lifetime(section: &str) -> Duration {
     match section {
         "history" | "settings" => Duration::MAX,
-        "doctor" => Duration::from_secs(180),
+        "doctor" | "imports" => Duration::from_secs(180),
         _ => Duration::from_secs(90),
     }
 }

@@ -102,6 +102,13 @@ groups:
         annotations:
           summary: "Slot {{ $labels.slot }} on {{ $labels.name }} has lost its WAL."
           runbook: "docs/guides/alerts.md#pghaslotlost"
+      - alert: PgHaImportStalled
+        expr: pg_ha_import_running == 0 or pg_ha_import_retained_bytes > 10 * 1024 ^ 3
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The source of database {{ $labels.database }} retains WAL for an import. Run pg_ha import --status."
+          runbook: "docs/guides/alerts.md#pghaimportstalled"
       - alert: PgHaDoctorFinding
         expr: pg_ha_doctor_check_failed == 1
         for: 15m

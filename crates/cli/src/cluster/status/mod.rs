@@ -154,6 +154,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) ->
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
     report.regions = known.regions;
+    report.imports = known.imports;
     report.shards = known.shards;
     add_new(&mut report.findings, known.findings);
     Ok(Some(Primary { name, connection }))
@@ -251,6 +252,10 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
         report.findings.extend(index_jobs::findings(connection, &name));
+        // Only a superuser may ask, and an older catalog lacks the function.
+        report.imports = connection
+            .objects("SELECT * FROM ha.import_subscriptions()", &[])
+            .unwrap_or_default();
         for database in connection.replicated_databases().iter().skip(1) {
             if let Err(error) = add_database(connection, database, &local, &mut report) {
                 let found = format!("could not be asked: {}", error.message);

@@ -19,7 +19,31 @@ pub(crate) fn tables(report: &ClusterStatus) -> String {
     if !report.slots.is_empty() {
         tables.push_str(&format!("\n\n{}", slots(&report.slots)));
     }
+    if !report.imports.is_empty() {
+        tables.push_str(&format!("\n\n{}", imports(&report.imports)));
+    }
     tables
+}
+
+fn imports(imports: &[Value]) -> String {
+    let rows = imports.iter().map(|import| {
+        vec![
+            output::text(&import["database"]),
+            if import["running"] == true {
+                "running"
+            } else {
+                "stopped"
+            }
+            .to_owned(),
+            import["retained_bytes"]
+                .as_i64()
+                .map_or("unknown".to_owned(), output::bytes),
+        ]
+    });
+    output::table(
+        &["Import into", "Subscription", "WAL retained by the source"],
+        &rows.collect::<Vec<_>>(),
+    )
 }
 
 pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {

@@ -13,6 +13,7 @@ pub(crate) struct ClusterStatus {
     pub(crate) subscriptions: Vec<Value>,
     /// Those that are behind or lost.
     pub(crate) slots: Vec<Value>,
+    pub(crate) imports: Vec<Value>,
     pub(crate) findings: Vec<Value>,
     /// Empty unless the cluster is sharded.
     pub(crate) shards: Shards,

@@ -51,17 +51,29 @@ impl<'a> Database<'a> {
         programs: &'a Programs,
         choices: &Choices,
     ) -> Result<Self> {
-        let database = Database {
-            name: name.to_owned(),
-            here: group.claim_database(name)?,
-            publication: Publication::new(source.connect(name)?, &group.id)?,
-            programs,
-            choices: choices.clone(),
-            login: source.parameters(name)?,
-        };
+        let database = Database::open(group.claim_database(name)?, group, source, programs, choices)?;
         lockout::release(&database.publication)?;
         stream::set_login(&database.here, &database.login)?;
         Ok(database)
+    }
+
+    /// Changes nothing.
+    pub(super) fn open(
+        here: Connection,
+        group: &Group<'_>,
+        source: &Source,
+        programs: &'a Programs,
+        choices: &Choices,
+    ) -> Result<Self> {
+        let name = here.database();
+        Ok(Database {
+            publication: Publication::new(source.connect(&name)?, &group.id)?,
+            login: source.parameters(&name)?,
+            name,
+            here,
+            programs,
+            choices: choices.clone(),
+        })
     }
 
     pub(super) fn there(&self) -> &Connection {

@@ -30,6 +30,7 @@ mod source;
 mod sql;
 mod staleness;
 mod start;
+mod status;
 mod stream;
 mod survey;
 mod tables;
@@ -37,9 +38,10 @@ mod views;
 
 use std::path::PathBuf;
 
+use self::group::Group;
 use self::record::Choices;
 use crate::cluster::session::Session;
-use crate::cluster::superuser;
+use crate::cluster::{primary, superuser};
 use crate::terminal::error::Result;
 
 #[derive(Debug, clap::Args)]
@@ -55,6 +57,9 @@ pub(crate) struct ImportOptions {
     /// Rehearse, name what is in the way and what will differ, but change nothing
     #[arg(long, requires = "from", conflicts_with_all = ["finish", "cancel"])]
     dry_run: bool,
+    /// Show the progress, the lag and what is in the way, but change nothing
+    #[arg(long, conflicts_with_all = ["dry_run", "finish", "cancel", "passwords"])]
+    status: bool,
     /// Cut over: keep the writers out of the source, copy the rest, compare, and open the databases here
     #[arg(long, group = "ending")]
     finish: bool,
@@ -72,11 +77,15 @@ pub(crate) struct ImportOptions {
     bindir: Option<PathBuf>,
 }
 
-/// Returns false if a dry run has found an obstacle.
+/// Returns false if a dry run or `--status` has found an obstacle.
 pub(crate) fn run(mut session: Session, options: &ImportOptions) -> Result<bool> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     superuser::require(&session.connection)?;
+    if options.status {
+        primary::follow(&mut session)?;
+        return status::run(&Group::watch(&session)?, options);
+    }
     if options.dry_run {
         return group::on_primary(&mut session, |group| start::dry_run(group, options));
     }

@@ -11,7 +11,7 @@ use super::record::{Choices, Record, Stage};
 use super::report::Report;
 use super::selection::{self, Selection};
 use super::source::Source;
-use super::{ImportOptions, access, rehearsal, renames, sql, stream, survey};
+use super::{ImportOptions, access, rehearsal, renames, sql, status, survey};
 use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
@@ -252,7 +252,6 @@ fn copy(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
         return Ok(true);
     }
     output::step("- copy the rows; the group goes on with that if this command ends");
-    let mut lines = Vec::new();
     for database in &databases {
         if let Some(error) = sql::failure(database.catch_up())? {
             if database.is_stale(group.history()?)? {
@@ -260,14 +259,8 @@ fn copy(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
             }
             return sql::in_database(&database.name, Err(error));
         }
-        let state = stream::state(&database.here, &database.publication)?;
-        lines.push(vec![
-            database.name.clone(),
-            format!("{} of {}", state.ready, state.tables),
-            output::bytes(state.lag.max(0)),
-        ]);
     }
-    say!("{}", output::table(&["Database", "Tables copied", "Lag"], &lines));
+    status::print_progress(&databases)?;
     say!(
         "The group follows {}. To cut over, run: pg_ha import --finish",
         record.address

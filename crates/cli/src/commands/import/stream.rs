@@ -149,13 +149,23 @@ pub(super) struct State {
     copies: BTreeMap<String, i64>,
     copy_errors: i64,
     apply_errors: i64,
-    has_worker: bool,
+    pub(super) has_worker: bool,
     /// The source's position up to which all is durable here.
     #[serde(skip)]
     confirmed: i64,
     /// The bytes of WAL that the source has beyond it.
     #[serde(skip)]
     pub(super) lag: i64,
+    /// The bytes of WAL that the source keeps for the slot.
+    #[serde(skip)]
+    pub(super) retained: i64,
+}
+
+impl State {
+    /// Whether the copy of a table has failed, and none is at work.
+    pub(super) fn is_copy_failing(&self) -> bool {
+        self.ready < self.tables && self.copy_errors >= FAILURES && self.copies.is_empty()
+    }
 }
 
 pub(super) fn state(here: &Connection, publication: &Publication) -> Result<State> {
@@ -171,7 +181,8 @@ pub(super) fn state(here: &Connection, publication: &Publication) -> Result<Stat
                 EXISTS (SELECT FROM pg_stat_subscription WHERE subid = s.oid AND received_lsn IS NOT NULL) AS has_worker \
            FROM {OWN}"
     );
-    let slot = "SELECT confirmed_flush_lsn - '0/0' AS confirmed, pg_current_wal_lsn() - confirmed_flush_lsn AS lag \
+    let slot = "SELECT confirmed_flush_lsn - '0/0' AS confirmed, pg_current_wal_lsn() - confirmed_flush_lsn AS lag, \
+                       pg_current_wal_lsn() - restart_lsn AS retained \
                   FROM pg_replication_slots WHERE slot_name = $1";
     let (state, slot) = (
         sql::rows::<State>(here, &query, &[])?.pop(),
@@ -181,10 +192,12 @@ pub(super) fn state(here: &Connection, publication: &Publication) -> Result<Stat
         return Err(Error::new("the subscription or its slot is gone")
             .hint("\"pg_ha import\" copies the database again."));
     };
-    let [confirmed, lag] = ["confirmed", "lag"].map(|column| slot.text(column).parse().unwrap_or_default());
+    let [confirmed, lag, retained] =
+        ["confirmed", "lag", "retained"].map(|column| slot.text(column).parse().unwrap_or_default());
     Ok(State {
         confirmed,
         lag,
+        retained,
         ..state
     })
 }
@@ -296,7 +309,7 @@ pub(super) fn await_mark(
 }
 
 /// The last error in the primary's log, if that is in one of the usual places. No view has a subscription's.
-fn last_error(here: &Connection) -> Option<String> {
+pub(super) fn last_error(here: &Connection) -> Option<String> {
     let query = "SELECT encode(pg_read_binary_file(file, greatest(size - 65536, 0), 65536), 'hex') \
                    FROM unnest(ARRAY[pg_current_logfile('stderr'), current_setting('data_directory') || '.log', \
                                      format('/var/log/postgresql/postgresql-%s.log', replace(current_setting('cluster_name'), '/', '-'))]) file, \
