@@ -137,11 +137,11 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // These need a sharded cluster, strict tables, or a second site.
+    // These need a sharded cluster, strict tables, a second site, or an import.
     let missing: Vec<&String> = used
         .difference(&exported)
         .filter(|name| {
-            !["shard", "write_set", "region"]
+            !["shard", "write_set", "region", "import"]
                 .iter()
                 .any(|subject| name.starts_with(&format!("pg_ha_{subject}_")))
         })

@@ -63,17 +63,17 @@ pub(super) fn changes(stage: &Stage, is_old: bool) -> Result<()> {
         (
             "ALTER TABLE audit ALTER state TYPE int USING state + 10",
             "rewritten",
-            "discard the copy",
+            "carry the source's changes over",
         ),
         (
             &format!("DROP TABLE tenants; {HIDDEN}"),
             "replaced",
-            "discard the copy",
+            "carry the source's changes over",
         ),
         (
             "ALTER TABLE orders ADD note text; UPDATE orders SET note = 'late' WHERE id = 1",
             "TABLE public.orders",
-            "discard the copy",
+            "carry the source's changes over",
         ),
         (NIGHTLY_JOB, "later_events", "add the source's new objects"),
     ] {
@@ -81,7 +81,7 @@ pub(super) fn changes(stage: &Stage, is_old: bool) -> Result<()> {
         expect(&mut finish()?, false, &[refusal])?;
         let steps = expect(&mut servers.command(&[])?, true, &[cure])?;
         ensure!(
-            steps.contains("discard") == cure.contains("discard") && !steps.contains("- wiki: "),
+            !steps.contains("discard") && !steps.contains("- wiki: "),
             "it has done too much: {steps}"
         );
     }

@@ -4,10 +4,15 @@ mod attempts;
 mod guide;
 mod inputs;
 mod interruptions;
+mod migrations;
 mod oracle;
 mod owners;
 mod real_schemas;
+mod rehearsal;
 mod servers;
+mod services;
+
+use testkit::account::POSTGRES;
 
 use crate::runner::scenario::{Need, Scenario};
 
@@ -66,6 +71,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::Hosts, Need::OldServer])
     .weight(2)
     .full_only(),
+    Scenario::new("import_many_tables", "an import of 2,000 tables fails half-way", rehearsal::many_tables).weight(2).full_only(),
+    Scenario::new("import_migrations", "a migration stops an import unnoticed, or makes it copy the whole database again", migrations::run)
+    .full_only(),
+    Scenario::new("import_service_rds", "the application loses the rights that it has as a member of postgres", |stage| services::run(stage, &services::RDS)).run_by(POSTGRES).full_only(),
+    Scenario::new("import_service_cloud_sql", "an administrator called postgres, which owns nothing, cannot cut over", |stage| services::run(stage, &services::CLOUD_SQL)).run_by(POSTGRES).full_only(),
+    Scenario::new("import_service_azure", "the application loses what default privileges have granted", |stage| services::run(stage, &services::AZURE)).run_by(POSTGRES).full_only(),
+    Scenario::new("import_service_supabase", "data in database postgres, beside a platform's schemas, do not arrive", |stage| services::run(stage, &services::SUPABASE)).run_by(POSTGRES).full_only(),
+    Scenario::new("import_service_heroku", "a source without logical replication cannot be imported", |stage| services::run(stage, &services::HEROKU)).run_by(POSTGRES).full_only(),
+    Scenario::new("import_rehearsal", "a superuser's view or an event trigger fails the cut-over after the dry run has passed", rehearsal::run).full_only(),
+    Scenario::new("import_rehearsal_locales", "a member lacks a locale, or the cure for another locale does not work", rehearsal::locales).full_only(),
+    Scenario::new("import_rotation", "a rotated password arrives with its old value, or a dropped role arrives", rehearsal::rotation).full_only(),
     Scenario::new(
         "import_changes",
         "an import loses hidden rows, a new partition, a replaced table, privileges or a late writer's rows",

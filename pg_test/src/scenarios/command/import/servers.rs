@@ -70,8 +70,13 @@ impl<'a> Servers<'a> {
             user.home.join(source).join("pg_hba.conf"),
             rules.replace("regress_owner", &own_name),
         )?;
+        // In a file, so that a scenario can change it.
+        fs::write(
+            user.home.join(source).join("postgresql.auto.conf"),
+            "wal_level = logical\n",
+        )?;
         let options = format!(
-            "-p {} -k {} -c wal_level=logical -c fsync=off -c shared_buffers=16MB -c max_prepared_transactions=2 \
+            "-p {} -k {} -c fsync=off -c shared_buffers=16MB -c max_prepared_transactions=2 \
              -c max_replication_slots=20 -c max_wal_senders=20",
             user.port(source)?,
             user.home.display()

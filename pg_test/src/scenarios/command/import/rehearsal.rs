@@ -1,0 +1,196 @@
+//! Failure story: the dry run passes, and the cut-over fails in the maintenance window. Or a printed cure does not work.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use testkit::command::trimmed_output;
+
+use super::super::operator::Operator;
+use super::servers::{ADMIN, Servers, expect};
+use crate::runner::scenario::Stage;
+
+const ROLES: &str = "CREATE ROLE admin LOGIN REPLICATION PASSWORD 'a long secret';
+    CREATE ROLE shop LOGIN PASSWORD 'tea' ROLE admin;";
+
+/// `:superuser` has the name of the group's.
+const SHOP: &str = "CREATE DATABASE shop OWNER shop;
+    CREATE ROLE :superuser SUPERUSER;
+    \\connect shop
+    CREATE EXTENSION postgres_fdw;
+    SET ROLE shop;
+    CREATE EXTENSION pg_trgm;
+    CREATE TABLE documents (id int PRIMARY KEY, body json);
+    ALTER TABLE documents REPLICA IDENTITY FULL;
+    INSERT INTO documents VALUES (1, '{}');
+    CREATE FUNCTION documents() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM documents';
+    DO $$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN ALTER FUNCTION documents SET search_path = public; END IF; END $$;
+    CREATE TABLE ddl_log (id serial PRIMARY KEY, tag text);
+    CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log (tag) VALUES (tg_tag); END';
+    RESET ROLE;
+    GRANT EXECUTE ON FUNCTION similarity TO shop;
+    CREATE MATERIALIZED VIEW of_provider AS SELECT documents(), max(id) FROM documents;
+    CREATE MATERIALIZED VIEW of_namesake AS SELECT documents(), max(id), now() > '2000-01-01' AS is_late FROM documents;
+    ALTER MATERIALIZED VIEW of_namesake OWNER TO :superuser;
+    SELECT format('CREATE SERVER itself FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host %L, port %L, dbname ''shop'')',
+                  current_setting('unix_socket_directories'), current_setting('port')) \\gexec
+    CREATE USER MAPPING FOR provider SERVER itself OPTIONS (user 'provider');
+    CREATE FOREIGN TABLE remote (id int) SERVER itself OPTIONS (table_name 'documents');
+    CREATE MATERIALIZED VIEW of_remote AS TABLE remote;
+    GRANT SELECT ON ALL TABLES IN SCHEMA public TO admin;
+    CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION log_ddl();";
+
+pub(super) fn run(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.init(&[])?;
+    let superuser = servers.on_group("postgres", "SELECT current_user")?;
+    servers.load("postgres", &format!("\\set superuser {superuser}\n{ROLES}{SHOP}"))?;
+
+    let refusal = expect(
+        &mut servers.import(&["--dry-run"])?,
+        false,
+        &["\"of_remote\"", "Found 1 obstacle"],
+    )?;
+    for wrong in [
+        "no key",
+        "differs",
+        "refresh materialized view \"public\".\"of_provider\"",
+        "view \"public\".\"of_namesake\"",
+    ] {
+        ensure!(!refusal.contains(wrong), "it says \"{wrong}\":\n{refusal}");
+    }
+    expect(
+        &mut servers.import(&["--skip-failed"])?,
+        true,
+        &["stay empty", "2 of 2"],
+    )?;
+    servers.in_shop("UPDATE documents SET body = '[]'; INSERT INTO documents VALUES (2, '1')")?;
+    // The event trigger also fires when the writers are let back in.
+    servers.on_group("shop", "INSERT INTO documents VALUES (9)")?;
+    expect(
+        &mut servers.command(&["--finish"])?,
+        false,
+        &["open to its clients again"],
+    )?;
+    servers.on_group("shop", "DELETE FROM documents WHERE id = 9")?;
+    let ending = expect(&mut servers.command(&["--finish"])?, true, &[])?;
+    let views = servers.on_group(
+        "shop",
+        "SELECT a.documents, b.documents FROM of_provider a, of_namesake b",
+    )?;
+    ensure_rows!(views == "2|2", "the superusers' views have {views}");
+    let borrowed =
+        "SELECT rolbypassrls OR pg_has_role(oid, 'shop', 'MEMBER') FROM pg_roles WHERE rolname = 'provider'";
+    ensure!(
+        servers.on_group("shop", borrowed)? == "f",
+        "the former superuser has kept a right"
+    );
+
+    let statements: Vec<&str> = ending
+        .lines()
+        .filter(|line| line.starts_with("  ") && line.ends_with(';'))
+        .collect();
+    user.sql(&servers.on_source(ADMIN, "shop")?, &statements.join("\n"))?;
+    servers.in_shop("INSERT INTO documents VALUES (3, '1')").map(drop)
+}
+
+/// The data are in a database that the group has too, with a locale that only the command's host has.
+pub(super) fn locales(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let mut servers = Servers::start(stage, &user, false)?;
+    let locales = user.home.join("locales");
+    std::fs::create_dir(&locales)?;
+    trimmed_output(
+        Command::new("cp")
+            .args(["-r", "/usr/lib/locale/C.utf8"])
+            .arg(locales.join("xx_XX.utf8")),
+    )?;
+    let restart = ["restart", "-D", servers.source, "-l", "old.log"];
+    trimmed_output(user.program("pg_ctl").args(restart).env("LOCPATH", &locales))?;
+    let databases = "DROP DATABASE postgres;
+        CREATE DATABASE postgres OWNER shop TEMPLATE template0 ENCODING LATIN1 LOCALE 'C';
+        CREATE DATABASE rare OWNER shop TEMPLATE template0 ENCODING UTF8 LOCALE 'xx_XX.utf8';
+        \\connect postgres
+        SET ROLE shop;
+        CREATE TABLE words AS SELECT chr(233) AS word;";
+    servers.load("template1", &format!("{ROLES}{databases}"))?;
+    servers.init(&[])?;
+
+    let mut dry_run = servers.import(&["--dry-run"])?;
+    let found = [
+        "n1 lacks locale xx_XX.utf8",
+        "another encoding or locale",
+        "Found 2 obstacles",
+    ];
+    let refusal = expect(dry_run.env("LOCPATH", &locales), false, &found)?;
+    let cure = refusal
+        .split('"')
+        .find(|text| text.starts_with("initdb "))
+        .context("it names no initdb")?;
+    servers.member = "n2";
+    let arguments = cure
+        .split(' ')
+        .skip(1)
+        .map(|word| if word == "DIR" { "n2" } else { word });
+    trimmed_output(user.program("initdb").arg("--no-sync").args(arguments))?;
+    servers.init(&[])?;
+    expect(&mut servers.import(&["--database", "postgres"])?, true, &[])?;
+    servers.finish()?;
+    let word = servers.on_group("postgres", "SELECT ascii(word) FROM words")?;
+    ensure_rows!(word == "233", "the word is {word}");
+    Ok(())
+}
+
+/// What the import has read once changes before the cut-over.
+pub(super) fn rotation(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.load(
+        "postgres",
+        &format!(
+            "{ROLES} CREATE ROLE leaver LOGIN; CREATE DATABASE shop OWNER shop; ALTER ROLE admin SUPERUSER"
+        ),
+    )?;
+    servers.init(&[])?;
+    for (rename, reason) in [
+        ("nobody_there=a", "has no role"),
+        ("shop=admin", "too"),
+        ("shop=ha_replication", "privileged"),
+    ] {
+        expect(&mut servers.import(&["--rename-role", rename])?, false, &[reason])?;
+    }
+    expect(&mut servers.import(&[])?, true, &[])?;
+    servers.load("postgres", "ALTER ROLE shop PASSWORD 'coffee'; DROP ROLE leaver")?;
+    servers.finish()?;
+    ensure!(
+        servers
+            .on_group("shop", "SELECT to_regrole('leaver')")?
+            .is_empty(),
+        "a dropped role has arrived"
+    );
+    user.sql(
+        &format!(
+            "{} user=shop password=coffee dbname=shop",
+            user.dsn(servers.member)?
+        ),
+        "SELECT",
+    )
+    .map(drop)
+}
+
+/// With the default settings.
+pub(super) fn many_tables(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    let tables = "CREATE DATABASE shop OWNER shop;
+        \\connect shop
+        SET ROLE shop;
+        SELECT format('CREATE TABLE t%1$s (id int PRIMARY KEY, name text); INSERT INTO t%1$s VALUES (1)', n) FROM generate_series(1, 2000) n \\gexec";
+    servers.load("postgres", &format!("{ROLES}{tables}"))?;
+    trimmed_output(&mut user.setup("init", servers.member, None)?)?;
+    expect(&mut servers.import(&[])?, true, &["2000 of 2000"])?;
+    servers.finish()?;
+    let rows = servers.on_group("shop", "SELECT count(*) FROM t2000")?;
+    ensure_rows!(rows == "1", "the last table has {rows} rows");
+    Ok(())
+}

@@ -1,0 +1,34 @@
+-- Supabase. The data are in database postgres, beside the platform's schemas, and the application logs in as postgres.
+CREATE ROLE supabase_admin LOGIN SUPERUSER;
+CREATE ROLE anon NOINHERIT;
+CREATE ROLE authenticated NOINHERIT;
+CREATE ROLE service_role NOINHERIT BYPASSRLS;
+CREATE ROLE authenticator LOGIN NOINHERIT IN ROLE anon, authenticated, service_role;
+CREATE ROLE supabase_auth_admin LOGIN NOINHERIT CREATEROLE;
+CREATE ROLE dashboard_user CREATEDB CREATEROLE REPLICATION;
+CREATE ROLE postgres LOGIN CREATEDB CREATEROLE REPLICATION BYPASSRLS PASSWORD 'a long secret'
+    IN ROLE anon, authenticated, service_role, pg_monitor, pg_read_all_data, pg_signal_backend;
+ALTER ROLE anon SET statement_timeout = '3s';
+ALTER ROLE supabase_auth_admin SET search_path = auth;
+ALTER ROLE postgres SET search_path = "$user", public, extensions;
+ALTER DATABASE postgres OWNER TO postgres;
+CREATE SCHEMA extensions AUTHORIZATION postgres;
+CREATE SCHEMA auth AUTHORIZATION supabase_admin;
+GRANT USAGE ON SCHEMA public, extensions, auth TO postgres, anon, authenticated, service_role;
+GRANT ALL ON SCHEMA auth TO supabase_auth_admin;
+SET ROLE supabase_admin;
+CREATE EXTENSION pgcrypto SCHEMA extensions;
+CREATE FUNCTION extensions.pgrst_ddl_watch() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN NOTIFY pgrst, 'reload schema'; END $$;
+CREATE EVENT TRIGGER pgrst_ddl_watch ON ddl_command_end EXECUTE FUNCTION extensions.pgrst_ddl_watch();
+SET ROLE supabase_auth_admin;
+CREATE TABLE auth.users (id uuid PRIMARY KEY, email text UNIQUE);
+INSERT INTO auth.users VALUES (gen_random_uuid(), 'a@example.com');
+GRANT ALL ON auth.users TO postgres, dashboard_user;
+CREATE FUNCTION auth.uid() RETURNS uuid STABLE RETURN nullif(current_setting('request.jwt.claim.sub', true), '')::uuid;
+SET ROLE postgres;
+CREATE PUBLICATION supabase_realtime;
+ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated, service_role;
+CREATE TABLE profiles (id uuid PRIMARY KEY REFERENCES auth.users);
+INSERT INTO profiles SELECT id FROM auth.users;
+ALTER TABLE profiles ENABLE ROW LEVEL SECURITY;
+CREATE POLICY own ON profiles TO authenticated, postgres USING (id = auth.uid());
