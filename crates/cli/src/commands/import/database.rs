@@ -13,7 +13,7 @@ use super::report::Report;
 use super::schema::{self, Schema};
 use super::source::Source;
 use super::staleness::{self, History, Snapshot, Staleness};
-use super::tables::{self, Kind, Relation, Route};
+use super::tables::{self, Relation};
 use super::{deferred, lockout, rehearsal, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
@@ -295,20 +295,14 @@ impl<'a> Database<'a> {
     fn subscribe(&self, mut copy: CopyState) -> Result<()> {
         let here = &self.here;
         self.step("publish the tables");
-        if stream::exists(here)? && !copy.followed.is_empty() {
-            let relations = self.relations()?;
-            let new = tables::of_kind(&relations, Kind::Table).filter(|table| {
-                !copy.followed.contains_key(&table.name)
-                    && !matches!(table.route(&self.choices), Route::CutOver(_))
-            });
-            new.for_each(|table| {
-                output::step(&output::printable(&format!("  {} is to be copied", table.name)))
-            });
-        }
+        let is_in_use = stream::exists(here)?;
         self.publication
-            .publish(&self.relations()?, &self.choices, stream::exists(here)?)?;
+            .publish(&self.relations()?, &self.choices, is_in_use)?;
         // The signatures are taken before the first row is read.
         for (table, signature) in self.publication.signatures(&self.relations()?)? {
+            if is_in_use && !copy.followed.contains_key(&table) {
+                output::step(&output::printable(&format!("  {table} is to be copied")));
+            }
             copy.followed.entry(table).or_insert(signature);
         }
         copy.save(here)?;

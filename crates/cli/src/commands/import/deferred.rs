@@ -117,6 +117,8 @@ pub(super) fn build(here: &Connection, complete: bool) -> Result<()> {
     jobs::run("indexes", &mut workers, &missing, |worker, deferred| {
         match run(worker, &deferred.statement) {
             Err(error) if !complete && error.sqlstate() == FOREIGN_KEY_VIOLATION => Ok(()),
+            Err(error) if error.sqlstate() == FOREIGN_KEY_VIOLATION => Err(error
+                .hint("The source's rows violate it too. Correct them there, or make the key NOT VALID.")),
             outcome => outcome.map_err(|error| error.within(deferred.name.as_deref().unwrap_or_default())),
         }
     })?;

@@ -6,6 +6,7 @@ mod cancel;
 mod database;
 mod deferred;
 mod entries;
+mod existing;
 mod finish;
 mod group;
 mod jobs;

@@ -7,8 +7,9 @@ use pg_ha_join::roles::Access;
 use pg_ha_join::shared_objects::Kind;
 use serde::{Deserialize, Serialize};
 
-use super::access;
 use super::record::Choices;
+use super::report::Report;
+use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
@@ -63,6 +64,29 @@ pub(super) fn require_valid(there: &Connection, here: &Connection, choices: &Cho
         };
         return Err(Error::new(format!("cannot rename role \"{old}\" to \"{new}\"")).detail(reason));
     }
+    Ok(())
+}
+
+/// Names what may refer to a renamed role by a text.
+pub(super) fn note_old_names(there: &Connection, choices: &Choices, report: &Report) -> Result<()> {
+    if choices.renames.is_empty() {
+        return Ok(());
+    }
+    let query = "SELECT format('column %s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+                  WHERE attrelid >= 16384 AND relkind = 'r' AND atttypid = ANY ('{regrole, regrole[], aclitem, aclitem[]}'::regtype[]) \
+                 UNION ALL SELECT format('schema %I, which \"$user\" no longer finds', nspname) FROM pg_namespace WHERE nspname = ANY (\
+                                  SELECT \"old\" FROM json_to_recordset($1) AS renames (\"old\" name)) \
+                 UNION ALL SELECT DISTINCT format('function %s', oid::regprocedure) \
+                             FROM pg_proc p, json_to_recordset($1) AS renames (\"old\" text) \
+                            WHERE oid >= 16384 AND strpos(prosrc, quote_literal(\"old\")) > 0 \
+                 UNION ALL SELECT DISTINCT format('policy %I on %I.%I', policyname, schemaname, tablename) \
+                             FROM pg_policies, json_to_recordset($1) AS renames (\"old\" text) \
+                            WHERE strpos(concat(qual, with_check), quote_literal(\"old\")) > 0";
+    report.note(
+        "These may name a renamed role, and keep the old name",
+        &there.column(query, &[&sql::json(&choices.renames)])?,
+        "Change them here after the cut-over.",
+    );
     Ok(())
 }
 

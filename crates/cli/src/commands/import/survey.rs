@@ -6,7 +6,7 @@ use super::record::{Choices, Record};
 use super::report::Report;
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, lockout, members, schema, sql, stream};
+use super::{access, existing, lockout, members, renames, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -109,19 +109,6 @@ const DATABASE_NOTES: [Check; 4] = [
     ),
 ];
 
-/// The properties of a database that cannot be changed. Spellings of one locale, such as `utf8` and `UTF-8`, are equal.
-const PROPERTIES: &str = "SELECT lower(replace(concat_ws(' ', pg_encoding_to_char(encoding), datcollate, datctype, \
-                                                         j ->> 'datlocale', j ->> 'daticulocale'), '-', '')) \
-                            FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
-
-/// The command that creates a server whose databases are like this one.
-const INITDB: &str = "SELECT format('initdb --data-checksums --auth-local=peer --auth-host=scram-sha-256 --encoding=%s --lc-collate=%s --lc-ctype=%s%s', \
-                                    pg_encoding_to_char(encoding), datcollate, datctype, \
-                                    CASE j ->> 'datlocprovider' WHEN 'i' THEN ' --locale-provider=icu --icu-locale=' \
-                                                                WHEN 'b' THEN ' --locale-provider=builtin --builtin-locale=' END \
-                                    || regexp_replace(coalesce(j ->> 'datlocale', j ->> 'daticulocale'), '[^\\w@=.,-]', '?', 'g')) \
-                        FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()";
-
 fn run(there: &Connection, obstacles: &[Check], notes: &[Check], report: &mut Report) -> Result<()> {
     for (what, advice, query) in obstacles {
         report.obstacle(what, &there.column(query, &[])?, advice);
@@ -177,7 +164,7 @@ pub(super) fn before_start(
             lockout::SIGNAL_ADVICE,
         );
         if roles::has_database(&group.first, name)? {
-            sql::in_database(name, check_existing(group, programs, &there, report))?;
+            sql::in_database(name, existing::check(group, programs, &there, report))?;
         }
         let publication = Publication::new(there, &group.id)?;
         let foreign = publication.foreign_owner()?;
@@ -314,23 +301,7 @@ pub(super) fn database(
         &owners,
         &advice,
     );
-    if !choices.renames.is_empty() {
-        let query = "SELECT format('column %s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
-                      WHERE attrelid >= 16384 AND relkind = 'r' AND atttypid = ANY ('{regrole, regrole[], aclitem, aclitem[]}'::regtype[]) \
-                     UNION ALL SELECT format('schema %I, which \"$user\" no longer finds', nspname) FROM pg_namespace WHERE nspname = ANY (\
-                                      SELECT \"old\" FROM json_to_recordset($1) AS renames (\"old\" name)) \
-                     UNION ALL SELECT DISTINCT format('function %s', oid::regprocedure) \
-                                 FROM pg_proc p, json_to_recordset($1) AS renames (\"old\" text) \
-                                WHERE oid >= 16384 AND strpos(prosrc, quote_literal(\"old\")) > 0 \
-                     UNION ALL SELECT DISTINCT format('policy %I on %I.%I', policyname, schemaname, tablename) \
-                                 FROM pg_policies, json_to_recordset($1) AS renames (\"old\" text) \
-                                WHERE strpos(concat(qual, with_check), quote_literal(\"old\")) > 0";
-        report.note(
-            "These may name a renamed role, and keep the old name",
-            &there.column(query, &[&sql::json(&choices.renames)])?,
-            "Change them here after the cut-over.",
-        );
-    }
+    renames::note_old_names(there, choices, report)?;
     let excluded = "SELECT nspname FROM pg_namespace WHERE nspname IN (SELECT json_array_elements_text($1))";
     report.note(
         "These schemas are left out",
@@ -406,53 +377,4 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
         &views,
         "",
     );
-}
-
-/// A database that the group has already must be like a new one.
-fn check_existing(
-    group: &Group<'_>,
-    programs: &Programs,
-    there: &Connection,
-    report: &mut Report,
-) -> Result<()> {
-    let here = &group.connect(&there.database())?;
-    let mut objects = schema::read_here(programs, here)?.objects();
-    objects.truncate(10);
-    objects.extend(here.value("SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1", &[])?);
-    report.obstacle(
-        "The database is not empty here",
-        &objects,
-        "Drop these objects, or import other databases with --database. If an earlier import has brought them, and the \
-         source was opened since, the two sides may each have writes that the other lacks.",
-    );
-    let [wanted, present] = there
-        .value_beside(here, PROPERTIES)?
-        .map(Option::unwrap_or_default);
-    let differing = (wanted != present).then(|| format!("{present} instead of {wanted}"));
-    let name = there.database();
-    let advice = if name == "postgres" || name == group.first.database() {
-        let initdb = there.value(INITDB, &[])?.unwrap_or_default();
-        format!(
-            "The group needs this database, so create the group again. On its first member, run \"{initdb} -D DIR\" before \"pg_ha init\"."
-        )
-    } else {
-        "Drop the database here, after \"pg_ha database remove\" if it is replicated.".to_owned()
-    };
-    report.obstacle(
-        "The database has another encoding or locale here",
-        differing.as_slice(),
-        &advice,
-    );
-    if roles::is_node(here)? {
-        let state = here.column(
-            "SELECT state FROM ha.cluster_state() state WHERE state <> 'dormant'",
-            &[],
-        )?;
-        report.obstacle(
-            "Multi-master is not dormant in the database here",
-            &state,
-            "Run SELECT ha.cluster_dissolve(); in it.",
-        );
-    }
-    Ok(())
 }
