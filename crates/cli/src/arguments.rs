@@ -1,6 +1,6 @@
 //! The command line. The manual page and the shell completions are generated from it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -11,6 +11,7 @@ use crate::commands::{
     backup, compare, database, import, init, part, restore, router, shard, standby, status, tls, uninstall,
     upgrade,
 };
+use crate::host::directory::install_file;
 use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};
@@ -371,9 +372,24 @@ pub(crate) fn generate(what: &str, directory: Option<&PathBuf>) -> Result<()> {
             clap_complete::generate(shell, &mut command, "pg_ha", &mut std::io::stdout());
             Ok(())
         }
-        Err(_) => clap_mangen::generate_to(command, directory.cloned().unwrap_or_else(|| ".".into()))
-            .context(|| "could not write the manual pages".to_owned()),
+        Err(_) => {
+            let mut command = command.disable_help_subcommand(true);
+            command.build();
+            write_pages(&command, directory.map_or(Path::new("."), PathBuf::as_path))
+        }
     }
+}
+
+/// `clap_mangen::generate_to` would write through a link that has a page's name.
+fn write_pages(command: &clap::Command, directory: &Path) -> Result<()> {
+    for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        write_pages(subcommand, directory)?;
+    }
+    let page = clap_mangen::Man::new(command.clone());
+    let mut text = Vec::new();
+    page.render(&mut text)
+        .context(|| "could not write the manual pages".to_owned())?;
+    install_file(&directory.join(page.get_filename()), &text)
 }
 
 #[cfg(test)]

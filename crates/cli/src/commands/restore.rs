@@ -66,6 +66,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         say!("\"{}\" holds a server already.", path.display());
         return Ok(());
     }
+    machine::refuse_root()?;
     let (mut command, major) = backup_program::find(
         &options.from,
         options.bindir.as_deref(),

@@ -4,18 +4,20 @@
 //! subdirectory commits it; moving its entries up can then be repeated. Only the subdirectory is ever removed.
 //! The tablespaces of a base backup are built in the same way, and committed with their data directory.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use pg_ha_model::raw_text;
 
-use super::machine;
+use super::{machine, rights};
 use crate::terminal::error::{Context, Error, Result};
 
+/// The mode of a new file.
+const PRIVATE: u32 = 0o600;
 const STAGING: &str = "pg_ha_incomplete";
 const COMMITTED: &str = "pg_ha_complete";
 /// A file beside [`STAGING`]. While it exists, `DIR.tablespaces` has only what an unfinished attempt has put there.
@@ -258,24 +260,78 @@ pub(crate) fn finish_commit(directory: &Path) -> Result<()> {
     move_up().context(|| format!("could not move the files out of \"{}\"", committed.display()))
 }
 
-/// Replaces a file atomically and durably. It keeps its mode; a new one is private.
+/// Replaces a file atomically and durably. It keeps its owner and its mode; a new one is private.
 pub(crate) fn write_file(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
-    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    rights::write_through(path, |file| {
+        let old = file.symlink_metadata().ok().filter(Metadata::is_file);
+        let mode = old.as_ref().map_or(PRIVATE, Metadata::mode);
+        replace(file, contents.as_ref(), mode, old.as_ref())
+    })
+}
+
+/// Makes a file that all may read, in place of any file or link of that name.
+pub(crate) fn install_file(path: &Path, contents: &[u8]) -> Result<()> {
+    replace(path, contents, 0o644, None)
+}
+
+/// Rewrites a text file in any encoding, if `change` changes it. A missing file counts as empty.
+pub(crate) fn edit_file(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
+    edit(path, 0, change)
+}
+
+/// Like [`edit_file`], and afterwards only its owner can read it.
+pub(crate) fn edit_private_file(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
+    edit(path, 0o077, change)
+}
+
+/// `forbidden`: the bits that the file's mode loses.
+fn edit(path: &Path, forbidden: u32, change: impl FnOnce(&str) -> String) -> Result<()> {
+    rights::write_through(path, |file| {
+        let found = read_entry(file).context(|| format!("could not read \"{}\"", file.display()))?;
+        let (bytes, old) = found.unzip();
+        let mode = old.as_ref().map_or(PRIVATE, Metadata::mode);
+        let text = raw_text::decode(&bytes.unwrap_or_default());
+        let changed = change(&text);
+        if changed == text && mode & forbidden == 0 {
+            return Ok(());
+        }
+        replace(file, &raw_text::encode(&changed), mode & !forbidden, old.as_ref())
+    })
+}
+
+/// The contents and the metadata of one and the same file. `None` if it is missing, or a link.
+fn read_entry(path: &Path) -> io::Result<Option<(Vec<u8>, Metadata)>> {
+    let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+    let mut file = match OpenOptions::new()
+        .read(true)
+        .custom_flags(flags.bits())
+        .open(path)
+    {
+        Err(error) if error.kind() == ErrorKind::NotFound || path.is_symlink() => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    Ok(Some((bytes, file.metadata()?)))
+}
+
+/// Puts a new file in the place of a directory's entry, with the owner of `old`. It follows no link in that directory.
+fn replace(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> Result<()> {
     let temporary = with_suffix(path, ".pg_ha_new");
     let write = || {
+        unless_missing(fs::remove_file(&temporary))?;
         let mut options = OpenOptions::new();
         let mut file = options
             .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
+            .create_new(true)
+            .mode(PRIVATE)
             .open(&temporary)?;
-        if let Ok(old) = fs::metadata(path) {
+        if let Some(old) = old {
             // Only root can give a file away, and it must not take one from its user.
             _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
-            file.set_permissions(old.permissions())?;
         }
-        file.write_all(contents.as_ref())?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(contents)?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
         path.parent()
@@ -285,20 +341,6 @@ pub(crate) fn write_file(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> 
     write()
         .inspect_err(|_| drop(fs::remove_file(&temporary)))
         .context(|| format!("could not write \"{}\"", path.display()))
-}
-
-/// Rewrites a text file in any encoding, if `change` changes it. A missing file counts as empty.
-pub(crate) fn edit_file(path: &Path, change: impl FnOnce(&str) -> String) -> Result<()> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        other => other.context(|| format!("could not read \"{}\"", path.display()))?,
-    };
-    let old = raw_text::decode(&bytes);
-    let new = change(&old);
-    if new == old {
-        return Ok(());
-    }
-    write_file(path, raw_text::encode(&new))
 }
 
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -327,6 +369,18 @@ mod tests {
         assert_eq!(inspect(&root).unwrap(), Contents::Committed);
         finish_commit(&root).unwrap();
         assert_eq!(inspect(&root).unwrap(), Contents::DataDirectory);
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_link_at_the_temporary_name_is_not_followed() {
+        let root = std::env::temp_dir().join(format!("pg_ha_temporary_{}", std::process::id()));
+        fs::create_dir_all(&root).unwrap();
+        fs::write(root.join("other"), "kept").unwrap();
+        std::os::unix::fs::symlink("other", root.join("file.pg_ha_new")).unwrap();
+        write_file(&root.join("file"), "new").unwrap();
+        assert_eq!(fs::read_to_string(root.join("other")).unwrap(), "kept");
+        assert_eq!(fs::read_to_string(root.join("file")).unwrap(), "new");
         fs::remove_dir_all(root).unwrap();
     }
 

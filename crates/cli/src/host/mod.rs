@@ -9,5 +9,6 @@ pub(crate) mod last_start;
 pub(crate) mod machine;
 pub(crate) mod password;
 pub(crate) mod programs;
+mod rights;
 pub(crate) mod server;
 pub(crate) mod settings;

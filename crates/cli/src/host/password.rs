@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use pg_ha_model::raw_text;
@@ -141,20 +140,16 @@ pub(crate) fn save_for_routers(ports: &[String], role: &str, password: &str) -> 
 
 /// Adds entries to the password file, in place of older ones for the same address and role.
 pub(crate) fn save(entries: &[Entry]) -> Result<()> {
-    let file = fs::canonicalize(file()).unwrap_or_else(|_| file());
+    let file = file();
+    let real = fs::canonicalize(&file).unwrap_or_else(|_| file.clone());
     // The file itself is replaced, so its directory carries the lock.
-    let lock = File::open(parent(&file)).and_then(|lock| lock.lock().map(|()| lock));
+    let lock = File::open(parent(&real)).and_then(|lock| lock.lock().map(|()| lock));
     let _lock = lock.context(|| format!("could not lock \"{}\"", file.display()))?;
     add_to(&file, entries)
 }
 
 fn add_to(file: &Path, entries: &[Entry]) -> Result<()> {
-    // An existing file keeps its mode, with which others might read it. libpq ignores such a file, too.
-    if fs::metadata(file).is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
-        fs::set_permissions(file, fs::Permissions::from_mode(0o600))
-            .context(|| format!("could not make \"{}\" private", file.display()))?;
-    }
-    directory::edit_file(file, |text| merge(text, entries))
+    directory::edit_private_file(file, |text| merge(text, entries))
 }
 
 /// The file's text with these entries. They come first, because libpq takes the first line that matches. Those for all
@@ -175,6 +170,8 @@ fn merge(text: &str, entries: &[Entry]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn entry(host: &str, role: &str, password: &str) -> Entry {

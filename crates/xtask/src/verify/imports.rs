@@ -150,6 +150,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
         "host",
         &[
             "machine",
+            "rights",
             "directory",
             "container",
             "programs",

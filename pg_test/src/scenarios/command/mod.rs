@@ -2,6 +2,7 @@
 
 mod access;
 mod application;
+mod as_root;
 mod attached_settings;
 mod backup_repositories;
 mod bad_input;
@@ -70,4 +71,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     configuration_files::SCENARIOS,
     dead_region::SCENARIOS,
     bad_input::SCENARIOS,
+    as_root::SCENARIOS,
 ];
