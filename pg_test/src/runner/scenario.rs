@@ -61,6 +61,8 @@ pub(crate) enum Need {
     OtherProcessor,
     /// PostgreSQL 15, and 18 as the second server.
     From15To18,
+    /// PostgreSQL 15, and 17 in [`server_17`]. `pg_upgrade` needs minor releases that match, which those of 18 may not.
+    From15To17,
     /// This version of PostgreSQL, or a later one.
     Postgres(u32),
     /// A PostgreSQL that is too old for pg_ha, see [`old_server`].
@@ -103,6 +105,12 @@ pub(crate) fn weed() -> std::ffi::OsString {
 /// The directory with the programs of PostgreSQL 13 that `PG_HA_OLD_SERVER` names.
 pub(crate) fn old_server() -> Option<PathBuf> {
     std::env::var_os("PG_HA_OLD_SERVER").map(PathBuf::from)
+}
+
+/// The directory with the programs of PostgreSQL 17 and pg_ha that `PG_HA_INSTALL_17` names.
+pub(crate) fn server_17() -> Result<PathBuf> {
+    let bin = std::env::var_os("PG_HA_INSTALL_17").context("PG_HA_INSTALL_17 is not set")?;
+    Ok(bin.into())
 }
 
 impl Need {
@@ -153,6 +161,7 @@ impl Need {
             Need::From15To18 => {
                 install.major == 15 && install.other.as_ref().is_some_and(|other| other.major == 18)
             }
+            Need::From15To17 => install.major == 15 && server_17().is_ok(),
             Need::Postgres(major) => install.major >= major,
             Need::OldServer => old_server().is_some(),
             Need::Etcd => answers("etcd", "--version"),
@@ -211,6 +220,7 @@ impl Need {
             Need::OtherVersion => "needs a second server, of another major version, in PG_HA_INSTALL_OTHER",
             Need::OtherProcessor => "needs a server for another processor (see cargo verify --arm64)",
             Need::From15To18 => "needs PostgreSQL 15, and 18 in PG_HA_INSTALL_OTHER",
+            Need::From15To17 => "needs PostgreSQL 15, and 17 in PG_HA_INSTALL_17",
             Need::Postgres(_) => testkit::OTHER_VERSIONS_ONLY,
             Need::OldServer => {
                 "needs the programs of PostgreSQL 13 in PG_HA_OLD_SERVER (conda-forge package: postgresql)"

@@ -183,6 +183,10 @@ fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static s
             "PG_HA_INSTALL_OTHER",
             run.installed(&run.server(server.major.partner())?)?.bin,
         ),
+        "From15To17" => (
+            "PG_HA_INSTALL_17",
+            run.installed(&run.server("17".parse()?)?)?.bin,
+        ),
         "OtherProcessor" if run.arguments.arm64.is_some() => {
             ("PG_HA_INSTALL_OTHER", run.installed(server)?.bin)
         }

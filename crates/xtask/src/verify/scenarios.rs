@@ -297,7 +297,7 @@ fn chosen(server: &Server, selection: Selection<'_>, has_injection_points: bool)
         "InjectionPoints" => has_injection_points,
         "OtherProcessor" => selection == Selection::Emulated,
         "Suites" => server.is_packaged() || testkit::given_suites().is_some(),
-        "From15To18" => server.major.number() == 15,
+        "From15To17" | "From15To18" => server.major.number() == 15,
         need => server.is_packaged() || !needs::is_of_host_packages(need),
     };
     chosen.retain(|scenario| {

@@ -31,12 +31,23 @@ impl Deref for Hosts {
 impl Hosts {
     /// Hosts without a server. If the run has a second major version, they have its programs too.
     pub(super) fn start(stage: &Stage, count: usize) -> Result<Self> {
-        let major = stage.install.major;
-        let other = stage.install.other.iter().filter(|other| other.major != major);
-        let versions = Vec::from_iter([&stage.install].into_iter().chain(other).map(|install| Version {
+        let other = stage.install.other.as_ref();
+        let other = other.filter(|other| other.major != stage.install.major);
+        let other = other.map(|install| Version {
             major: install.major,
             bin: &install.bin,
-        }));
+        });
+        Self::start_with(stage, count, other)
+    }
+
+    /// Hosts that have these programs beside those of the run.
+    pub(super) fn start_with(stage: &Stage, count: usize, other: Option<Version<'_>>) -> Result<Self> {
+        let major = stage.install.major;
+        let own = Version {
+            major,
+            bin: &stage.install.bin,
+        };
+        let versions = Vec::from_iter([own].into_iter().chain(other));
         let tag = format!("ha{}{}", std::process::id(), stage.name);
         let network = HostNetwork::start(&tag, &stage.install.base.join(stage.name), count, &versions)?;
         Ok(Self { network, major })

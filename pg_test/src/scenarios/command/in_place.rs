@@ -3,11 +3,13 @@
 
 mod interrupted;
 mod pause;
+mod releases;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
+use testkit::host::Version;
 
 use super::application::{Application, DATABASES};
 use super::hosts::Hosts;
@@ -15,11 +17,11 @@ use super::machines::{DATA, Machines};
 use super::operator::refused;
 use super::page::Page;
 use crate::harness::wait;
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage, server_17};
 
 const fn in_place(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
     Scenario::new(name, story, run)
-        .needs(&[Need::Hosts, Need::From15To18])
+        .needs(&[Need::Hosts, Need::From15To17])
         .weight(2)
         .full_only()
 }
@@ -61,12 +63,36 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "measures the pause at ten times the size",
         pause::large,
     ),
+    Scenario::new(
+        "in_place_composites_17",
+        "stored composite values cannot be read after an upgrade, or after going back",
+        |stage| releases::run(stage, &server_17()?),
+    )
+    .needs(&[Need::From15To17])
+    .full_only(),
+    Scenario::new(
+        "in_place_composites_18",
+        "the same for a minor release that may lack the old server's versions of columns",
+        |stage| {
+            releases::run(
+                stage,
+                &stage.install.other.as_ref().context("no other version")?.bin,
+            )
+        },
+    )
+    .needs(&[Need::From15To18])
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");
 const HANDOVER: &str = "Hand the servers to systemd";
-const NEW_BIN: &str = "/usr/lib/postgresql/18/bin";
-const NEW_DATA: &str = "/var/lib/postgresql/18/main";
+const NEW_BIN: &str = "/usr/lib/postgresql/17/bin";
+const NEW_DATA: &str = "/var/lib/postgresql/17/main";
+
+fn start_hosts(stage: &Stage, count: usize) -> Result<Hosts> {
+    let bin = server_17()?;
+    Hosts::start_with(stage, count, Some(Version { major: 17, bin: &bin }))
+}
 
 fn upgrade(data: &str, options: &str) -> String {
     format!("pg_ha upgrade --in-place -D {data} --bindir {NEW_BIN} --yes {options}")
@@ -131,8 +157,7 @@ fn dumps(hosts: &Hosts, number: usize) -> Result<String> {
         .run(number, POSTGRES, &script)?
         .replace(" WITH INHERIT TRUE", "")
         .replace(" GRANTED BY postgres", "");
-    let is_noise =
-        |line: &&str| line.is_empty() || line.starts_with(['-', '\\']) || line.contains("pg_attver");
+    let is_noise = |line: &&str| line.is_empty() || line.starts_with(['-', '\\']);
     Ok(Vec::from_iter(text.lines().filter(|line| !is_noise(line))).join("\n"))
 }
 
@@ -172,6 +197,7 @@ fn furnish(hosts: &Hosts) -> Result<()> {
             CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text) TABLESPACE space;
             INSERT INTO orders (item) SELECT md5(n::text) FROM generate_series(1, 1000) n;
             SELECT setval('orders_id_seq', 2000);
+            CREATE TABLE first_orders AS SELECT orders FROM orders WHERE id < 4;
 END
         psql -X wiki -c \"SET ROLE wiki; CREATE TABLE pages AS SELECT 'home' AS title\"";
     hosts.run(1, POSTGRES, script)?;
@@ -187,7 +213,7 @@ END
 
 /// No systemd runs on the hosts. This starts each of Debian's clusters that its unit could start, once a second. A unit
 /// does so only at boot and after a failure.
-const UNITS: &str = "while sleep 1; do for v in 15 18; do \
+const UNITS: &str = "while sleep 1; do for v in 15 17; do \
     if test -e /etc/postgresql/$v/main/postgresql.conf && ! test -e /run/postgresql/$v-main.pid; then \
         pg_ctlcluster --skip-systemctl-redirect $v-main start || true; fi; done; done";
 
@@ -200,13 +226,13 @@ fn hand_over(hosts: &Hosts, page: &mut Page) -> Result<()> {
     hosts.run(
         2,
         "root",
-        "test -e /etc/systemd/system/postgresql@18-main.service.d/restart.conf",
+        "test -e /etc/systemd/system/postgresql@17-main.service.d/restart.conf",
     )?;
     hosts.until(2, "pg_ha doctor >&2")
 }
 
 fn guide(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 5)?;
+    let hosts = start_hosts(stage, 5)?;
     let steps = || {
         furnish(&hosts)?;
         let (described, dumped) = (description(&hosts, 1)?, dumps(&hosts, 1)?);
@@ -232,7 +258,7 @@ fn guide(stage: &Stage) -> Result<()> {
             // The old routers come first in its list.
             application.await_progress()?;
             page.section(&hosts, "Upgrade the other members")?;
-            is_as_before("18").map(|()| application)
+            is_as_before("17").map(|()| application)
         };
         let units = (1..=4).map(|number| hosts.spawn(number, UNITS, "units"));
         let units = units.collect::<Result<Vec<_>>>()?;
@@ -271,7 +297,7 @@ fn guide(stage: &Stage) -> Result<()> {
         lead(&hosts, 1)?;
         application.finish(&hosts, 1)?;
         hosts.run(1, POSTGRES, "pg_ha backup")?;
-        for (version, location) in [(15, "shop"), (18, "shop/postgresql_18_2")] {
+        for (version, location) in [(15, "shop"), (17, "shop/postgresql_17_2")] {
             let script = format!(
                 "pg_ha restore -D /srv/restored{version} --from /mnt/backup/{location} --port 54{version} >&2
                  psql -XAt -p 54{version} shop -c \"SELECT count(*), current_setting('server_version_num')::int / 10000 FROM orders\""
@@ -288,7 +314,7 @@ fn guide(stage: &Stage) -> Result<()> {
 }
 
 fn peers(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 5)?;
+    let hosts = start_hosts(stage, 5)?;
     let steps = || {
         hosts.create_group()?;
         let table = "SET ROLE shop; CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
@@ -353,7 +379,7 @@ fn peers(stage: &Stage) -> Result<()> {
 }
 
 fn strict(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 4)?;
+    let hosts = start_hosts(stage, 4)?;
     let steps = || {
         hosts.create_group()?;
         hosts.run(1, POSTGRES, "pg_ha database add wiki")?;
@@ -390,7 +416,7 @@ fn strict(stage: &Stage) -> Result<()> {
 }
 
 fn refusals(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 4)?;
+    let hosts = start_hosts(stage, 4)?;
     let steps = || {
         hosts.create_group()?;
         hosts.run(1, POSTGRES, "pg_ha database add wiki")?;
@@ -407,7 +433,7 @@ fn refusals(stage: &Stage) -> Result<()> {
         };
         let plain = upgrade(DATA, "");
         refuses(2, &plain, "is not the primary")?;
-        refuses(1, &plain.replace("/18/", "/15/"), "--bindir has 15")?;
+        refuses(1, &plain.replace("/17/", "/15/"), "--bindir has 15")?;
         refuses(1, &upgrade(DATA, "--backup-to /mnt/backup"), "has no backups")?;
         refuses(1, &plain.replace("--yes", ""), "will accept no writes")?;
         let sql = |text: &str| format!("psql -Xq wiki -c \"{text}\"");

@@ -14,7 +14,7 @@ use super::super::application::Application;
 use super::super::hosts::Hosts;
 use super::super::machines::Machines;
 use super::super::operator::refused;
-use super::{add_member, application, description, ensure_equal, lead, major, upgrade};
+use super::{add_member, application, description, ensure_equal, lead, major, start_hosts, upgrade};
 use crate::harness::wait;
 use crate::runner::scenario::Stage;
 
@@ -157,7 +157,7 @@ fn create_group(hosts: &Hosts, third: &str) -> Result<()> {
 }
 
 pub(super) fn goes_on(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 4)?;
+    let hosts = start_hosts(stage, 4)?;
     let steps = || {
         create_group(&hosts, "standby")?;
         let link_wal = format!(
@@ -241,9 +241,9 @@ pub(super) fn goes_on(stage: &Stage) -> Result<()> {
         for number in 1..=3 {
             kill_at_each_step(&hosts, number, &upgrade(DIRECTORY, "--finish"), || Ok(()))?;
             let left = hosts.run(number, POSTGRES, "cd /srv; echo *; ls space | cut -c 1-5")?;
-            let wal = if number == 3 { "" } else { " wal_18" };
+            let wal = if number == 3 { "" } else { " wal_17" };
             ensure!(
-                left == format!("shop shop.ha shop.log space{wal}\nPG_18"),
+                left == format!("shop shop.ha shop.log space{wal}\nPG_17"),
                 "db{number} has {left}"
             );
         }
@@ -258,7 +258,7 @@ pub(super) fn goes_on(stage: &Stage) -> Result<()> {
 }
 
 pub(super) fn goes_back(stage: &Stage) -> Result<()> {
-    let hosts = Hosts::start(stage, 4)?;
+    let hosts = start_hosts(stage, 4)?;
     let steps = || {
         create_group(&hosts, "witness")?;
         lead(&hosts, 1)?;

@@ -6,12 +6,10 @@ use anyhow::{Context, Result};
 use testkit::account::POSTGRES;
 use testkit::writer::{self, Writer};
 
-use super::super::hosts::Hosts;
 use super::super::machines::{DATA, Machines};
-use super::{NEW_BIN, upgrade};
+use super::{NEW_BIN, start_hosts, upgrade};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
-use crate::scenarios::support::REMOVE_INTERNAL_OPTIONS;
 
 /// pgbench's scale factor.
 const SCALE: u32 = 3;
@@ -25,12 +23,12 @@ pub(super) fn large(stage: &Stage) -> Result<()> {
 }
 
 fn measure(stage: &Stage, scale: u32) -> Result<()> {
-    let hosts = Hosts::start(stage, 5)?;
+    let hosts = start_hosts(stage, 5)?;
     let steps = || {
         hosts.create_group()?;
         let password = hosts.password("shop").context("no password was generated")?;
         let plain = format!(
-            "initdb -D /srv/old --data-checksums; {NEW_BIN}/initdb -D /srv/new
+            "initdb -D /srv/old; {NEW_BIN}/initdb -D /srv/new
              for d in old new; do
                  echo \"listen_addresses = '*'\" >>/srv/$d/postgresql.conf; echo 'host all all all trust' >>/srv/$d/pg_hba.conf
              done
@@ -41,9 +39,6 @@ fn measure(stage: &Stage, scale: u32) -> Result<()> {
         let pause = |number: usize, port: u16, script: &str| -> Result<f64> {
             hosts.run(number, POSTGRES, &format!("pgbench -i -q -s {scale} shop"))?;
             hosts.sql(number, "shop", &format!("SET ROLE shop; {}", writer::TABLE))?;
-            for database in ["shop", "postgres", "template1"] {
-                hosts.sql(number, database, REMOVE_INTERNAL_OPTIONS)?;
-            }
             hosts.sql(number, "shop", "CHECKPOINT")?;
             let client = Arc::clone(hosts.host(5)?);
             let login = format!("host=db{number} port={port} dbname=shop user=shop password={password}");

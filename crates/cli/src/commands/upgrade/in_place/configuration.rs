@@ -15,7 +15,6 @@ use super::files;
 use super::journal::{Journal, Workspace};
 use super::layout::{DATA_ENTRIES, DISABLED_FILE, Layout, MAIN_FILE, Place, STAGING, Side};
 use super::plan::{Role, Step};
-use crate::host::server::Server;
 use crate::host::{directory, programs, settings};
 use crate::terminal::error::{Context, Error, Result};
 
@@ -127,14 +126,7 @@ fn adapt_to_version(workspace: &Workspace, layout: &Layout) -> Result<()> {
     if !file.exists() {
         return Ok(());
     }
-    let default = |place: &Place, name: &str| {
-        let bare = Server {
-            data_directory: workspace.path.clone(),
-            named_file: Some("/dev/null".into()),
-            ..place.server()
-        };
-        bare.setting(name)
-    };
+    let default = |place: &Place, name: &str| place.default_of(name, &workspace.path);
     let mut changes = Vec::new();
     match (default(&layout.old, PLUGINS), default(&layout.new, PLUGINS)) {
         (Some(_), Some(_)) => {}

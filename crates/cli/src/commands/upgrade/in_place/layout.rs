@@ -77,6 +77,16 @@ impl Place {
         }
     }
 
+    /// The default of a setting; `None` if these programs lack it. `directory` must have no configuration.
+    pub(super) fn default_of(&self, name: &str, directory: &Path) -> Option<String> {
+        let bare = Server {
+            data_directory: directory.to_owned(),
+            named_file: Some("/dev/null".into()),
+            ..self.server()
+        };
+        bare.setting(name)
+    }
+
     /// The place of its successor. A state directory that a setting names stays where it is.
     pub(super) fn successor(&self, programs: &Programs, is_state_named: bool) -> Place {
         let data = match programs::major_in(&self.data) == Some(self.major) {

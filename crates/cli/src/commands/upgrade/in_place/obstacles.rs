@@ -9,9 +9,9 @@ use pg_ha_backup_policy::config::Driver;
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Release, auto_conf};
 
-use super::files;
 use super::journal::{Journal, Workspace};
-use super::layout::{self, DATA_ENTRIES, Layout, MAIN_FILE, Side};
+use super::layout::{self, DATA_ENTRIES, Layout, MAIN_FILE, Place, Side};
+use super::{files, founding};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::session::Session;
 use crate::cluster::shard;
@@ -156,6 +156,32 @@ fn of_programs(
     if let Some(release) = release.filter(|release| Release::V0_6.is_newer_than(release)) {
         let detail = format!("PostgreSQL {} has pg_ha {release}.", new.major);
         return refuse(detail, "Install the same release of pg_ha for both versions.");
+    }
+    Ok(())
+}
+
+/// Refuses a new server that lacks the versions of columns, which recent minor releases keep in `pg_attribute` and in
+/// each composite value. `pg_upgrade` would fail in the pause, and its `--check` does not notice.
+pub(super) fn of_releases(workspace: &Workspace, new: &Place, old: &Connection) -> Result<()> {
+    // A server that checks those versions has this setting.
+    if new
+        .default_of("composite_type_mismatch", &workspace.path)
+        .is_some()
+    {
+        return Ok(());
+    }
+    let has_versions = "SELECT FROM pg_attribute, unnest(attoptions) o WHERE attrelid >= 16384 AND o ^@ 'pg_attver=' LIMIT 1";
+    for name in founding::connectable(old)? {
+        if old.in_database(&name)?.exists(has_versions, &[])? {
+            let release = programs::run(new.programs().command("postgres").arg("--version"))?;
+            let detail = format!(
+                "Database \"{name}\" keeps a version for each column (pg_attver), and {release} cannot take those over."
+            );
+            let hint = format!(
+                "Install a minor release of the new version that is at least as recent as the running server's. {ONLINE}"
+            );
+            return refuse(detail, &hint);
+        }
     }
     Ok(())
 }

@@ -11,8 +11,7 @@ use super::journal::{Journal, Workspace};
 use super::layout::{Layout, Side};
 use crate::cluster::access;
 use crate::cluster::connection::{self, Connection};
-use crate::host::directory;
-use crate::host::programs::{self, Programs};
+use crate::host::{directory, programs};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -160,24 +159,4 @@ fn with_named_files(report: &str, logs: &Path) -> String {
         let contents = String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).into_owned();
         format!("{text}\n{} ends with:\n{}", files::name(&file), end(&contents))
     })
-}
-
-/// Whether the new version's `pg_dump` takes the version marks of a database's columns for options. Recent minor releases
-/// keep such marks. A server that was released before them rejects the dump, and `pg_upgrade --check` does not notice.
-pub(super) fn trips_over_column_marks(database: &Connection, programs: &Programs) -> Result<bool> {
-    let has_marks = "SELECT FROM pg_attribute, unnest(attoptions) o WHERE o ^@ 'pg_attver=' LIMIT 1";
-    if !database.exists(has_marks, &[])? {
-        return Ok(false);
-    }
-    let mut dump = programs.command("pg_dump");
-    database.pass_to(dump.args(["--schema-only", "--binary-upgrade"]))?;
-    Ok(programs::run(&mut dump)?.contains(" SET (pg_attver="))
-}
-
-/// Makes the columns what they are in any cluster that an earlier minor release has created.
-pub(super) fn remove_column_marks(database: &Connection) -> Result<()> {
-    let sql = "UPDATE pg_attribute \
-                  SET attoptions = (SELECT array_agg(o) FROM unnest(attoptions) o WHERE NOT o ^@ 'pg_attver=') \
-                WHERE EXISTS (SELECT FROM unnest(attoptions) o WHERE o ^@ 'pg_attver=')";
-    database.execute(sql, &[])
 }

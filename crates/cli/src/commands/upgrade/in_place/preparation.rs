@@ -117,6 +117,7 @@ pub(super) fn run(
     let programs = Programs::find(Some(bindir), None)?;
     let old = OldMember::open(data, options.dry_run)?;
     let journal = plan(&old, &programs, options)?;
+    obstacles::of_releases(workspace, &journal.layout.new, &old.session.connection)?;
     require_turn(&old, &journal, options)?;
     if old.role == Role::Primary && !passes_checks(&old, &journal, options)? {
         return Ok(Err(false));
@@ -350,28 +351,8 @@ fn try_new_server(
     pg_upgrade::initdb(journal)?;
     pg_upgrade::check(workspace, journal, connection)?;
     obstacles::of_backup_tool(workspace, journal)?;
-    let mut marked = Vec::new();
-    for name in founding::connectable(connection)? {
-        if pg_upgrade::trips_over_column_marks(&connection.in_database(&name)?, &new.programs())? {
-            marked.push(name);
-        }
-    }
-    if !marked.is_empty() {
-        output::warn(&format!(
-            "this minor release of PostgreSQL {} predates the column option pg_attver, which the upgrade therefore removes\n    \
-             The newest minor release keeps that protection.",
-            new.major
-        ));
-    }
-    if options.dry_run {
-        return Ok(());
-    }
-    if old.role == Role::Primary {
+    if old.role == Role::Primary && !options.dry_run {
         output::confirm(&consequence(journal), options.yes)?;
-    }
-    for name in marked {
-        let database = connection.in_database(&name)?;
-        superuser::require(&database).and_then(|()| pg_upgrade::remove_column_marks(&database))?;
     }
     Ok(())
 }
