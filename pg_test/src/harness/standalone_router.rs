@@ -45,9 +45,20 @@ impl StandaloneRouter {
         from: &str,
         options: &[&str],
     ) -> Result<Self> {
+        Self::start_of(stage, &stage.install, namespace, from, options)
+    }
+
+    /// The same with the command of this installation.
+    pub(crate) fn start_of(
+        stage: &Stage,
+        install: &Install,
+        namespace: Option<&str>,
+        from: &str,
+        options: &[&str],
+    ) -> Result<Self> {
         Self::start_with(
             stage,
-            |_| Ok(stage.install.command("pg_ha", namespace)),
+            |_| Ok(install.command("pg_ha", namespace)),
             namespace,
             from,
             options,

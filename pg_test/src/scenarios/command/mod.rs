@@ -35,6 +35,7 @@ mod second_site;
 mod setup;
 mod suites;
 mod tls;
+mod unfinished;
 mod uninstall;
 mod upgrade;
 
@@ -55,6 +56,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     patroni::SCENARIOS,
     second_site::SCENARIOS,
     import::SCENARIOS,
+    unfinished::SCENARIOS,
     residency::SCENARIOS,
     databases::SCENARIOS,
     tls::SCENARIOS,

@@ -5,6 +5,7 @@ mod automatic;
 mod commands;
 mod dormant;
 mod purge;
+mod routers;
 mod sites;
 mod strict;
 mod synchronous;
@@ -27,7 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
         "an updated extension differs from a new one, or lacks something that programs for a release use",
-        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"].into_iter().try_for_each(|release| catalog(stage, release)),
+        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
@@ -75,6 +76,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(3)
     .full_only(),
     Scenario::new(
+        "upgrade_routers",
+        "a group is upgraded from 0.6.0 under load, and a client of a standalone router of either release loses a row \
+         or its session",
+        routers::rolling,
+    )
+    .needs(&[Need::Release("0.6.0")])
+    .weight(2)
+    .full_only(),
+    Scenario::new(
         "upgrade_dormant",
         "an upgrade from 0.4.0 wakes the multi-master of a lone group, or leaves one that cannot be woken",
         dormant::rolling,
@@ -92,16 +102,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_commands",
         "a script for an earlier release uses a command or an option that is gone",
-        |stage| ["0.3.0", "0.4.0"].into_iter().try_for_each(|release| commands::are_kept(stage, release)),
+        |stage| ["0.3.0", "0.4.0", "0.5.0"].into_iter().try_for_each(|release| commands::are_kept(stage, release)),
     )
-    .needs(&[Need::Release("0.3.0"), Need::Release("0.4.0")])
+    .needs(&[Need::Release("0.3.0"), Need::Release("0.4.0"), Need::Release("0.5.0")])
     .full_only(),
     Scenario::new(
         "upgrade_latest_commands",
         "a script for the latest release uses a command or an option that is gone",
-        |stage| commands::are_kept(stage, "0.5.0"),
+        |stage| commands::are_kept(stage, "0.6.0"),
     )
-    .needs(&[Need::Release("0.5.0")])
+    .needs(&[Need::Release("0.6.0")])
     .full_only(),
 ];
 
@@ -169,7 +179,7 @@ fn catalog(stage: &Stage, release: &str) -> Result<()> {
               UNION ALL SELECT concat_ws(' ', relation, ha.residency_of(relation)) FROM ha.tables \
               UNION ALL SELECT r::text FROM ha.residency_rules r UNION ALL SELECT s::text FROM ha.local_schemas s";
     }
-    if release == "0.5.0" {
+    if ["0.5.0", "0.6.0"].contains(&release) {
         show_rules += &format!(" UNION ALL {}", sites::LABELS);
     }
     let mut contract = describe(node, DB, "contract")?;

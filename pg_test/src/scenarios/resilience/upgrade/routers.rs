@@ -1,0 +1,121 @@
+//! The upgrade of a group that uses what 0.6.0 added: `pg_ha router`, of that release and of the current one.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use testkit::writer;
+
+use super::{DB, check_end, finish, starts_with, upgrade_in_turn};
+use crate::harness::cluster::Plan;
+use crate::harness::install::Install;
+use crate::harness::install::private_copy::release_files;
+use crate::harness::region::{self, Region, Writer};
+use crate::harness::standalone_router::{StandaloneRouter, addresses};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::wire::{Wire, execute, parse};
+use crate::runner::scenario::Stage;
+
+const RELEASE: &str = "0.6.0";
+const PASSWORD: &str = "secret";
+const HBA: &str = "local all postgres trust\nhost all postgres 0.0.0.0/0 trust\nhost all all 0.0.0.0/0 scram-sha-256\n\
+                   local replication all trust\nhost replication all 0.0.0.0/0 trust\n";
+
+/// A router with two clients of one role: one writes all the time, and one keeps a session.
+struct Application {
+    role: &'static str,
+    writer: writer::Writer,
+    session: Wire,
+    router: StandaloneRouter,
+}
+
+impl Application {
+    fn start(stage: &Stage, group: &Region, install: &Install, role: &'static str) -> Result<Application> {
+        group.primary()?.session()?.exec(&format!(
+            "CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}'; CREATE SCHEMA AUTHORIZATION {role}; SET ROLE {role}; {}",
+            writer::TABLE
+        ))?;
+        for node in group.nodes()? {
+            node.eventually(&format!("SELECT to_regrole('{role}')"), role)?;
+        }
+        let router = StandaloneRouter::start_of(stage, install, None, &addresses(group.nodes()?), &[])?;
+        let mut session = router.log_in(router.port, role, DB, PASSWORD)?;
+        session.run("SET app.key = kept")?;
+        session.check_batch(
+            &[&parse(
+                "s",
+                "SELECT current_setting('app.key'), pg_is_in_recovery()",
+            )],
+            "1Z",
+            "",
+        )?;
+        let login = format!(
+            "host=127.0.0.1 port={} dbname={DB} user={role} password={PASSWORD}",
+            router.port
+        );
+        let clients = Arc::clone(&stage.install);
+        Ok(Application {
+            role,
+            writer: writer::Writer::start_patient(move || clients.command("psql", None), login).slowed(),
+            session,
+            router,
+        })
+    }
+
+    fn check(&mut self) -> Result<()> {
+        let wanted = self.writer.acknowledged() + 3;
+        let has_written = wait::until("the router's client commits", TIMEOUT, || {
+            Ok(Probe::when(self.writer.acknowledged() >= wanted, "too few rows"))
+        });
+        has_written
+            .and_then(|()| self.session.check_batch(&[&execute("s")], "2DCZ", "kept|f"))
+            .map_err(|error| self.router.explain(error).context(self.role))
+    }
+
+    fn finish(self, group: &Region) -> Result<()> {
+        let rows = self.writer.stop();
+        let mut session = self.router.log_in(self.router.port, self.role, DB, PASSWORD)?;
+        let found = session.run(&writer::count(&rows))?;
+        ensure_rows!(
+            found == rows.len().to_string(),
+            "{} has {found} of the {} rows of {}",
+            group.primary()?.name,
+            rows.len(),
+            self.role
+        );
+        Ok(())
+    }
+}
+
+fn with_passwords(plan: Plan) -> Plan {
+    (1..=3).fold(plan, |plan, number| {
+        plan.node(number, |spec| spec.hba = Some(HBA.to_owned()))
+    })
+}
+
+pub(super) fn rolling(stage: &Stage) -> Result<()> {
+    let release = release_files(RELEASE)?;
+    let old = stage
+        .install
+        .private_copy(&stage.install.on_disk.join(format!("{}-files", stage.name)))?;
+    old.replace_extension(&release)?;
+    let regions = region::start_as(stage, &[3], |plan| {
+        with_passwords(plan).private_copies(Some(release))
+    })?;
+    let settings = starts_with(&regions, RELEASE)?;
+    let group = &regions[0];
+    let mut applications = [
+        Application::start(stage, group, &old, "behind_old_router")?,
+        Application::start(stage, group, &stage.install, "behind_new_router")?,
+    ];
+    let direct = Writer::start(group, 1)?;
+    upgrade_in_turn(stage, &regions, &[DB], |step| {
+        direct
+            .wait_for_more(10)
+            .and_then(|()| applications.iter_mut().try_for_each(Application::check))
+            .with_context(|| format!("after {step}"))
+    })?;
+    for application in applications {
+        application.finish(group)?;
+    }
+    check_end(&regions, &finish(stage, vec![direct])?, &settings)
+}
