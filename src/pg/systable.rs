@@ -188,6 +188,29 @@ pub(crate) fn each_matching(
     unsafe { scan_dyn(table, index, keys, &mut visit) };
 }
 
+/// The owner of an object in any system catalog. None if it is missing, or if such objects have no owner.
+pub(crate) fn owner_of(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Option<pg_sys::Oid> {
+    // SAFETY: the server's description of its catalogs, which is only asked for one that it has.
+    let (column, index) = unsafe {
+        if !pg_sys::is_objectclass_supported(catalog) {
+            return None;
+        }
+        (
+            pg_sys::get_object_attnum_owner(catalog),
+            pg_sys::get_object_oid_index(catalog),
+        )
+    };
+    let mut owner = None;
+    if column > 0 {
+        each_with(catalog, index, object, |row| {
+            // SAFETY: the tuple belongs to the descriptor, which has this column. An owner is never null.
+            let datum = unsafe { pg_sys::heap_getattr(row.tuple, column.into(), row.desc, &mut false) };
+            owner = Some(pg_sys::Oid::from_u32(datum.value() as u32));
+        });
+    }
+    owner
+}
+
 /// Reads each row of a small table, whatever the transaction's snapshot shows.
 pub(crate) fn all<T>(table: pg_sys::Oid, read: impl Fn(&CatalogRow) -> T) -> Vec<T> {
     let mut rows = Vec::new();

@@ -5,6 +5,7 @@ use pgrx::pg_sys::Oid;
 use super::contents;
 use crate::logical::tablesync::sample;
 use crate::pg::error::SqlResult;
+use crate::pg::scope::owners;
 use crate::pg::{server, spi, subxact};
 
 /// See [`sample::load`].
@@ -14,9 +15,14 @@ pub(crate) fn copy(relation: &str, rows: &str, is_mirrored: bool) -> SqlResult<(
     })
 }
 
-/// See [`contents::analyze`].
+/// See [`contents::analyze`]. A superuser trusts its materialized view in a join, but has not asked for that here.
 pub(crate) fn analyze(relation: &str) -> SqlResult<()> {
-    try_on(relation, |_, name, is_view| contents::analyze(name, is_view))
+    try_on(relation, |oid, name, is_view| {
+        if is_view && owners::lends_rights(oid) {
+            return Ok(());
+        }
+        contents::analyze(name, is_view)
+    })
 }
 
 /// `step` gets the relation, its quoted name, and whether it is a materialized view. It has the settings of a worker.

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use pg_ha_model::sql::lexer::{self, Token};
 use pgrx::pg_sys::Oid;
 
+use super::owners::Views;
 use super::state::State;
 use super::{NOBODY, owners};
 use crate::pg::session::is_superuser;
@@ -105,8 +106,15 @@ impl Author {
         match &self.source {
             Source::Role(role) => *role,
             Source::Tables(tables) => owners::of_tables(tables),
-            Source::Text(text) => owners::of_names(&qualified_names(text)),
+            Source::Text(text) => owners::of_names(&qualified_names(text), views_of(text)),
         }
+    }
+}
+
+fn views_of(statement: &str) -> Views {
+    match lexer::split_word(statement.as_bytes()).0 {
+        b"CREATE" | b"ALTER" => Views::Defined,
+        _ => Views::Run,
     }
 }
 

@@ -1,9 +1,8 @@
 //! The owners of the code that an object uses, by `pg_depend`.
 //!
 //! An ordinary role trusts what its own objects use, as on a plain server. A superuser's object must not lend its rights,
-//! so the search goes through those, and stops at each object through which an ordinary role can have an expression
-//! evaluated: a table, a view, a domain, a composite type, or a function with a default for a parameter. Other functions do
-//! not count, since each of their [calls](super::call) can run as their owner.
+//! so the search goes through those, and stops at each object of an ordinary role. It passes only the kinds that are
+//! [known](is_inert) to give their owner no way to have something evaluated.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -28,6 +27,16 @@ const RULE: Oid = Oid::from_u32(2618);
 const DEFAULT: Oid = Oid::from_u32(2604);
 const CONSTRAINT: Oid = Oid::from_u32(2606);
 const STATISTICS: Oid = Oid::from_u32(3381);
+const SEARCH_DICTIONARY: Oid = Oid::from_u32(3600);
+const SEARCH_CONFIGURATION: Oid = Oid::from_u32(3602);
+/// The catalogs whose objects consist of names and options.
+const INERT: [Oid; 5] = [
+    SCHEMA,
+    pg_sys::CollationRelationId,
+    pg_sys::ExtensionRelationId,
+    SEARCH_DICTIONARY,
+    SEARCH_CONFIGURATION,
+];
 /// The catalogs of a table's parts that have expressions. The relations among them are indexes.
 const PARTS: [Oid; 6] = [RELATION, TRIGGER, RULE, DEFAULT, CONSTRAINT, STATISTICS];
 
@@ -35,6 +44,14 @@ const PARTS: [Oid; 6] = [RELATION, TRIGGER, RULE, DEFAULT, CONSTRAINT, STATISTIC
 const DEPEND: Oid = Oid::from_u32(2608);
 const BY_DEPENDENT: Oid = Oid::from_u32(2673);
 const BY_REFERENCED: Oid = Oid::from_u32(2674);
+
+/// Whether a statement runs the queries of the views that it names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Views {
+    /// At most they are planned, and the planner has an author of its own for the tables that they read.
+    Defined,
+    Run,
+}
 
 /// The role for the code of these ordinary roles. Each could call another's function, so of several it is none.
 pub(super) fn single(roles: impl IntoIterator<Item = Oid>) -> Option<Oid> {
@@ -85,15 +102,19 @@ pub(crate) fn of_lookups(table: Oid) -> Option<Oid> {
             types.push((TYPE, oid_in(&row, c"refobjid")));
         }
     });
-    let mut planned = used_by_parts((RELATION, table), &[RELATION, CONSTRAINT, STATISTICS]);
-    planned.retain(|(class, _)| *class == FUNCTION);
+    let mut planned = used_by_parts(
+        (RELATION, table),
+        &[RELATION, CONSTRAINT, STATISTICS],
+        Views::Defined,
+    );
+    planned.retain(|(class, _)| *class != TYPE);
     search([types, planned].concat())
 }
 
 /// The role for the ordinary code in the rules and triggers of a superuser's table and its partitions.
 pub(crate) fn of_triggers(table: Oid) -> Option<Oid> {
     let used = |member: Object| match author_of(member).is_some_and(is_superuser) {
-        true => used_by_parts(member, &[TRIGGER, RULE]),
+        true => used_by_parts(member, &[TRIGGER, RULE], Views::Defined),
         false => vec![member],
     };
     search(family(table).into_iter().flat_map(used).collect())
@@ -105,13 +126,15 @@ pub(super) fn of_tables(tables: &[Oid]) -> Option<Oid> {
 }
 
 /// The role for the ordinary code of all that has one of these qualified names.
-pub(super) fn of_names(names: &[(String, String)]) -> Option<Oid> {
-    search(
-        names
-            .iter()
-            .flat_map(|(schema, name)| named(schema, name))
-            .collect(),
-    )
+pub(super) fn of_names(names: &[(String, String)], views: Views) -> Option<Oid> {
+    let objects = names.iter().flat_map(|(schema, name)| named(schema, name));
+    search_with(objects.collect(), views)
+}
+
+/// Whether a superuser's view or materialized view would run an ordinary role's code as a superuser.
+pub(crate) fn lends_rights(view: Oid) -> bool {
+    relation::owner(view).is_some_and(is_superuser)
+        && search_with(vec![(RELATION, view)], Views::Run).is_some()
 }
 
 /// The owners of the relations and types in a schema.
@@ -132,7 +155,11 @@ fn family(table: Oid) -> Vec<Object> {
     all.into_iter().map(|member| (RELATION, member)).collect()
 }
 
-fn search(mut due: Vec<Object>) -> Option<Oid> {
+fn search(due: Vec<Object>) -> Option<Oid> {
+    search_with(due, Views::Defined)
+}
+
+fn search_with(mut due: Vec<Object>, views: Views) -> Option<Oid> {
     let (mut seen, mut found) = (HashSet::new(), None);
     while let Some(object) = due.pop().filter(|_| found != Some(NOBODY)) {
         if object.1.to_u32() < pg_sys::FirstNormalObjectId || !seen.insert(object) {
@@ -140,43 +167,50 @@ fn search(mut due: Vec<Object>) -> Option<Oid> {
         }
         match author_of(object).filter(|owner| !is_superuser(*owner)) {
             Some(owner) => found = single(found.into_iter().chain([owner])),
-            None => due.extend(used_by(object)),
+            None => due.extend(used_by(object, views)),
         }
     }
     found
 }
 
-/// The role that can put an expression into an object, other than a function's body.
-fn author_of((class, oid): Object) -> Option<Oid> {
+/// The role that can have something evaluated through an object.
+fn author_of(object: Object) -> Option<Oid> {
+    if is_inert(object) {
+        return None;
+    }
+    systable::owner_of(object.0, object.1)
+}
+
+/// Whether an object gives its owner no way to have something evaluated with the rights of its user. An aggregate or an
+/// operator, for example, does: it can be made of a built-in function that runs a query.
+fn is_inert((class, oid): Object) -> bool {
     match class {
-        RELATION => relation::owner(oid).filter(|_| "rpvmf".contains(relation::kind(oid))),
-        TYPE => Type::find(oid)
-            .filter(|found| [pg_sys::TYPTYPE_DOMAIN, pg_sys::TYPTYPE_COMPOSITE].contains(&found.kind))
-            .map(|found| found.owner),
-        FUNCTION => Function::find(oid)
-            .filter(|found| found.has_defaults)
-            .map(|found| found.owner),
-        _ => None,
+        // An index or a composite type is judged with its table or its type.
+        RELATION => "iIStc".contains(relation::kind(oid)),
+        TYPE => Type::find(oid).is_none_or(|found| b"bermp".contains(&found.kind)),
+        // Each of its [calls](super::call) can run as its owner. The caller evaluates a parameter's default.
+        FUNCTION => Function::find(oid).is_none_or(|found| found.is_interpreted() && !found.has_defaults),
+        other => INERT.contains(&other),
     }
 }
 
 /// The objects whose expressions may be evaluated with those of this one.
-fn used_by(object @ (class, oid): Object) -> Vec<Object> {
+fn used_by(object @ (class, oid): Object, views: Views) -> Vec<Object> {
     match class {
-        RELATION => [code(object, "rp"), used_by_parts(object, &PARTS)].concat(),
+        RELATION => [code(object, "rp"), used_by_parts(object, &PARTS, views)].concat(),
         TYPE => match Type::find(oid) {
             Some(found) if found.kind == pg_sys::TYPTYPE_COMPOSITE => code((RELATION, found.relation), ""),
-            _ => [code(object, ""), used_by_parts(object, &[CONSTRAINT])].concat(),
+            _ => [code(object, ""), used_by_parts(object, &[CONSTRAINT], views)].concat(),
         },
-        FUNCTION if author_of(object).is_some() => code(object, ""),
-        _ => Vec::new(),
+        _ if is_inert(object) => Vec::new(),
+        _ => code(object, ""),
     }
 }
 
 /// The same for an object's parts in these catalogs.
-fn used_by_parts(object: Object, classes: &[Oid]) -> Vec<Object> {
+fn used_by_parts(object: Object, classes: &[Oid], views: Views) -> Vec<Object> {
     let used = |part @ (class, oid): Object| match class {
-        // The planner has an author of its own for the tables that a view reads.
+        RULE if views == Views::Run => code(part, "rpvmf"),
         RULE => code(part, "v"),
         TRIGGER if !fires_on_replica(oid) => Vec::new(),
         RELATION if !"iI".contains(relation::kind(oid)) => Vec::new(),
@@ -188,13 +222,10 @@ fn used_by_parts(object: Object, classes: &[Oid]) -> Vec<Object> {
     parts.flat_map(used).collect()
 }
 
-/// The types and functions that an object depends on, and the relations of these kinds.
+/// All that an object depends on, but of the relations only these kinds.
 fn code(object: Object, kinds: &str) -> Vec<Object> {
     let mut used = dependencies(object);
-    used.retain(|(class, oid)| match *class {
-        RELATION => kinds.contains(relation::kind(*oid)),
-        other => [TYPE, FUNCTION].contains(&other),
-    });
+    used.retain(|(class, oid)| *class != RELATION || kinds.contains(relation::kind(*oid)));
     used
 }
 

@@ -10,7 +10,7 @@ use pg_ha_model::sql::quote_identifier;
 use serde_json::Value;
 
 use super::super::group::Group;
-use super::super::problem::Problem;
+use super::super::problem::{Check, Problem};
 use super::{Rehearsal, failure, search_path_advice};
 use crate::cluster::connection::{Connection, Row};
 use crate::terminal::error::{Error, Result};
@@ -165,15 +165,23 @@ impl Rehearsal {
             _ => owner.execute(&statement, &[]),
         };
         *kept = Some(owner);
-        let error =
-            failure(outcome)?.filter(|error| counts(error, !lines.is_empty()) && !lacks_schema(error));
+        let what = format!("{} {}", trial.text("kind"), trial.text("name"));
+        let error = failure(outcome)?;
+        if let Some(refusal) = &error
+            && refusal.sqlstate() == "42501"
+            && trial.text("is_superuser") == "t"
+        {
+            let advice = "It is a superuser's and uses objects of another role, so it gets only that role's rights here.";
+            let found = format!("{what} was not tried: {}", refusal.message);
+            Check::Rehearsal.problem(found, advice).print("--");
+        }
+        let error = error.filter(|error| counts(error, !lines.is_empty()) && !lacks_schema(error));
         Ok(error.map(|error| {
             let advice =
                 search_path_advice(&error, self.major).filter(|_| trial.text("is_maintenance") == "t");
             let advice = advice
                 .as_deref()
                 .unwrap_or("Change it so that it works on both versions, or drop it.");
-            let what = format!("{} {}", trial.text("kind"), trial.text("name"));
             self.problem(&what, &error.message, advice)
         }))
     }
