@@ -4,6 +4,7 @@
 mod interrupted;
 mod pause;
 mod releases;
+mod trusted;
 
 use std::time::Duration;
 
@@ -81,6 +82,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         },
     )
     .needs(&[Need::From15To18])
+    .full_only(),
+    Scenario::new(
+        "in_place_trusted_roles",
+        "the dry run does not name a role whose code pg_upgrade runs as the superuser, or names every role",
+        trusted::run,
+    )
     .full_only(),
 ];
 

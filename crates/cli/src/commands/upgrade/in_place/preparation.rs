@@ -291,12 +291,34 @@ fn passes_checks(old: &OldMember, journal: &Journal, options: &UpgradeOptions) -
     {
         note.print("--");
     }
+    report_trusted_roles(&first.primary)?;
     options.print(&problems);
     let failed = options.failed(&problems).join(",");
     if !failed.is_empty() {
         say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
     }
     Ok(failed.is_empty())
+}
+
+/// Names the roles that could use the superuser's rights of `pg_upgrade`. The command cannot prevent that.
+fn report_trusted_roles(primary: &Connection) -> Result<()> {
+    let mut examples = BTreeMap::new();
+    for name in founding::connectable(primary)? {
+        for row in primary
+            .in_database(&name)?
+            .query(include_str!("trusted.sql"), &[])?
+            .iter()
+        {
+            let example = format!("{} in database \"{name}\"", row.text("example"));
+            examples.entry(row.text("rolname").to_owned()).or_insert(example);
+        }
+    }
+    for (role, example) in examples {
+        let found = format!("pg_upgrade may run code of role \"{role}\" as the superuser, such as {example}");
+        let advice = "If you do not trust that role, upgrade without --in-place.";
+        Check::Privileges.problem(found, advice).print("--");
+    }
+    Ok(())
 }
 
 /// The shutdown archives the rest of the WAL, if the archiver works.
