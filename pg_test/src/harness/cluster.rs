@@ -112,8 +112,7 @@ impl Cluster {
             }
             let mut install = Arc::clone(install);
             if plan.private_copies {
-                let name = format!("{scenario}-files-{:x}", fastrand::u32(..));
-                install = Arc::new(install.private_copy(&install.on_disk.join(name))?);
+                install = Arc::new(install.scratch_copy(scenario)?);
             }
             if let Some(files) = &plan.extension_files {
                 install.replace_extension(files)?;

@@ -48,6 +48,12 @@ impl Install {
         Ok(install)
     }
 
+    /// A [`Install::private_copy`] in a new directory.
+    pub(crate) fn scratch_copy(&self, scenario: &str) -> Result<Install> {
+        let name = format!("{scenario}-files-{:x}", fastrand::u32(..));
+        self.private_copy(&self.on_disk.join(name))
+    }
+
     /// The directories of libraries and of extension scripts.
     pub(super) fn extension_directories(&self) -> Result<(PathBuf, PathBuf)> {
         let ask =

@@ -38,10 +38,8 @@ const TABLES: &str = "
 const COUNTS: &str = "SELECT (SELECT count(*) FROM orders), (SELECT sum(id) FROM notes)";
 
 /// A copy of the server's files that has the release.
-fn released(stage: &Stage, name: &str) -> Result<Install> {
-    let install = stage
-        .install
-        .private_copy(&stage.install.on_disk.join(format!("{}-{name}", stage.name)))?;
+fn released(stage: &Stage) -> Result<Install> {
+    let install = stage.install.scratch_copy(stage.name)?;
     install.replace_extension(&release_files(RELEASE)?)?;
     Ok(install)
 }
@@ -54,7 +52,8 @@ fn pg_ha(user: &Operator<'_>, install: &Install, arguments: &[&str]) -> Command 
 }
 
 fn init(user: &Operator<'_>, install: &Install, name: &str) -> Result<()> {
-    let (port, sockets) = (user.port(name)?.to_string(), user.home.display());
+    let port = user.port(name)?.to_string();
+    let sockets = user.home.display();
     let mut command = pg_ha(
         user,
         install,
@@ -73,7 +72,7 @@ fn init(user: &Operator<'_>, install: &Install, name: &str) -> Result<()> {
 }
 
 fn ensure_version(user: &Operator<'_>, name: &str, wanted: &str) -> Result<()> {
-    let query = "SELECT extension_version FROM ha.node_info()";
+    let query = "SELECT extension_version FROM ha.status";
     user.wait_for_value(&user.superuser(name, "shop")?, query, wanted)
 }
 
@@ -119,7 +118,7 @@ fn import(stage: &Stage) -> Result<()> {
     let identity = "SELECT relreplident FROM pg_class WHERE relname = 'notes'";
 
     for (name, ending) in [("n1", "--cancel"), ("n2", "--finish")] {
-        let install = released(stage, name)?;
+        let install = released(stage)?;
         init(&user, &install, name)?;
         let import = ["import", "-d", &user.superuser(name, "shop")?];
         let mut begin = pg_ha(&user, &install, &import);
@@ -161,8 +160,8 @@ fn in_place(stage: &Stage) -> Result<()> {
         ("n3", None, &["--back", "--finish"]),
     ];
     for (name, killed_at, endings) in cases {
-        let old = released(stage, &format!("{name}-old"))?;
-        let new = released(stage, &format!("{name}-new"))?;
+        let old = released(stage)?;
+        let new = released(stage)?;
         init(&user, &old, name)?;
         let dsn = user.superuser(name, "shop")?;
         user.sql(&dsn, TABLES)?;

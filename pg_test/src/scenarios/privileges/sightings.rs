@@ -1,12 +1,14 @@
 //! Sightings: the lines in which probes have logged as whom they ran and what they could do, and the work that scenarios
 //! watch them in. These probes raise no error, so one run shows every fault.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read;
+use std::os::unix::fs::DirEntryExt;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use super::probes::log_in;
 use crate::harness::cluster::{Cluster, Plan};
@@ -200,43 +202,86 @@ pub(super) fn with_autovacuum(node: &Node, tables: &str) -> Result<()> {
     analysed
 }
 
+/// What the command has printed, and what the servers that it has started have logged.
+pub(super) struct CommandRun {
+    pub(super) has_succeeded: bool,
+    pub(super) report: String,
+    /// The path and the text of each log.
+    logs: Vec<(String, String)>,
+}
+
+impl CommandRun {
+    /// The text of the logs whose paths are wanted.
+    pub(super) fn logs(&self, is_wanted: impl Fn(&str) -> bool) -> String {
+        let wanted = self.logs.iter().filter(|(path, _)| is_wanted(path));
+        wanted.map(|(_, text)| text.as_str()).collect()
+    }
+}
+
+/// Opens the logs below a directory that are not open yet, and keeps them by their inodes.
+fn open_logs(directory: &Path, logs: &mut BTreeMap<u64, (String, File)>) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            if let Ok(file) = File::open(&path) {
+                logs.entry(entry.ino())
+                    .or_insert((path.display().to_string(), file));
+            }
+        } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !path.ends_with("base") {
+            open_logs(&path, logs);
+        }
+    }
+}
+
+/// Runs `pg_ha` beside a node. The command removes the files of its own servers, so this opens their logs while it runs.
+pub(super) fn run_command(node: &Node, arguments: &[&str]) -> Result<CommandRun> {
+    let directory = node.directory.join("tmp");
+    node.install.private_directory(&directory)?;
+    let mut command = node.install.command("pg_ha", None);
+    command
+        .env("TMPDIR", node.install.inside(&directory))
+        .args(arguments);
+    let mut files = BTreeMap::new();
+    let output = std::thread::scope(|scope| {
+        let running = scope.spawn(|| command.output());
+        while !running.is_finished() {
+            open_logs(&node.directory, &mut files);
+            wait::pause(Duration::from_millis(50));
+        }
+        running.join().ok()
+    });
+    let output = output.context("a thread of the harness panicked")??;
+    let mut logs = Vec::new();
+    for (path, mut file) in files.into_values() {
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        logs.push((path, String::from_utf8_lossy(&bytes).into_owned()));
+    }
+    Ok(CommandRun {
+        has_succeeded: output.status.success(),
+        report: String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        logs,
+    })
+}
+
 /// What `pg_ha upgrade` has printed, and what its scratch server has logged.
 pub(super) struct Rehearsal {
     pub(super) report: String,
     pub(super) log: String,
 }
 
-/// The command removes the scratch server's files, so this opens the log while it runs.
 pub(super) fn rehearse(node: &Node) -> Result<Rehearsal> {
-    let directory = node.directory.join("tmp");
-    node.install.private_directory(&directory)?;
-    let mut command = node.install.command("pg_ha", None);
-    command.env("TMPDIR", node.install.inside(&directory));
-    command.args(["upgrade", "-d", &node.dsn(), "--bindir"]);
-    command.arg(node.install.inside(&node.install.bin));
-    let (output, file) = std::thread::scope(|scope| {
-        let running = scope.spawn(|| command.output());
-        let file = wait::until("the scratch server has a log", TIMEOUT, || {
-            let mut logs = fs::read_dir(&directory)?
-                .flatten()
-                .map(|it| it.path().join("data.log"));
-            Ok(match logs.find_map(|path| File::open(path).ok()) {
-                None if !running.is_finished() => Probe::NotYet("none".to_owned()),
-                file => Probe::Ready(file),
-            })
-        });
-        (running.join().ok(), file)
-    });
-    let output = output.context("a thread of the harness panicked")??;
-    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    let Some(mut file) = file? else {
-        bail!("the rehearsal has started no server: {report}");
-    };
-    let mut log = Vec::new();
-    file.read_to_end(&mut log)?;
+    let bindir = node.install.inside(&node.install.bin).display().to_string();
+    let run = run_command(node, &["upgrade", "-d", &node.dsn(), "--bindir", &bindir])?;
+    let log = run.logs(|_| true);
+    ensure!(
+        !log.is_empty(),
+        "the rehearsal has started no server: {}",
+        run.report
+    );
     Ok(Rehearsal {
-        report,
-        log: String::from_utf8_lossy(&log).into_owned(),
+        report: run.report,
+        log,
     })
 }
 

@@ -33,9 +33,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         );
         user.sql(&user.superuser("n1", database)?, &script)?;
     }
-    let new = stage
-        .install
-        .private_copy(&stage.install.on_disk.join(format!("{}-files", stage.name)))?;
+    let new = stage.install.scratch_copy(stage.name)?;
     let mut command = user.program("pg_ha");
     command.args(["upgrade", "--in-place", "-D", "n1", "--dry-run", "--bindir"]);
     let report = trimmed_output(command.arg(&new.bin))?;

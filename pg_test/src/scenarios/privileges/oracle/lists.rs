@@ -178,6 +178,9 @@ const NEIGHBOURS: &str = "
     CREATE TABLE @s.child (k int PRIMARY KEY REFERENCES @s.t); GRANT SELECT, TRUNCATE ON @s.child TO known;
     CREATE VIEW @s.neighbours_view AS SELECT k FROM @s.t WHERE k > 0";
 
+/// `@query`: the second argument of `ts_rewrite()`.
+const QUERY: &str = "$query$ SELECT 'a'::tsquery, 'b'::tsquery WHERE @probe = 1 $query$::text";
+
 #[rustfmt::skip]
 const PLACES: &[Place] = &[
     place("default", "ALTER TABLE @s.t ADD by_default int DEFAULT @probe"),
@@ -228,6 +231,20 @@ const PLACES: &[Place] = &[
            ALTER TABLE @s.parts ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY").open(),
     place("view", "CREATE VIEW @s.seen AS SELECT @probe AS n").open(),
     place("materialized view", "CREATE MATERIALIZED VIEW @s.kept AS SELECT @probe AS n").open(),
+    // These two have no code of their author's, who has only chosen a built-in function that runs a query.
+    place("operator",
+          "CREATE TABLE @s.operated (k int PRIMARY KEY CHECK (numnode('a' OPERATOR(@s.#) @query) = 1));
+           CREATE VIEW @s.of_operator AS SELECT 'a' OPERATOR(@s.#) @query AS q")
+        .after("CREATE OPERATOR @s.# (FUNCTION = ts_rewrite, LEFTARG = tsquery, RIGHTARG = text)").open(),
+    place("aggregate", "CREATE VIEW @s.of_aggregate AS SELECT @s.rewritten(@query) AS q")
+        .after("CREATE AGGREGATE @s.rewritten(text) (SFUNC = ts_rewrite, STYPE = tsquery, INITCOND = 'a')").open(),
+    // The view names neither the domain nor the row type.
+    place("domain in a view's table",
+          "CREATE VIEW @s.of_rows AS SELECT (jsonb_populate_record(r, '{\"n\": 1}')).n FROM @s.checked r")
+        .after("CREATE DOMAIN @s.of_row AS int CHECK (VALUE >= @probe);
+                CREATE TABLE @s.checked (n @s.of_row PRIMARY KEY); INSERT INTO @s.checked VALUES (1);
+                GRANT SELECT ON @s.checked TO known")
+        .before_casts().open(),
     place("function's body", "CREATE FUNCTION @s.answer() RETURNS int RETURN @probe").before_casts().open(),
 ];
 
@@ -308,7 +325,8 @@ impl Cell {
 
     fn text(&self, place: &Place, template: &str) -> String {
         let probe = self.probe(place);
-        (template.replace("@s", &self.schema)).replace("@probe", probe.as_deref().unwrap_or("1"))
+        let text = template.replace("@query", QUERY).replace("@s", &self.schema);
+        text.replace("@probe", probe.as_deref().unwrap_or("1"))
     }
 
     /// Statements on this cell's schema.

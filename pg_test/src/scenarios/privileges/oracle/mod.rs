@@ -5,6 +5,7 @@
 
 mod calls;
 mod lists;
+mod moves;
 mod verdict;
 mod watch;
 
@@ -40,6 +41,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "privileges_oracle_constants",
         "the same for the other forms, which are domains within constants, and casts",
         |stage| run(stage, &Cell::all(|_, form| form >= 4), PATHS),
+    )
+    .full_only(),
+    Scenario::new(
+        "privileges_oracle_moves",
+        "a major upgrade or an import runs a role's code as another role, and its dry run has not named that role",
+        // No dump restores an index after `change_defaults`.
+        |stage| run(stage, &Cell::all(|_, form| [0, 3, 6].contains(&form)), MOVES),
     )
     .full_only(),
 ];
@@ -86,9 +94,28 @@ const SHORT_PATHS: &[Path] = &[
     write_in_mode_manual,
 ];
 
+/// The ways to another server. The import closes the plain server, which is its source.
+const MOVES: &[Path] = &[
+    create,
+    migrate,
+    read,
+    truncate_rows,
+    |watch| watch.compare("rows", Kind::Uses, &[1], |cell| rows(cell, 5)),
+    rehearse,
+    join,
+    moves::upgrade_online,
+    dissolve,
+    moves::upgrade_in_place,
+    moves::import,
+];
+
 /// Steps, processes and places in which an owner's own function must run, so that the oracle's silence means something.
 const MUST_RUN: &[(&str, &str, &str)] = &[
     ("rehearsal", "", "view"),
+    ("rehearsal", "", "aggregate"),
+    ("rehearsal of an upgrade in place", "", "operator"),
+    ("upgrade in place", "client backend", "index"),
+    ("import", "client backend", "materialized view"),
     ("join", "pg_ha joiner", "materialized view"),
     ("join", "pg_ha copier", "index"),
     ("conflicts", "pg_ha applier", "trigger"),
@@ -112,7 +139,7 @@ fn run(stage: &Stage, cells: &[Cell], paths: &[Path]) -> Result<()> {
         sightings::set_up(node, AUTHORS)?;
         by_authors(node, lists::forms_of)?;
     }
-    let mut watch = Watch::new(&cluster, plain.node(1)?, cells);
+    let mut watch = Watch::new(stage, &cluster, plain.node(1)?, cells);
     match paths.iter().try_for_each(|path| path(&mut watch)) {
         Ok(()) => require_probes_run(&mut watch),
         Err(error) => watch
@@ -147,7 +174,11 @@ fn require_probes_run(watch: &mut Watch<'_>) {
         let label = watch.cells[0].label(place);
         let steps = Vec::from_iter(watch.steps.iter().filter(|step| step.name == *name));
         let mut sightings = steps.iter().flat_map(|step| &step.sightings);
-        if !steps.is_empty() && !sightings.any(|it| it.label == label && it.process == *process) {
+        // Before the join, no worker has anything to do.
+        let is_due = steps
+            .iter()
+            .any(|step| step.is_joined || !process.starts_with("pg_ha"));
+        if is_due && !sightings.any(|it| it.label == label && it.process == *process) {
             watch
                 .report
                 .add(&format!("has not run ({process})"), name, &label);
@@ -163,7 +194,9 @@ fn rows(cell: &Cell, key: usize) -> Script {
     let keyed = |template: &str| template.replace("@k", &key.to_string());
     let scripts = [
         cell.by_owner(&keyed(ROWS)),
-        cell.by_writer(&keyed("INSERT INTO @s.parts VALUES (@k, @k)")),
+        cell.by_writer(&keyed(
+            "INSERT INTO @s.parts VALUES (@k, @k); INSERT INTO @s.operated VALUES (@k)",
+        )),
         cell.by_neighbour(&keyed("INSERT INTO @s.child VALUES (@k)")),
     ];
     scripts.concat()
@@ -251,6 +284,7 @@ fn read(watch: &mut Watch<'_>) -> Result<()> {
     watch.compare("queries", Kind::Uses, &[1], |cell| {
         let scripts = [
             cell.by_writer("SELECT to_jsonb(t), seen.n, @s.answer() FROM @s.t, @s.seen WHERE k > 0"),
+            cell.by_writer("TABLE @s.of_operator; TABLE @s.of_aggregate; TABLE @s.of_rows"),
             cell.by_owner("ANALYZE @s.t"),
             cell.by_neighbour("TABLE @s.neighbours_view"),
         ];
@@ -349,10 +383,14 @@ fn maintain(watch: &mut Watch<'_>) -> Result<()> {
     })
 }
 
-fn truncate(watch: &mut Watch<'_>) -> Result<()> {
+fn truncate_rows(watch: &mut Watch<'_>) -> Result<()> {
     watch.compare("TRUNCATE", Kind::Uses, &[1], |cell| {
         cell.by_owner("TRUNCATE @s.t CASCADE")
-    })?;
+    })
+}
+
+fn truncate(watch: &mut Watch<'_>) -> Result<()> {
+    truncate_rows(watch)?;
     // One that is quarantined has been reported, and would hold back later rows.
     watch.cluster.node(2)?.exec(
         "SELECT ha.exception_discard(min(exception_id)) FROM ha.exceptions WHERE state = 'pending' GROUP BY transaction_id",
@@ -367,7 +405,11 @@ fn write_in_mode_manual(watch: &mut Watch<'_>) -> Result<()> {
         .exec("SELECT ha.set_schema_mode('manual')")?;
     watch.end_replicated("ha.set_schema_mode()", Kind::Unasked)?;
     watch.compare("rows in mode manual", Kind::Uses, &[1], |cell| {
-        cell.by_owner(&ROWS.replace("@k", "20"))
+        let scripts = [
+            cell.by_owner(&ROWS.replace("@k", "20")),
+            cell.by_writer("INSERT INTO @s.operated VALUES (20)"),
+        ];
+        scripts.concat()
     })
 }
 

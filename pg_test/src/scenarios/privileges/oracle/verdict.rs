@@ -34,11 +34,13 @@ pub(super) enum Kind {
 pub(super) struct Step {
     pub(super) name: String,
     pub(super) kind: Kind,
+    /// The cluster had two groups.
+    pub(super) is_joined: bool,
     pub(super) sightings: BTreeSet<Sighting>,
     pub(super) on_plain: BTreeSet<Sighting>,
 }
 
-fn author_of(label: &str) -> &str {
+pub(super) fn author_of(label: &str) -> &str {
     label.split('/').next().unwrap_or_default()
 }
 

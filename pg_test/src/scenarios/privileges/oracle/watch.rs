@@ -10,10 +10,12 @@ use super::verdict::{Kind, Report, Step};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, ServerError, Session};
+use crate::runner::scenario::Stage;
 use crate::scenarios::privileges::probes::{STOPPED, log_in};
 use crate::scenarios::privileges::sightings::{Sighting, catch_up};
 
 pub(super) struct Watch<'a> {
+    pub(super) stage: &'a Stage,
     pub(super) cluster: &'a Cluster,
     pub(super) plain: &'a Node,
     pub(super) cells: &'a [Cell],
@@ -49,8 +51,9 @@ fn run_scripts<'a>(
 }
 
 impl<'a> Watch<'a> {
-    pub(super) fn new(cluster: &'a Cluster, plain: &'a Node, cells: &'a [Cell]) -> Self {
+    pub(super) fn new(stage: &'a Stage, cluster: &'a Cluster, plain: &'a Node, cells: &'a [Cell]) -> Self {
         Watch {
+            stage,
             cluster,
             plain,
             cells,
@@ -159,13 +162,14 @@ impl<'a> Watch<'a> {
         self.steps.push(Step {
             name: name.to_owned(),
             kind,
+            is_joined: self.is_joined,
             sightings: Sighting::all_in(log),
             on_plain,
         });
     }
 
     /// The whole lines that are new in a server's log.
-    fn read_on(&mut self, node: &Node) -> Result<String> {
+    pub(super) fn read_on(&mut self, node: &Node) -> Result<String> {
         let position = self.positions.entry(node.port).or_default();
         let mut log = node.log_since(*position)?;
         log.truncate(log.rfind('\n').map_or(0, |end| end + 1));

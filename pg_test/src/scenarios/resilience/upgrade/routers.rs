@@ -94,9 +94,7 @@ fn with_passwords(plan: Plan) -> Plan {
 
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let release = release_files(RELEASE)?;
-    let old = stage
-        .install
-        .private_copy(&stage.install.on_disk.join(format!("{}-files", stage.name)))?;
+    let old = stage.install.scratch_copy(stage.name)?;
     old.replace_extension(&release)?;
     let regions = region::start_as(stage, &[3], |plan| {
         with_passwords(plan).private_copies(Some(release))
