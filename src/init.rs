@@ -27,7 +27,7 @@ extern "C-unwind" fn _PG_init() {
         .detail("The library was not loaded at server start.")
         .hint(format!(
             "Add this line to postgresql.conf and restart the server: shared_preload_libraries = '{}'",
-            server::preload_list_with("pg_ha")
+            pg_ha_model::preload::with_pg_ha(&server::preload_list())
         ))
         .raise();
     }

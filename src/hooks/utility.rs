@@ -22,7 +22,7 @@ use crate::logical::residency::{fills, follow, labels, restore};
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
 use crate::pg::utility::{self, AfterStep, Statement};
-use crate::pg::{access_changes, scope, subxact};
+use crate::pg::{access_changes, memory, scope, subxact};
 use crate::router::{password, session};
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, run it by
@@ -93,7 +93,7 @@ pub(crate) fn register() {
     unsafe {
         let previous = pg_sys::ProcessUtility_hook;
         if PREVIOUS.set(previous).is_ok() {
-            pg_sys::ProcessUtility_hook = Some(on_utility);
+            pg_sys::ProcessUtility_hook = *utility::OWN_HOOK.get_or_init(|| Some(on_utility));
         }
     }
 }
@@ -151,13 +151,14 @@ unsafe extern "C-unwind" fn on_utility(
             after(&steps);
         }
     };
-    // SAFETY: as above; neither closure has anything to drop.
+    // The next hook must not remember a first attempt, or it may refuse the second.
+    // SAFETY: as above; no closure has anything to drop.
     let is_done = unsafe {
         original
             .node::<pg_sys::RefreshMatViewStmt>()
             .is_some_and(|refresh| !refresh.skipData)
             && may_defer_refresh()
-            && subxact::try_statement(|| process(true))
+            && memory::with_temporary(|| subxact::try_statement(|| process(true)))
     };
     if !is_done {
         process(false);

@@ -17,22 +17,16 @@ pub(crate) fn is_preloading() -> bool {
     unsafe { pg_sys::process_shared_preload_libraries_in_progress }
 }
 
-/// The value of `shared_preload_libraries` with `library` added.
-pub(crate) fn preload_list_with(library: &str) -> String {
-    match setting("shared_preload_libraries") {
-        Some(list) if !list.trim().is_empty() => format!("{}, {library}", list.trim()),
-        _ => library.to_owned(),
-    }
+/// The value of `shared_preload_libraries`.
+pub(crate) fn preload_list() -> String {
+    setting("shared_preload_libraries").unwrap_or_default()
 }
 
 /// The libraries of `shared_preload_libraries` in their order, each without directory and suffix.
 pub(crate) fn preloaded_libraries() -> Vec<String> {
-    let list = setting("shared_preload_libraries").unwrap_or_default();
-    let name = |entry: &str| {
-        let path = std::path::Path::new(entry.trim().trim_matches('"'));
-        Some(path.file_stem()?.to_string_lossy().into_owned())
-    };
-    list.split(',').filter_map(name).collect()
+    pg_ha_model::preload::names(&preload_list())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Ends this process without any callback, as an immediate shutdown does. For when the postmaster is gone.

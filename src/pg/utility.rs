@@ -24,6 +24,10 @@ pub(crate) struct Statement {
     finished: Option<u64>,
 }
 
+/// pg_ha's own place in the chain of hooks.
+pub(crate) static OWN_HOOK: std::sync::OnceLock<pg_sys::ProcessUtility_hook_type> =
+    std::sync::OnceLock::new();
+
 /// A kind of parse node.
 ///
 /// # Safety
@@ -273,15 +277,18 @@ impl Statement {
 
     /// Runs another statement first, as if the client had sent it. If [`Self::may_commit`], that one may commit, and leaves
     /// no snapshot active then.
+    ///
+    /// Other libraries may refuse a top-level statement while they know of another, as pgaudit does. So the hooks around
+    /// ours do not see this one, and those within lose their memory of it afterwards.
     pub(crate) fn precede_by(&self, sql: &str) {
-        let (sql, null) = (
-            encoding::c_string(sql).unwrap_or_default(),
-            std::ptr::null_mut::<c_void>(),
-        );
+        let sql = encoding::c_string(sql).unwrap_or_default();
+        let Some(hook) = OWN_HOOK.get().copied().flatten() else {
+            return;
+        };
         // SAFETY: as a backend runs a client's statement. The hook's memory context outlasts the commits, and is current again
         // afterwards.
         unsafe {
-            let (memory, text) = (pg_sys::CurrentMemoryContext, pg_sys::pstrdup(sql.as_ptr()));
+            let text = pg_sys::pstrdup(sql.as_ptr());
             let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(text), 0).cast();
             let mut planned = pg_sys::PlannedStmt {
                 type_: pg_sys::NodeTag::T_PlannedStmt,
@@ -289,19 +296,24 @@ impl Statement {
                 utilityStmt: (*raw).stmt,
                 ..Default::default()
             };
+            let planned = &raw mut planned;
+            let null = std::ptr::null_mut::<c_void>();
             let receiver = pg_sys::None_Receiver;
-            pg_sys::ProcessUtility(
-                &raw mut planned,
-                text,
-                false,
-                self.context,
-                null.cast(),
-                null.cast(),
-                receiver,
-                null.cast(),
-            );
-            pg_sys::CommandCounterIncrement();
-            pg_sys::MemoryContextSwitchTo(memory);
+            super::memory::with_temporary(|| {
+                pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                    hook(
+                        planned,
+                        text,
+                        false,
+                        self.context,
+                        null.cast(),
+                        null.cast(),
+                        receiver,
+                        null.cast(),
+                    );
+                });
+                pg_sys::CommandCounterIncrement();
+            });
         }
     }
 

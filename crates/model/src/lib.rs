@@ -12,6 +12,7 @@ pub mod group;
 pub mod node;
 pub mod parameter;
 pub mod position;
+pub mod preload;
 pub mod raw_text;
 pub mod record;
 pub mod redaction;

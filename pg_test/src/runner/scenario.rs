@@ -49,7 +49,7 @@ pub(crate) enum Need {
     WebApplications,
     /// pg_repack, installed for this server.
     Repack,
-    /// PostGIS, pg_partman and pg_cron, installed for this server.
+    /// PostGIS, pg_partman, pg_cron and pgaudit, installed for this server.
     Extensions,
     /// The sources of locales.
     Locales,
@@ -145,7 +145,7 @@ impl Need {
             Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
             Need::Repack => install.outside(&install.bin.join("pg_repack")).exists(),
-            Need::Extensions => ["postgis-3", "pg_partman_bgw", "pg_cron"]
+            Need::Extensions => ["postgis-3", "pg_partman_bgw", "pg_cron", "pgaudit"]
                 .iter()
                 .all(|name| install.has_library(name)),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
@@ -213,7 +213,7 @@ impl Need {
             }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
             Need::Extensions => {
-                "needs the Debian packages postgresql-N-postgis-3, postgresql-N-partman and postgresql-N-cron"
+                "needs the Debian packages postgresql-N-postgis-3, postgresql-N-partman, postgresql-N-cron and postgresql-N-pgaudit"
             }
             Need::Locales => "needs the sources of locales (Debian package: locales)",
             Need::InjectionPoints => "needs a build with injection points, which a release build lacks",

@@ -7,27 +7,16 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::pg::server;
+use pg_ha_model::preload;
 
-/// PostgreSQL's own libraries that are commonly preloaded. None has a commit callback.
-const WITHOUT_CALLBACK: [&str; 5] = [
-    "auth_delay",
-    "auto_explain",
-    "passwordcheck",
-    "pg_prewarm",
-    "pg_stat_statements",
-];
+use crate::pg::server;
 
 static MAY_EXIST: AtomicBool = AtomicBool::new(false);
 
 /// Called once, in `_PG_init`.
 pub(super) fn register() {
-    let libraries = server::preloaded_libraries();
-    let mut earlier = libraries.iter().take_while(|name| *name != "pg_ha");
-    MAY_EXIST.store(
-        earlier.any(|name| !WITHOUT_CALLBACK.contains(&name.as_str())),
-        Relaxed,
-    );
+    let list = server::preload_list();
+    MAY_EXIST.store(preload::with_later_callbacks(&list).next().is_some(), Relaxed);
 }
 
 pub(super) fn may_exist() -> bool {

@@ -223,11 +223,15 @@ impl<'a> Local<'a> {
             });
             settings.set(name, value.as_deref().unwrap_or(default));
         }
-        // Only recent minor releases have the second list, and only PostgreSQL 18 the last minimum.
-        for name in ["shared_preload_libraries", "output_plugin_libraries"] {
-            if let Some(list) = current(name) {
-                settings.set(name, &settings::list_with(&list, "pg_ha"));
-            }
+        if let Some(list) = current("shared_preload_libraries") {
+            settings.set(
+                "shared_preload_libraries",
+                &pg_ha_model::preload::with_pg_ha(&list),
+            );
+        }
+        // Only recent minor releases have this list, and only PostgreSQL 18 the last minimum.
+        if let Some(list) = current("output_plugin_libraries") {
+            settings.set("output_plugin_libraries", &settings::list_with(&list, "pg_ha"));
         }
         if !self.is_failover_only {
             for (name, value) in settings::MULTI_MASTER {

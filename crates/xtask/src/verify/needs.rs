@@ -57,7 +57,7 @@ const FOR_SERVER: &[(&str, &[&str])] = &[
     ("Repack", &["repack"]),
     (
         "Extensions",
-        &["postgis-3", "postgis-3-scripts", "partman", "cron"],
+        &["postgis-3", "postgis-3-scripts", "partman", "cron", "pgaudit"],
     ),
 ];
 

@@ -36,6 +36,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Extensions])
     .full_only(),
+    Scenario::new(
+        "extensions_audit",
+        "with pgaudit before or after pg_ha, a statement that pg_ha replaces fails, or is missing from the audit",
+        |stage| ["pg_ha, pgaudit", "pgaudit, pg_ha"].into_iter().try_for_each(|order| audit(stage, order).context(order)),
+    )
+    .needs(&[Need::Extensions])
+    .full_only(),
 ];
 
 const MANUAL: &str = include_str!("../../../../docs/guides/other-tools.md");
@@ -156,9 +163,56 @@ fn packages(stage: &Stage) -> Result<()> {
     cluster.expect_all(counts, "3 | 9")
 }
 
+/// pg_ha turns the REINDEX of a failed index into a CREATE INDEX, which the other node runs too.
+fn audit(stage: &Stage, libraries: &str) -> Result<()> {
+    let plan = Plan::nodes(2)
+        .with("shared_preload_libraries", libraries)
+        .with("pgaudit.log", "all");
+    let cluster = stage.cluster(plan)?;
+    let one = cluster.node(1)?;
+    template::use_ready_database(one, &cluster.database)?;
+    one.exec(&format!(
+        "SELECT ha.cluster_create('n1', {})",
+        sql::literal(&one.dsn())
+    ))?;
+    one.exec("CREATE EXTENSION pgaudit; CREATE TABLE t (id int PRIMARY KEY, n int); CREATE MATERIALIZED VIEW v AS TABLE t")?;
+    join(&cluster, 2, 1)?;
+    for reindex in [
+        "REINDEX INDEX first",
+        "REINDEX INDEX CONCURRENTLY first",
+        "REINDEX TABLE t",
+        "REINDEX SCHEMA public",
+    ] {
+        one.exec("INSERT INTO t VALUES (1, 0), (2, 0)")?;
+        for name in ["first", "second"] {
+            let build = one.exec(&format!("CREATE UNIQUE INDEX CONCURRENTLY {name} ON t (n)"));
+            let error = build.err().context("the index has accepted duplicates")?;
+            ensure!(
+                sql::server_error(&error).is_some_and(|it| it.sqlstate == "23505"),
+                "{error:#}"
+            );
+        }
+        one.exec("DELETE FROM t")?;
+        let position = one.log_position();
+        one.exec(reindex).context(reindex)?;
+        let log = one.log_since(position)?;
+        let is_audited =
+            |line: &str| line.contains("AUDIT: ") && line.contains(" INDEX") || line.contains(",REINDEX,");
+        ensure!(log.lines().any(is_audited), "the audit lacks {reindex}: {log}");
+        let is_valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('first')";
+        cluster.on_all(|node| node.eventually(is_valid, "t"))?;
+        one.exec("DROP INDEX first, second")?;
+    }
+    one.exec("INSERT INTO t VALUES (3, 3)")?;
+    one.exec("REFRESH MATERIALIZED VIEW v")?;
+    cluster.on_all(|node| node.eventually("TABLE v", "3 | 3"))?;
+    stage.release(&cluster);
+    Ok(())
+}
+
 fn cron(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2)
-        .with("shared_preload_libraries", "pg_cron, pg_ha")
+        .with("shared_preload_libraries", "pg_ha, pg_cron")
         .with("cron.use_background_workers", "on");
     let cluster = stage.cluster(plan)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);

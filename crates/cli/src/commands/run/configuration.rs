@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use pg_ha_model::{auto_conf, raw_text};
+use pg_ha_model::{auto_conf, preload, raw_text};
 
 use super::member::{Member, Role};
 use crate::cluster::citus;
@@ -118,7 +118,7 @@ pub(super) fn settings(member: &Member, sockets: &Path) -> Settings {
         let value = member.settings.get(name).unwrap_or_default();
         match name {
             "shared_preload_libraries" if member.loads_citus() => {
-                all.set(name, &citus::first_in(&settings::list_with(value, "pg_ha")));
+                all.set(name, &citus::first_in(&preload::with_pg_ha(value)));
             }
             "output_plugin_libraries" if member.loads_citus() => {
                 all.set(
@@ -126,9 +126,8 @@ pub(super) fn settings(member: &Member, sockets: &Path) -> Settings {
                     &settings::list_with(&settings::list_with(value, "pg_ha"), "citus"),
                 );
             }
-            "shared_preload_libraries" | "output_plugin_libraries" => {
-                all.set(name, &settings::list_with(value, "pg_ha"));
-            }
+            "shared_preload_libraries" => all.set(name, &preload::with_pg_ha(value)),
+            "output_plugin_libraries" => all.set(name, &settings::list_with(value, "pg_ha")),
             _ => all.set(name, value),
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::parameter::{self, Excluded};
+use pg_ha_model::preload;
 use pg_ha_model::sql::quote_literal;
 
 use super::group::Group;
@@ -25,8 +26,13 @@ struct Setting {
 fn read(group: &Group) -> Result<BTreeMap<String, Setting>> {
     let rows = group.primary.query(include_str!("settings.sql"), &[])?;
     let all = rows.iter().filter(|row| is_shared(row.text("name"))).map(|row| {
+        // A join moves pg_ha within this list.
+        let normalized = match row.text("name") {
+            "shared_preload_libraries" => preload::with_pg_ha,
+            _ => str::to_owned,
+        };
         let setting = Setting {
-            effective: row.get("effective").map(str::to_owned),
+            effective: row.get("effective").map(normalized),
             written: row.get("written").map(str::to_owned),
             is_configured: row.text("is_configured") == "t",
             is_chosen: row.text("file").ends_with(settings::FILE),

@@ -5,6 +5,7 @@ mod rows;
 mod schema;
 
 use pg_ha_join::request::Inventory;
+use pg_ha_model::preload;
 use pg_ha_model::sql::quote_identifier;
 
 use super::functions;
@@ -126,7 +127,7 @@ impl Rehearsal {
             }
         }
         kept.retain(|name| !name.starts_with("ha.") && !name.starts_with("pg_ha."));
-        kept.set(LIBRARIES, &settings::list_with(&libraries, "pg_ha"));
+        kept.set(LIBRARIES, &preload::with_pg_ha(&libraries));
         Ok(kept)
     }
 
