@@ -17,6 +17,7 @@ mod large_objects;
 mod member;
 mod other_groups;
 mod other_tools;
+mod outcomes;
 mod periodic;
 mod progress;
 mod regions;
@@ -231,6 +232,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(subscriptions.iter().map(slot_check));
     }
     if !pg_server::in_recovery() {
+        checks.push(outcomes::check()?);
         checks.extend(join::checks()?);
         checks.extend(import::checks(scope >= Scope::Connections)?);
         checks.extend(replication::checks()?);

@@ -26,7 +26,7 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
         add_other_groups(&Session::on(connection, parameters)?, &mut rows);
     }
     let (total, failed) = (rows.len(), rows.iter().filter(|row| row["ok"] != true).count());
-    rows.retain(|row| all || row["ok"] != true);
+    rows.retain(|row| all || row["ok"] != true || !json && is_note(row));
     if json {
         say!("{:#}", Value::from(rows));
         return Ok(failed == 0);
@@ -45,6 +45,11 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
         );
     }
     Ok(failed == 0)
+}
+
+/// Whether a check has passed, and yet has found something that the administrator should know.
+fn is_note(row: &Value) -> bool {
+    row["check_name"] == "commit outcomes" && row["found"] != row["wanted"]
 }
 
 fn checks(connection: &Connection) -> Result<Vec<Value>> {

@@ -23,6 +23,7 @@ mod machines;
 mod members;
 mod minor_upgrade;
 mod operator;
+mod outcomes;
 mod package_hosts;
 mod page;
 mod parameters;
@@ -63,6 +64,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     setup::SCENARIOS,
     repeated::SCENARIOS,
     from_backup::SCENARIOS,
+    outcomes::SCENARIOS,
     parameters::SCENARIOS,
     minor_upgrade::SCENARIOS,
     run::SCENARIOS,
