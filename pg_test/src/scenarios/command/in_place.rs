@@ -4,6 +4,7 @@
 mod interrupted;
 mod pause;
 mod releases;
+mod surroundings;
 mod trusted;
 
 use std::time::Duration;
@@ -88,6 +89,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the dry run does not name a role whose code pg_upgrade runs as the superuser, or names every role",
         trusted::run,
     )
+    .full_only(),
+    Scenario::new(
+        "in_place_volume",
+        "the new version's data leave the old one's volume without a word",
+        surroundings::volume,
+    )
+    .needs(&[Need::Hosts, Need::From15To17])
     .full_only(),
 ];
 

@@ -70,6 +70,7 @@ pub(super) fn of_layout(layout: &Layout, old: &Connection) -> Result<()> {
     for path in [&old.data, &old.state].into_iter().chain(&old.wal) {
         require_movable(path)?;
     }
+    require_same_volume(&old.data, &new.data)?;
     let inner = layout.tablespaces.values().chain([&old.state]).chain(&old.wal);
     let mut linked = DATA_ENTRIES
         .split(' ')
@@ -186,10 +187,34 @@ pub(super) fn of_releases(workspace: &Workspace, new: &Place, old: &Connection) 
     Ok(())
 }
 
+fn device(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|found| found.dev())
+}
+
+/// A volume on a directory such as /var/lib/postgresql/15 does not hold the path of another version.
+fn require_same_volume(old: &Path, new: &Path) -> Result<()> {
+    let outer = old
+        .ancestors()
+        .find(|path| new.starts_with(path))
+        .and_then(device);
+    if device(old) == outer || device(machine::existing_ancestor(new)) != outer {
+        return Ok(());
+    }
+    let detail = format!(
+        "\"{}\" is on a volume of its own, and \"{}\" would not be.",
+        old.display(),
+        new.display()
+    );
+    let hint = format!(
+        "On each such host, mount a volume on \"{}\", or make that a link to a new directory on the present one.",
+        new.parent().unwrap_or(new).display()
+    );
+    refuse(detail, &hint)
+}
+
 /// The upgrade renames a directory, or makes one beside it on the same file system.
 fn require_movable(path: &Path) -> Result<()> {
     let parent = path.parent().unwrap_or(path);
-    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
     let why = if path.is_symlink() {
         "is a link"
     } else if device(path) != device(parent) {
