@@ -97,6 +97,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Hosts, Need::From15To17])
     .full_only(),
+    Scenario::new(
+        "in_place_standby_files",
+        "that a standby lacks a library or an extension shows only after the writes have stopped",
+        surroundings::standby,
+    )
+    .needs(&[Need::Hosts, Need::From15To17])
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");

@@ -5,7 +5,7 @@ use testkit::account::POSTGRES;
 
 use super::super::machines::{DATA, Machines};
 use super::super::operator::refused;
-use super::{NEW_DATA, start_hosts, upgrade};
+use super::{NEW_BIN, NEW_DATA, add_member, start_hosts, upgrade};
 use crate::runner::scenario::Stage;
 
 pub(super) fn volume(stage: &Stage) -> Result<()> {
@@ -31,6 +31,46 @@ pub(super) fn volume(stage: &Stage) -> Result<()> {
             "the new data are on {mount_point}"
         );
         Ok(())
+    };
+    hosts.with_logs(steps())
+}
+
+/// db2 has other files of the new version than db1.
+pub(super) fn standby(stage: &Stage) -> Result<()> {
+    let hosts = start_hosts(stage, 2)?;
+    let steps = || {
+        hosts.run(
+            1,
+            POSTGRES,
+            &format!("pg_ha init -D {DATA} --name n1 --host db1.example.com"),
+        )?;
+        add_member(
+            &hosts,
+            2,
+            "standby --name n2 -c session_preload_libraries=auto_explain",
+            DATA,
+        )?;
+        hosts.sql(1, "template1", "CREATE EXTENSION hstore")?;
+        let hide = format!(
+            "for file in $({NEW_BIN}/pg_config --pkglibdir)/auto_explain.so $({NEW_BIN}/pg_config --sharedir)/extension/hstore.control; do
+                 directory=$(dirname $file) copy=$(mktemp -d); cp -a $directory/. $copy; rm $copy/$(basename $file)
+                 mount --bind $copy $directory
+             done; install -D -o postgres /dev/null {NEW_DATA}/PG_VERSION"
+        );
+        hosts.run(2, "root", &hide)?;
+        let report = |number, options| {
+            let mut command = hosts.shell(number, POSTGRES, &format!("{} >&2", upgrade(DATA, options)))?;
+            let report = refused(&mut command, 1, "Member \"n2\" lacks")?;
+            ensure!(
+                report.contains("/auto_explain") && report.contains("/hstore.control"),
+                "{report}"
+            );
+            ensure!(!report.contains("writes stop"), "{report}");
+            Ok(report)
+        };
+        ensure!(report(1, "")?.contains("has another server in"));
+        hosts.run(2, "root", "rm -r /var/lib/postgresql/17")?;
+        report(2, "--dry-run").map(drop)
     };
     hosts.with_logs(steps())
 }

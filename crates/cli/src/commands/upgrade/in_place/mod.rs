@@ -18,6 +18,7 @@ mod obstacles;
 mod pg_upgrade;
 mod plan;
 mod preparation;
+mod readiness;
 
 use std::path::{Path, PathBuf};
 

@@ -16,6 +16,7 @@ use super::journal::{self, Identity, Journal, Workspace};
 use super::layout::{self, Layout, Place, Side};
 use super::members::{self, Members};
 use super::plan::{Position, Role, Step};
+use super::readiness::Needs;
 use super::{configuration, founding, obstacles, pg_upgrade};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
@@ -119,7 +120,14 @@ pub(super) fn run(
     let journal = plan(&old, &programs, options)?;
     obstacles::of_releases(workspace, &journal.layout.new, &old.session.connection)?;
     require_turn(&old, &journal, options)?;
-    if old.role == Role::Primary && !passes_checks(&old, &journal, options)? {
+    let mut problems = of_standbys(&old, &programs)?;
+    if old.role == Role::Primary {
+        problems.extend(of_primary(&old, &journal)?);
+    }
+    options.print(&problems);
+    let failed = options.failed(&problems).join(",");
+    if !failed.is_empty() {
+        say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
         return Ok(Err(false));
     }
     workspace.save(&journal)?;
@@ -256,8 +264,24 @@ fn require_turn(old: &OldMember, journal: &Journal, options: &UpgradeOptions) ->
     }
 }
 
-/// Runs the rehearsal and the other checks that `--force` can override, and prints what they find.
-fn passes_checks(old: &OldMember, journal: &Journal, options: &UpgradeOptions) -> Result<bool> {
+/// The problems of this standby, or on the primary those of all standbys. They would show only after the writes have stopped.
+fn of_standbys(old: &OldMember, programs: &Programs) -> Result<Vec<Problem>> {
+    let own = &old.session.connection;
+    let Some(needs) = Needs::of(own, programs)? else {
+        return Ok(Vec::new());
+    };
+    if old.role != Role::Primary {
+        return needs.problems(&old.identity.name, own);
+    }
+    let mut problems = Vec::new();
+    for contact in Members::new(&old.identity, &old.description.members).ask_others() {
+        problems.extend(needs.problems(&contact.name, &contact.connection?)?);
+    }
+    Ok(problems)
+}
+
+/// Runs the rehearsal and the primary's other checks that `--force` can override.
+fn of_primary(old: &OldMember, journal: &Journal) -> Result<Vec<Problem>> {
     let open = |database: &str| -> Result<Group> {
         let connection = old.session.connection.in_database(database)?;
         Group::on(&old.session.group, connection)
@@ -292,12 +316,7 @@ fn passes_checks(old: &OldMember, journal: &Journal, options: &UpgradeOptions) -
         note.print("--");
     }
     report_trusted_roles(&first.primary)?;
-    options.print(&problems);
-    let failed = options.failed(&problems).join(",");
-    if !failed.is_empty() {
-        say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
-    }
-    Ok(failed.is_empty())
+    Ok(problems)
 }
 
 /// Names the roles that could use the superuser's rights of `pg_upgrade`. The command cannot prevent that.
