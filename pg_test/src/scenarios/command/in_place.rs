@@ -104,6 +104,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::Hosts, Need::From15To17])
     .full_only(),
+    Scenario::new(
+        "in_place_attached_settings",
+        "a setting of a database passes all checks, and makes pg_upgrade fail in the pause",
+        surroundings::attached_settings,
+    )
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");

@@ -1,10 +1,13 @@
 //! What surrounds the data of an upgrade in place: volumes, the other members, attached settings and the backups.
 
+use std::process::Command;
+
 use anyhow::{Result, ensure};
 use testkit::account::POSTGRES;
+use testkit::command::trimmed_output;
 
 use super::super::machines::{DATA, Machines};
-use super::super::operator::refused;
+use super::super::operator::{Operator, refused};
 use super::{NEW_BIN, NEW_DATA, add_member, start_hosts, upgrade};
 use crate::runner::scenario::Stage;
 
@@ -73,4 +76,62 @@ pub(super) fn standby(stage: &Stage) -> Result<()> {
         report(2, "--dry-run").map(drop)
     };
     hosts.with_logs(steps())
+}
+
+/// A group of one with the database `shop`, and the command that upgrades it to another installation of the same version.
+fn lone_group<'a>(
+    stage: &Stage,
+    user: &'a Operator<'_>,
+    settings: &[&str],
+) -> Result<impl Fn(&[&str]) -> Command + 'a> {
+    trimmed_output(
+        user.setup("init", "n1", None)?
+            .args(["--dbname", "shop"])
+            .args(settings),
+    )?;
+    let new = stage.install.scratch_copy(stage.name)?.bin.clone();
+    Ok(move |options: &[&str]| {
+        let mut command = user.program("pg_ha");
+        command.args(["upgrade", "--in-place", "-D", "n1", "--yes", "--bindir"]);
+        command.arg(&new).args(options);
+        command
+    })
+}
+
+pub(super) fn attached_settings(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let upgrade = lone_group(stage, &user, &[])?;
+    let dsn = user.superuser("n1", "shop")?;
+    user.sql(
+        &dsn,
+        "CREATE TABLE closed AS SELECT generate_series(1, 100) AS id",
+    )?;
+    let settings = [
+        "role = shop",
+        "default_transaction_read_only = on",
+        "statement_timeout = 1",
+        "idle_session_timeout = 1",
+        "local_preload_libraries = absent",
+    ];
+    user.sql(
+        &dsn,
+        &settings
+            .map(|setting| format!("ALTER DATABASE shop SET {setting};"))
+            .concat(),
+    )?;
+    let other = user.superuser("n1", "postgres")?;
+    let attached = "SELECT setconfig FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase WHERE datname = 'shop'";
+    let before = user.sql(&other, attached)?;
+    trimmed_output(&mut upgrade(&[]))?;
+    ensure!(
+        user.sql(&other, attached)? == before,
+        "the database has lost its settings"
+    );
+    user.sql(&other, "ALTER DATABASE shop RESET ALL")?;
+    let found = user.sql(
+        &dsn,
+        "SELECT count(*), (SELECT count(*) FROM pg_stats WHERE tablename = 'closed') FROM closed",
+    )?;
+    ensure_rows!(found == "100|1", "the rows and their statistics are {found}");
+    Ok(())
 }

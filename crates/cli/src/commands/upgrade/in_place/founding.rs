@@ -192,8 +192,10 @@ pub(super) fn analyze(programs: &Programs, server: &Connection, roughly: bool) {
         &server.user(),
     ]);
     command.envs(server.password().map(|password| ("PGPASSWORD", password)));
-    let mut options =
-        "-c statement_timeout=0 -c default_transaction_read_only=off -c vacuum_cost_delay=0".to_owned();
+    let mut options = String::from(
+        "-c role=none -c statement_timeout=0 -c idle_session_timeout=0 -c local_preload_libraries= \
+         -c default_transaction_read_only=off -c vacuum_cost_delay=0",
+    );
     if roughly {
         options.push_str(" -c default_statistics_target=10");
         command.args((programs.major >= 18).then_some("--missing-stats-only"));

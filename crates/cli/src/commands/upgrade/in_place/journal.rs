@@ -50,6 +50,9 @@ pub(super) struct Journal {
     pub(super) backup_to: Option<String>,
     /// The old server runs with `fsync = off`.
     pub(super) skips_sync: bool,
+    /// libpq's `options` against the settings of databases and of the superuser. Release 0.6.0 has not written it.
+    #[serde(default)]
+    pub(super) session_options: String,
 }
 
 /// The directory `DIR.upgrade`, locked. It goes when it is dropped without a journal.

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use pg_ha_model::raw_text;
 use pg_ha_model::text::shell_word;
+use pg_ha_model::{raw_text, session};
 
 use super::files;
 use super::journal::{Journal, Workspace};
@@ -30,6 +30,21 @@ pub(super) fn initdb_options(old: &Connection, major: u32) -> Result<Vec<String>
                 WHERE datname = 'template0' AND option IS NOT NULL";
     let rows = old.query(sql, &[&major.to_string()])?;
     Ok(rows.iter().map(|row| row.text("option").to_owned()).collect())
+}
+
+/// The options that give each setting of a database, or of the superuser, its built-in value. Any owner can attach one with
+/// which the sessions of `pg_upgrade` would fail.
+pub(super) fn session_options(old: &Connection) -> Result<String> {
+    let sql = "SELECT name, boot_val FROM pg_settings \
+                WHERE context = 'user' AND boot_val IS NOT NULL AND name !~ '[.]|^transaction_(?!timeout)' \
+                  AND name <> 'client_encoding' \
+                  AND lower(name) IN (SELECT lower(option_name) FROM pg_db_role_setting, pg_options_to_table(setconfig) \
+                                       WHERE setrole IN (0, 10))";
+    let rows = old.query(sql, &[])?;
+    Ok(rows
+        .iter()
+        .map(|row| session::option(row.text("name"), row.text("boot_val")))
+        .collect())
 }
 
 /// Writes rules that admit anyone to the socket in the workspace, and over the network only the role of `link`. A node
@@ -123,6 +138,8 @@ fn run(workspace: &Workspace, journal: &Journal, running: Option<&Connection>) -
         command.envs(old.password().map(|password| ("PGPASSWORD", password)));
     }
     command.current_dir(&workspace.path).env("LC_MESSAGES", "C");
+    // The role is no row of pg_settings.
+    command.env("PGOPTIONS", format!("-c role=none {}", journal.session_options));
     let logs = layout.data(Side::New).join("pg_upgrade_output.d");
     files::remove(&logs)?;
     let mut progress = Progress::new("pg_upgrade:");

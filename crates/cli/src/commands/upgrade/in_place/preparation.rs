@@ -191,6 +191,7 @@ fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Resul
             true => backup_location(old, programs.major, own.backup_to.as_deref())?,
             false => None,
         },
+        session_options: pg_upgrade::session_options(connection)?,
         skips_sync: connection.exists("SELECT WHERE NOT current_setting('fsync')::boolean", &[])?,
     })
 }
