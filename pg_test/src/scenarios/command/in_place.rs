@@ -110,6 +110,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         surroundings::attached_settings,
     )
     .full_only(),
+    Scenario::new(
+        "in_place_loss_after_switchover",
+        "--back says that no row has changed, and loses those of an earlier primary",
+        surroundings::loss_after_switchover,
+    )
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");

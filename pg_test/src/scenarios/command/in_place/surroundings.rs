@@ -78,21 +78,21 @@ pub(super) fn standby(stage: &Stage) -> Result<()> {
     hosts.with_logs(steps())
 }
 
-/// A group of one with the database `shop`, and the command that upgrades it to another installation of the same version.
+/// A group of one with the database `shop`, and the command that upgrades a member to another installation of the same version.
 fn lone_group<'a>(
     stage: &Stage,
     user: &'a Operator<'_>,
     settings: &[&str],
-) -> Result<impl Fn(&[&str]) -> Command + 'a> {
+) -> Result<impl Fn(&str, &[&str]) -> Command + 'a> {
     trimmed_output(
         user.setup("init", "n1", None)?
             .args(["--dbname", "shop"])
             .args(settings),
     )?;
     let new = stage.install.scratch_copy(stage.name)?.bin.clone();
-    Ok(move |options: &[&str]| {
+    Ok(move |member: &str, options: &[&str]| {
         let mut command = user.program("pg_ha");
-        command.args(["upgrade", "--in-place", "-D", "n1", "--yes", "--bindir"]);
+        command.args(["upgrade", "--in-place", "-D", member, "--yes", "--bindir"]);
         command.arg(&new).args(options);
         command
     })
@@ -122,7 +122,7 @@ pub(super) fn attached_settings(stage: &Stage) -> Result<()> {
     let other = user.superuser("n1", "postgres")?;
     let attached = "SELECT setconfig FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase WHERE datname = 'shop'";
     let before = user.sql(&other, attached)?;
-    trimmed_output(&mut upgrade(&[]))?;
+    trimmed_output(&mut upgrade("n1", &[]))?;
     ensure!(
         user.sql(&other, attached)? == before,
         "the database has lost its settings"
@@ -133,5 +133,25 @@ pub(super) fn attached_settings(stage: &Stage) -> Result<()> {
         "SELECT count(*), (SELECT count(*) FROM pg_stats WHERE tablename = 'closed') FROM closed",
     )?;
     ensure_rows!(found == "100|1", "the rows and their statistics are {found}");
+    Ok(())
+}
+
+/// The rows were written on another primary than the present one.
+pub(super) fn loss_after_switchover(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let upgrade = lone_group(stage, &user, &[])?;
+    user.add("standby", "n2", "n1")?;
+    trimmed_output(&mut upgrade("n1", &[]))?;
+    trimmed_output(&mut upgrade("n2", &[]))?;
+    user.sql(
+        &user.superuser("n1", "shop")?,
+        "CREATE TABLE lost AS SELECT generate_series(1, 500) AS id",
+    )?;
+    user.wait_for("n1", &["switchover", "n2", "--if-not-primary"], "n2")?;
+    let report = trimmed_output(&mut upgrade("n1", &["--back", "--dry-run"]))?;
+    ensure!(
+        report.contains("will be lost") && report.contains("cannot tell which rows"),
+        "{report}"
+    );
     Ok(())
 }

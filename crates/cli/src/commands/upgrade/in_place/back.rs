@@ -164,7 +164,7 @@ fn retire_new_group(
     Ok(true)
 }
 
-/// Which writes going back loses. The new cluster's statistics have counted from its start.
+/// Which writes going back loses, as far as the present primary has counted them.
 fn describe_loss(primary: &Connection) -> Result<String> {
     let since = primary.value(
         "SELECT date_trunc('second', min(started_at)) FROM ha.history",
@@ -186,12 +186,13 @@ fn describe_loss(primary: &Connection) -> Result<String> {
         }
     }
     let counted = if lines.is_empty() {
-        "no changed rows so far."
+        "The command cannot tell which rows have changed: the primary's statistics lack what was written on another member, \
+         before a crash, or in the last seconds."
     } else {
-        "these rows, among others:"
+        "The primary's statistics show these rows, among others:"
     };
     Ok(format!(
-        "Every commit since {} will be lost. The primary's statistics show {counted}{}",
+        "Every commit since {} will be lost. {counted}{}",
         since.unwrap_or_default(),
         lines.concat()
     ))
