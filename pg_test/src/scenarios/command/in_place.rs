@@ -116,6 +116,19 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         surroundings::loss_after_switchover,
     )
     .full_only(),
+    Scenario::new(
+        "in_place_old_stanza",
+        "a --backup-to with the old stanza fails only after the upgrade",
+        surroundings::old_stanza,
+    )
+    .needs(&[Need::BackupTools])
+    .full_only(),
+    Scenario::new(
+        "in_place_unarchived_wal",
+        "--finish removes the only copy of the old version's last WAL",
+        surroundings::unarchived_wal,
+    )
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");

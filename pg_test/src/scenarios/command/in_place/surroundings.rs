@@ -155,3 +155,46 @@ pub(super) fn loss_after_switchover(stage: &Stage) -> Result<()> {
     );
     Ok(())
 }
+
+/// A second configuration file names the old stanza.
+pub(super) fn old_stanza(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let upgrade = lone_group(stage, &user, &["-c", "archive_mode=on"])?;
+    let home = user.home.display();
+    let file = |name: &str, stanza: &str| {
+        let text = format!(
+            "[global]\nrepo1-path={home}/repository\nlock-path={home}\nlog-level-file=off\n[{stanza}]\n"
+        );
+        std::fs::write(user.home.join(name), text).map(|()| format!("{home}/{name}"))
+    };
+    let configure = format!(
+        "SELECT ha.backup_configure('pgbackrest', '{}', NULL)",
+        file("old.conf", "shop")?
+    );
+    user.sql(&user.superuser("n1", "shop")?, &configure)?;
+    user.run("n1", &["backup"])?;
+    for (location, wanted) in [
+        (file("same.conf", "shop")?, "of a cluster already"),
+        (format!("{home}/absent.conf"), "cannot be read"),
+    ] {
+        let message = refused(&mut upgrade("n1", &["--backup-to", &location]), 1, wanted)?;
+        ensure!(!message.contains("writes stop"), "it refuses late: {message}");
+    }
+    trimmed_output(&mut upgrade("n1", &["--backup-to", &file("new.conf", "next")?]))?;
+    user.run("n1", &["backup"])?;
+    trimmed_output(&mut upgrade("n1", &["--finish"])).map(drop)
+}
+
+/// The archive fails only after the checks, when the command has renamed the configuration file.
+pub(super) fn unarchived_wal(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let archive = "archive_command=test -e postgresql.conf";
+    let upgrade = lone_group(stage, &user, &["-c", "archive_mode=on", "-c", archive])?;
+    trimmed_output(&mut upgrade("n1", &["--set", "archive_command=true"]))?;
+    refused(&mut upgrade("n1", &["--finish"]), 1, "WAL that was not archived")?;
+    let kept = user.home.join("n1.before_upgrade");
+    ensure!(kept.exists(), "the refusal has removed the old server");
+    trimmed_output(&mut upgrade("n1", &["--finish", "--force=settings"]))?;
+    ensure!(!kept.exists(), "the old server is still there");
+    Ok(())
+}

@@ -137,7 +137,7 @@ fn clone_primary(journal: &mut Journal, members: &mut Members) -> Result<()> {
     Ok(())
 }
 
-fn stop(workspace: &Workspace, journal: &Journal) -> Result<()> {
+fn stop(workspace: &Workspace, journal: &mut Journal) -> Result<()> {
     let layout = &journal.layout;
     let kept = Side::Old.kept(&layout.old.data);
     output::step(&format!(
@@ -146,6 +146,13 @@ fn stop(workspace: &Workspace, journal: &Journal) -> Result<()> {
         kept.display()
     ));
     layout.stop(Side::Old)?;
+    // pg_upgrade adds more such files, which hold no commit of a client.
+    if journal.position.role == Role::Primary {
+        journal.unarchived = layout.unarchived()?;
+    }
+    if !journal.unarchived.is_empty() {
+        output::warn("the old server has not archived its last WAL; --finish names the files");
+    }
     // Its files may have changed since they were tried.
     configuration::carry_over(workspace, journal)?;
     layout.keep(Side::Old)?;

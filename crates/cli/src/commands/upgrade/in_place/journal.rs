@@ -53,6 +53,9 @@ pub(super) struct Journal {
     /// libpq's `options` against the settings of databases and of the superuser. Release 0.6.0 has not written it.
     #[serde(default)]
     pub(super) session_options: String,
+    /// The WAL files that the old primary had not archived when it stopped. Release 0.6.0 has not written it.
+    #[serde(default)]
+    pub(super) unarchived: Vec<String>,
 }
 
 /// The directory `DIR.upgrade`, locked. It goes when it is dropped without a journal.

@@ -209,6 +209,17 @@ impl Layout {
         }
     }
 
+    /// The WAL files of the old server that wait for its archiver.
+    pub(super) fn unarchived(&self) -> Result<Vec<String>> {
+        let marks = files::list(&self.data(Side::Old).join("pg_wal/archive_status"))?;
+        let waiting = marks
+            .iter()
+            .filter_map(|mark| Some(files::name(mark).strip_suffix(".ready")?.to_owned()));
+        let mut names = Vec::from_iter(waiting);
+        names.sort();
+        Ok(names)
+    }
+
     /// Moves a stopped server's directories out of their place.
     pub(super) fn keep(&self, side: Side) -> Result<()> {
         let place = self.place(side);

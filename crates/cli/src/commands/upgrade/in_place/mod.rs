@@ -185,6 +185,7 @@ fn finish(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions)
     let kept = Side::Old.kept(&old.data);
     if position.step == Step::Done {
         require_complete(&journal, options)?;
+        require_archived(&journal, options)?;
         if options.dry_run {
             say!("would remove {}", kept.display());
             return Ok(true);
@@ -226,6 +227,22 @@ fn require_complete(journal: &Journal, options: &UpgradeOptions) -> Result<()> {
             missing.join(", ")
         ))
         .hint("Upgrade or repair them first. If they are gone for good, add --force=members."))
+}
+
+/// Fails while only the old server has WAL that its backups need.
+fn require_archived(journal: &Journal, options: &UpgradeOptions) -> Result<()> {
+    let (Some(first), Some(last)) = (journal.unarchived.first(), journal.unarchived.last()) else {
+        return Ok(());
+    };
+    if options.overrides(Check::Settings) {
+        return Ok(());
+    }
+    Err(Error::new("the old server has WAL that was not archived")
+        .detail(format!(
+            "These are the files {first} to {last} in \"{}\". Without them, the old version's backups lack its last commits.",
+            journal.layout.data(Side::Old).join("pg_wal").display()
+        ))
+        .hint("Run the old archive_command for each, or do without them. Then add --force=settings."))
 }
 
 /// Removes the new server of a host that has gone back.

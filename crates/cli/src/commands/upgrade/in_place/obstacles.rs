@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use pg_ha_backup_policy::config::Driver;
+use pg_ha_backup_policy::config::{Driver, Repository};
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Release, auto_conf};
 
@@ -16,6 +16,7 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::session::Session;
 use crate::cluster::shard;
 use crate::host::directory::with_suffix;
+use crate::host::programs::Programs;
 use crate::host::server::Server;
 use crate::host::{container, machine, programs};
 use crate::terminal::error::{Error, Result};
@@ -256,6 +257,24 @@ pub(super) fn of_space(layout: &Layout, old: &Connection) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Refuses a location to which some cluster has written, such as the old stanza under another name.
+pub(super) fn of_backup_location(repository: &Repository, programs: &Programs) -> Result<()> {
+    let location = &repository.location;
+    let mut command = programs.command("pg_ha_backup");
+    let detail = match programs::run(command.args(["is-used", repository.driver.name(), location])) {
+        Ok(answer) if answer == "false" => return Ok(()),
+        Ok(_) => format!("\"{location}\" has the backups or the WAL of a cluster already."),
+        Err(error) => format!(
+            "\"{location}\" cannot be read:\n{}",
+            error.detail.unwrap_or(error.message)
+        ),
+    };
+    refuse(
+        detail,
+        "Give --backup-to an empty location, or one with a new stanza.",
+    )
 }
 
 /// Refuses a pgBackRest that cannot read the new server's empty cluster. It uses none of the group's repositories.

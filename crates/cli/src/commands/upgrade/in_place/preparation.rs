@@ -191,6 +191,7 @@ fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Resul
             true => backup_location(old, programs.major, own.backup_to.as_deref())?,
             false => None,
         },
+        unarchived: Vec::new(),
         session_options: pg_upgrade::session_options(connection)?,
         skips_sync: connection.exists("SELECT WHERE NOT current_setting('fsync')::boolean", &[])?,
     })
@@ -223,6 +224,7 @@ fn backup_location(old: &OldMember, major: u32, given: Option<&str>) -> Result<O
         backups::check(&location, &old.server.data_directory)?;
         repository.location = location.display().to_string();
     }
+    obstacles::of_backup_location(&repository, &old.server.programs)?;
     Ok(Some(repository.location))
 }
 
