@@ -143,7 +143,7 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
             wrap_functions();
             match kind - c_int::from(STANDALONE) {
                 ..0 => {}
-                0 => standalone::activate(standalone::Purpose::Inquiry),
+                0 => standalone::activate(standalone::Purpose::Check),
                 LISTENER => standalone::activate(standalone::Purpose::Listener),
                 _ => standalone::activate(standalone::Purpose::Clients),
             }
@@ -249,7 +249,7 @@ unsafe extern "C-unwind" fn after_analysis(
     query: *mut pg_sys::Query,
     jumble: compat::planner::Jumble,
 ) {
-    standalone::pass_gate();
+    standalone::check_start();
     // SAFETY: the hook's own arguments, passed on to the previous hook.
     unsafe {
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY
@@ -382,7 +382,7 @@ extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
     if reported.lasting.is_none()
         && fence::awaits_first_opening()
-        && !(shared_listener::is_active() || standalone::is_inquiry())
+        && !(shared_listener::is_active() || standalone::is_check_connection())
     {
         // A router that has not heard of a crash would show its clients commits that a failover can still lose.
         pgrx::ereport!(
@@ -648,7 +648,7 @@ impl CallEffect {
 /// Whether [`function_called`] has anything to do. Raises nothing.
 #[inline]
 pub(crate) fn watches(function: pg_sys::Oid) -> bool {
-    is_active() && (standalone::is_at_gate() || CallEffect::of(function).is_some())
+    is_active() && (standalone::is_start_unchecked() || CallEffect::of(function).is_some())
 }
 
 /// This module's part of the object access hook: a function is about to be used.
@@ -657,7 +657,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
     if !is_active() {
         return;
     }
-    standalone::pass_gate();
+    standalone::check_start();
     match CallEffect::of(function) {
         Some(CallEffect::ShowsPid) => HAS_SHOWN_PID.store(true, Relaxed),
         Some(CallEffect::SetsConfig) => {

@@ -1,8 +1,8 @@
 //! The backend of a standalone router. Such a router has no agent, so its backends report on the server and do its drain.
 //!
-//! Between two transactions a backend stands at a *gate*. The first thing that a request does passes it: the analysis of a
-//! statement, a function call, or a reply. If the server begins no transactions, the backend reports that and exits, so
-//! the router knows that nothing of the request has run.
+//! The first thing that a request does between two transactions makes a *start check*: the analysis of a statement, a
+//! function call, or a reply. If the server begins no transactions, the backend reports that and exits, so the router
+//! knows that nothing of the request has run.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// It reports with each ReadyForQuery, whatever the state of the server.
-    Inquiry,
+    Check,
     /// A shared listener, which has a drain of its own.
     Listener,
     Clients,
@@ -36,10 +36,10 @@ enum Stage {
     Off,
     /// It has not sent its first ReadyForQuery.
     Starting,
-    AtGate,
+    Unchecked,
     /// A drain waits for its transaction.
     Busy,
-    /// It is past the gate, or has none, and no drain waits for it.
+    /// It has made its start check, or makes none, and no drain waits for it.
     Exempt,
 }
 
@@ -67,29 +67,29 @@ pub(super) fn activate(purpose: Purpose) {
     set(Stage::Starting);
 }
 
-pub(super) fn is_inquiry() -> bool {
-    PURPOSE.get() == Some(Purpose::Inquiry)
+pub(super) fn is_check_connection() -> bool {
+    PURPOSE.get() == Some(Purpose::Check)
 }
 
 /// # Safety
 /// In a transaction.
 pub(super) unsafe fn read_login() {
-    if is_inquiry() {
+    if is_check_connection() {
         // SAFETY: in a transaction, as its catalog lookups need.
         LOGIN.set(Some(unsafe { login::facts() }));
     }
 }
 
-/// Whether [`pass_gate`] has anything to do. Raises nothing.
+/// Whether [`check_start`] has anything to do. Raises nothing.
 #[inline]
-pub(super) fn is_at_gate() -> bool {
-    is_at(Stage::AtGate)
+pub(super) fn is_start_unchecked() -> bool {
+    is_at(Stage::Unchecked)
 }
 
 /// Called before anything that could be the first effect of a request. Does not return if the request is refused.
 #[inline]
-pub(super) fn pass_gate() {
-    if is_at_gate() {
+pub(super) fn check_start() {
+    if is_start_unchecked() {
         admit_or_exit();
     }
 }
@@ -98,7 +98,7 @@ pub(super) fn pass_gate() {
 #[inline]
 pub(super) fn before_message(tag: u8, body: &[u8]) {
     match tag {
-        _ if !is_at(Stage::AtGate) => {}
+        _ if !is_at(Stage::Unchecked) => {}
         b'A' | b'N' | b'S' => {}
         b'E' => before_error(&body),
         _ => admit_or_exit(),
@@ -109,7 +109,7 @@ pub(super) fn before_message(tag: u8, body: &[u8]) {
 #[inline]
 pub(super) fn before_ready(is_idle: bool) {
     if is_idle && !is_at(Stage::Off) {
-        return_to_gate();
+        await_request();
     }
 }
 
@@ -186,23 +186,23 @@ extern "C-unwind" fn before_error(error: &&[u8]) {
 }
 
 #[pg_guard]
-extern "C-unwind" fn return_to_gate() {
+extern "C-unwind" fn await_request() {
     let Some(area) = shmem::area() else { return };
     let is_first = is_at(Stage::Starting);
     if is_first {
         start(area);
-    } else if is_inquiry() && server::is_stopping() {
+    } else if is_check_connection() && server::is_stopping() {
         // `pg_ctl stop -m smart` waits for all sessions, and this one might never end.
         latch::terminate(server::process_id());
     }
     exempt_from_drain();
-    if is_first || is_inquiry() || SENT.get() != area.router.standalone.serial() {
+    if is_first || is_check_connection() || SENT.get() != area.router.standalone.serial() {
         let mut state = state(area);
         state.login = LOGIN.take();
         send(area, &state);
     }
     if PURPOSE.get() == Some(Purpose::Clients) {
-        set(Stage::AtGate);
+        set(Stage::Unchecked);
     }
 }
 
@@ -210,13 +210,13 @@ fn start(area: &Area) {
     let shared = &area.router.standalone;
     set(Stage::Exempt);
     bgworker::at_exit(end, 0);
-    shared.attach(!is_inquiry());
+    shared.attach(!is_check_connection());
     if !shared.is_current() {
         area.controller_latch.set();
         latch::poll(VIEW_TIMEOUT, || shared.is_current());
     }
     // The rest is for the checks of logins, and for the members themselves.
-    if !is_inquiry() && shared.have_too_many() {
+    if !is_check_connection() && shared.have_too_many() {
         pgrx::ereport!(
             PgLogLevel::FATAL,
             PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS,
@@ -229,6 +229,6 @@ fn end(_: usize) {
     exempt_from_drain();
     set(Stage::Exempt);
     if let Some(area) = shmem::area() {
-        area.router.standalone.detach(!is_inquiry());
+        area.router.standalone.detach(!is_check_connection());
     }
 }
