@@ -208,6 +208,11 @@ impl Connection {
             &self.parameters,
             &[("user", &self.user()), ("dbname", &self.database())],
         )?;
+        // The program does not inherit the variables from which libpq may have taken the address.
+        parameters.set_default("host", &self.host()).context(invalid)?;
+        if std::env::var_os("PGPORT").is_some() {
+            parameters.set_default("port", &self.port()).context(invalid)?;
+        }
         for (keyword, _) in self
             .parameters
             .iter()
@@ -220,7 +225,9 @@ impl Connection {
             &(session_settings::at_login(self.major() >= 14) + &self.overrides),
         )?;
         program.envs(self.password().map(|password| ("PGPASSWORD", password)));
-        program.envs(std::env::var_os("PGSERVICE").map(|service| ("PGSERVICE", service)));
+        for name in ["PGSERVICE", "PGHOSTADDR"] {
+            program.envs(std::env::var_os(name).map(|value| (name, value)));
+        }
         program.args(["--no-password", "--dbname", &parameters.to_conninfo()]);
         Ok(())
     }

@@ -104,8 +104,15 @@ fn second_database(servers: &Servers<'_>) -> Result<()> {
     ] {
         expect(&mut servers.command(options)?, false, &["no import is under way"])?;
     }
+    // Only libpq's variables name the group, also for the programs that the command runs.
+    let mut import = servers.user.program("pg_ha");
+    import
+        .args(["import", "--from", &url])
+        .env("PGHOST", &servers.user.home)
+        .env("PGPORT", servers.user.port(servers.member)?.to_string())
+        .env("PGDATABASE", "postgres");
     expect(
-        &mut servers.command(&["--from", &url])?,
+        &mut import,
         true,
         &["An earlier import has moved", "Tables copied"],
     )?;
