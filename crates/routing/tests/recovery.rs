@@ -726,3 +726,19 @@ fn a_client_may_undo_an_ordinary_error_before_it_hears_of_the_loss() {
         assert_eq!(client.ask_router(&query("commit")), "40001 I");
     }
 }
+
+#[test]
+fn django_may_roll_back_to_its_savepoint_after_any_exception() {
+    let rollback = query(r#"ROLLBACK TO SAVEPOINT "s140428745615040_x1""#);
+    for (in_flight, outcome) in [
+        (Vec::new(), ""),
+        (rollback.clone(), "again"),
+        (query("insert"), "40001 E"),
+    ] {
+        let mut client = Client::in_block();
+        assert_eq!(client.outcome(&in_flight, "", &NO_TAG), outcome);
+        assert_eq!(client.ask_router(&rollback), "ROLLBACK T");
+        assert_eq!(client.ask_router(&query("RELEASE SAVEPOINT s")), "RELEASE T");
+        assert_eq!(client.ask_router(&query("COMMIT")), "40001 I");
+    }
+}

@@ -4,7 +4,8 @@
 //! driver may have swallowed any number of errors by then.
 //!
 //! A client that is undoing an ordinary error with a savepoint may finish that, and hears of the loss afterwards. Django
-//! would hide an error of those statements, and end the outer block with ROLLBACK as if it had succeeded.
+//! would hide an error of those statements, and end the outer block with ROLLBACK as if it had succeeded. It also undoes the
+//! application's own exceptions so, of which only its savepoint's name tells.
 
 use super::long_text::{LongText, Purpose};
 use super::requests::{Request, string};
@@ -29,6 +30,18 @@ impl Ending {
 
 fn ends_block(kind: Kind) -> bool {
     kind.commits_block() || kind.rolls_block_back()
+}
+
+/// Whether a text is Django's `ROLLBACK TO SAVEPOINT "s140213_x1"`, with the numbers of its thread and its savepoint.
+pub(super) fn is_rollback_of_django(text: &[u8]) -> bool {
+    let numbers = str::from_utf8(text).ok().and_then(|text| {
+        let name = text
+            .strip_prefix("ROLLBACK TO SAVEPOINT \"s")?
+            .strip_suffix('"')?;
+        name.split_once("_x")
+    });
+    numbers
+        .is_some_and(|(thread, savepoint)| thread.parse::<u64>().is_ok() && savepoint.parse::<u64>().is_ok())
 }
 
 impl Session {
@@ -99,6 +112,9 @@ impl Session {
             lexer::scan(text_of(request.head), self.syntax(), add);
         } else {
             Scanner::new(self.syntax()).feed(request.start, &mut add);
+        }
+        if is_rollback_of_django(text_of(request.head)) {
+            self.outstanding.undo_step = Some(Kind::RollbackTo);
         }
         let is_alone = count == 1 && request.is_whole();
         match first.filter(|kind| kind.rolls_block_back() || is_alone && self.is_undo_step(*kind)) {

@@ -137,6 +137,14 @@ impl Outstanding {
         }
     }
 
+    /// The latest request is a simple ROLLBACK TO, which must succeed if its block is lost.
+    pub(super) fn keep_as_undo_step(&mut self) {
+        if self.is_single() && self.facts.is_text {
+            self.undo_step = Some(Kind::RollbackTo);
+            self.facts.is_kept = true;
+        }
+    }
+
     /// Takes the client's bytes that the session has consumed.
     pub(super) fn keep(&mut self, bytes: &[u8]) {
         if self.facts.is_kept {

@@ -4,6 +4,7 @@ use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
 use super::aliases::{Mentions, References};
 use super::long_text::{LongText, Purpose};
+use super::lost_block::is_rollback_of_django;
 use super::statements::{PLACEHOLDER, text_of};
 use super::type_oids::TypeUse;
 use super::{Link, Registry, Remainder, Reply, Session, Undo, lost_transaction};
@@ -306,6 +307,11 @@ impl Session {
             lexer::scan(text_of(request.head), syntax, |statement| {
                 self.outstanding.latest.add(statement)
             });
+            if self.outstanding.latest.last == Kind::RollbackTo
+                && is_rollback_of_django(text_of(request.head))
+            {
+                self.outstanding.keep_as_undo_step();
+            }
         } else {
             self.long_text = Some(LongText::new(HEADER, syntax, Purpose::Query));
         }

@@ -66,6 +66,14 @@ def nested(_: None, run: int) -> None:
             create(run, None)
 
 
+def nested_exception(_: None, run: int) -> None:
+    with transaction.atomic():
+        create(run, "a")
+        with suppress(ValueError), transaction.atomic():
+            create(run, "b")
+            raise ValueError
+
+
 def batch(_: None, run: int) -> None:
     with connection.cursor() as cur:
         cur.executemany(INSERT, [(run, note) for note in "abc"])
@@ -112,7 +120,7 @@ def lock(_: None, _run: int) -> object:
 serve(
     [
         insert, returning, block, nested, batch, batch_in_block, long_text, json, texts_in_block,
-        cursor, held_cursor, lock,
+        nested_exception, cursor, held_cursor, lock,
     ],
     connect,
 )  # fmt: skip
