@@ -572,6 +572,12 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
             "asked 40001 I",
             "asked 40001 I",
         ),
+        (
+            synced(&[insert(), insert()]),
+            "1 2 n C 1 2 n C",
+            "asked 1 2 n INSERT 0 1 1 2 n 40001 I",
+            "asked 1 2 n INSERT 0 1 1 2 n 40001 I",
+        ),
         ([insert(), insert(), flush].concat(), "", "40001", "40001"),
         (
             [query("insert"), synced(&[close("s")]), query("begin")].concat(),
