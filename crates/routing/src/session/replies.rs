@@ -125,6 +125,7 @@ impl Session {
                 link.fatal = Some(SqlError::parse(body));
             }
             b'Z' => _ = self.pending.pop_front(),
+            b'N' => _ = link.note_notice(body),
             _ => {}
         }
         Ok(false)

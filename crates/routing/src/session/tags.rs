@@ -122,6 +122,7 @@ impl OutcomeQuery {
                     self.answer = Answer::decode(text_of(value))
                 }
                 (b'S', _) => _ = link.note_parameter(body)?,
+                (b'N', _) => _ = link.note_notice(body),
                 (b'E', _) => return Err(SqlError::parse(body)),
                 (b'Z', _) => {
                     link.note_ready();

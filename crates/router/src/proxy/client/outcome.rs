@@ -85,6 +85,7 @@ fn ask(client: &Client, checkout: Checkout, question: Question, context: &mut Co
         let (mut backend, subpool) = (checkout.backend, checkout.subpool);
         let is_primary = || shared.host.topology().serving(&pool.database).primary == Some(subpool.node);
         let result = ask_backend(shared, &mut backend, question, is_primary);
+        shared.crashes.note(&backend.link);
         if let Ok(Answer::Committed(_, position)) = result {
             // Before the client hears of its commit, so that its next read on any connection waits for it.
             pool.last_commit.fetch_max(position, Relaxed);
