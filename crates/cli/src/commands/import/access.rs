@@ -190,7 +190,7 @@ pub(super) fn synchronize(there: &Connection, here: &Connection, record: &mut Re
                 here.execute(&format!("CREATE ROLE {}", quote_identifier(&role.name)), &[])?;
                 record.created_roles.push(role.name.clone());
             } else if !record.created_roles.contains(&role.name) {
-                omitted.insert(format!("ROLE {} exists here: it gets the source's attributes, and keeps its own memberships and settings too", role.name));
+                omitted.insert(format!("ROLE {} exists here: it gets the source's attributes and memberships at once, also those that were taken away here, and keeps its own memberships and settings too", role.name));
             }
         }
         let present = read(here, &database)?;

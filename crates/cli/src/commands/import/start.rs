@@ -51,6 +51,12 @@ pub(super) fn resume(record: &mut Record, options: &ImportOptions) -> Result<()>
     }
 }
 
+/// Without a login to the source, the command cannot see whether the application has gone back.
+pub(super) fn say_finished_earlier(record: &Record) {
+    say_finished(record);
+    say!("What was written on the source after that cut-over is not here. To import again, pass --from.");
+}
+
 pub(super) fn say_finished(record: &Record) {
     let names = output::printable(&record.databases.join(", "));
     say!("The import of {names} from {} is finished.", record.address);
@@ -179,7 +185,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         if !selection::is_covered(group, &finished, None, &options.choices)? {
             return Err(no_import());
         }
-        say_finished(&finished);
+        say_finished_earlier(&finished);
         return Ok(None);
     };
     let source = Source::log_in(from, &options.choices)?;

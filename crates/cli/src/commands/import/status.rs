@@ -25,7 +25,7 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
         return Ok(true);
     };
     match record.stage {
-        Stage::Finished => start::say_finished(&record),
+        Stage::Finished => start::say_finished_earlier(&record),
         Stage::Canceling => say!("The import is being canceled. Run \"pg_ha import --cancel\" again."),
         Stage::Decided | Stage::Opened => {
             say!("The cut-over is decided. \"pg_ha import --finish\" completes it.")
