@@ -218,13 +218,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     }
     if shmem::is_group_of_several() && !is_further {
         checks.extend(member_checks(scope, &local, &known)?);
-    } else if !is_further
-        && known
-            .iter()
-            .filter(|node| node.group_name == local.group_name)
-            .count()
-            > 1
-    {
+    } else if !is_further && count_members(&local, &known) > 1 {
         // A forced promotion has detached all others.
         checks.extend(progress::commits());
     }
@@ -258,9 +252,8 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
 
 /// The checks of a member of a group of several.
 fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Check>> {
-    let members = known.iter().filter(|node| node.group_name == local.group_name);
     let mut checks = Vec::new();
-    checks.extend(member::all(local, members.count())?);
+    checks.extend(member::all(local, count_members(local, known))?);
     checks.extend(runtime::member());
     checks.extend(progress::own());
     checks.extend(forced_promotion::own());
@@ -269,6 +262,11 @@ fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Ch
         checks.extend(regions::checks());
     }
     Ok(checks)
+}
+
+fn count_members(local: &Node, known: &[Node]) -> usize {
+    let members = known.iter().filter(|node| node.group_name == local.group_name);
+    members.count()
 }
 
 /// The check for a database that is not a node. It may have lost its identity.
