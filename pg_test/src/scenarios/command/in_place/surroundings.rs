@@ -153,6 +153,27 @@ pub(super) fn loss_after_switchover(stage: &Stage) -> Result<()> {
         report.contains("will be lost") && report.contains("cannot tell which rows"),
         "{report}"
     );
+
+    // The new server has the only copy of those rows. An attempt that cannot begin must leave it.
+    for name in ["n2", "n1"] {
+        trimmed_output(&mut upgrade(name, &["--back"]))?;
+    }
+    refused(&mut upgrade("n1", &["--dry-run"]), 1, "has gone back")?;
+    let mut mistyped = user.program("pg_ha");
+    mistyped.args([
+        "upgrade",
+        "--in-place",
+        "-D",
+        "n1",
+        "--yes",
+        "--bindir",
+        "/nonexistent",
+    ]);
+    refused(&mut mistyped, 1, "could not find")?;
+    ensure!(
+        user.home.join("n1.upgraded").exists(),
+        "the new server was removed"
+    );
     Ok(())
 }
 

@@ -92,17 +92,19 @@ fn go_on(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions) 
     if position.back.is_some_and(|step| step != BackStep::Done) {
         return Err(Error::new("this host is on its way back").hint("Run this command with --back again."));
     }
+    if options.dry_run && position.back.is_some() {
+        return Err(Error::new("cannot check a host that has gone back")
+            .hint("Run this command with --finish first. That removes the new version's data."));
+    }
     if options.dry_run {
-        match position.back {
-            None => say!(
-                "An upgrade to PostgreSQL {} has begun here. Run the command without --dry-run.",
-                new.major
-            ),
-            Some(_) => say!("This host has gone back. Run the command with --finish before another dry run."),
-        }
+        say!(
+            "An upgrade to PostgreSQL {} has begun here. Run the command without --dry-run.",
+            new.major
+        );
         return Ok(true);
     }
     if position.back.is_some() {
+        preparation::check_programs(workspace, &journal.layout.old.data, options)?;
         // The question about the lost commits is asked once, on the primary's host.
         remove_new(workspace, &journal, options.yes || position.role != Role::Primary)?;
         return begin(workspace, &journal.layout.old.data, options);

@@ -112,10 +112,7 @@ pub(super) fn run(
     data: &Path,
     options: &UpgradeOptions,
 ) -> Result<std::result::Result<Journal, bool>> {
-    let bindir = options.bindir.as_deref();
-    let bindir =
-        bindir.ok_or_else(|| Error::new("--in-place needs --bindir with the new version's programs"))?;
-    let programs = Programs::find(Some(bindir), None)?;
+    let programs = new_programs(options)?;
     let old = OldMember::open(data, options.dry_run)?;
     let journal = plan(&old, &programs, options)?;
     obstacles::of_releases(workspace, &journal.layout.new, &old.session.connection)?;
@@ -144,6 +141,22 @@ pub(super) fn run(
             Ok(Err(true))
         }
     }
+}
+
+fn new_programs(options: &UpgradeOptions) -> Result<Programs> {
+    let Some(bindir) = options.bindir.as_deref() else {
+        return Err(Error::new(
+            "--in-place needs --bindir with the new version's programs",
+        ));
+    };
+    Programs::find(Some(bindir), None)
+}
+
+/// The checks that can come before an earlier attempt's server is removed.
+pub(super) fn check_programs(workspace: &Workspace, data: &Path, options: &UpgradeOptions) -> Result<()> {
+    let programs = new_programs(options)?;
+    let old = OldMember::open(data, options.dry_run)?;
+    obstacles::of_releases(workspace, &old.layout(&programs)?.new, &old.session.connection)
 }
 
 fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Result<Journal> {
