@@ -27,11 +27,15 @@ const ATTEMPTS: usize = 3;
 const RELATIONS: u32 = 1259;
 const DEFAULT_PRIVILEGES: u32 = 826;
 
-/// The ordinary tables: each with its name as in a dump, its columns, and whether it has a key for the stream.
+/// The ordinary tables: each with its name as in a dump, its columns, whether it has a key for the stream, and whether it
+/// has values such as those of `regclass`.
 const TABLES: &str = "\
     SELECT c.oid::bigint, format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')) AS name, nspname AS schema, \
            ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) AS columns, \
-           EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisprimary OR indisreplident)) AS has_key \
+           EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisprimary OR indisreplident)) AS has_key, \
+           EXISTS (SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid JOIN pg_type inner_type \
+                       ON inner_type.oid IN (t.oid, t.typelem, t.typbasetype) \
+                    WHERE attrelid = c.oid AND inner_type.oid < 16384 AND inner_type.typname ~ '^_?reg') AS names_objects \
       FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND nspname <> 'ha'";
 
@@ -42,6 +46,7 @@ struct Table {
     schema: String,
     columns: Vec<String>,
     has_key: bool,
+    names_objects: bool,
 }
 
 /// A row of `removal.sql`.
@@ -76,7 +81,10 @@ impl Realignment<'_> {
         self.add_enum_labels()?;
         let before: Vec<Table> = sql::rows(here, TABLES, &[])?;
         let published = publication.tables()?;
-        let replaced = before.iter().filter(|table| replaced.contains(&table.name));
+        // An object that is created again has another OID.
+        let replaced = before
+            .iter()
+            .filter(|table| table.names_objects || replaced.contains(&table.name));
         self.drop_tables(&replaced.map(|table| table.oid).collect())?;
         self.drop_other_extensions()?;
         self.amend()?;

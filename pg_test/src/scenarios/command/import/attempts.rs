@@ -16,6 +16,9 @@ const SOURCE: &str = "CREATE ROLE admin LOGIN CREATEROLE REPLICATION PASSWORD 'a
     INSERT INTO keyless SELECT generate_series(1, 50);
     CREATE TABLE switch (divisor int PRIMARY KEY);
     INSERT INTO switch VALUES (1);
+    CREATE TABLE pointers (id int PRIMARY KEY, target regclass);
+    CREATE TABLE widened (id int PRIMARY KEY);
+    INSERT INTO pointers VALUES (1, 'widened');
     CREATE MATERIALIZED VIEW fragile AS SELECT 1 / divisor FROM switch;
     \\connect wiki
     SET ROLE shop;
@@ -76,6 +79,7 @@ fn failed_cut_over(servers: &Servers<'_>) -> Result<()> {
     servers.in_shop(
         "UPDATE switch SET divisor = 1; UPDATE keyless SET id = id + 50; ALTER TABLE keyless ADD PRIMARY KEY (id)",
     )?;
+    servers.in_shop("ALTER TABLE widened ALTER id TYPE bigint")?;
     expect(&mut servers.command(&[])?, true, &[])?;
     expect(
         &mut servers.command(&["--finish", "--no-compare"])?,
@@ -84,6 +88,11 @@ fn failed_cut_over(servers: &Servers<'_>) -> Result<()> {
     )?;
     let rows = servers.on_group("shop", "SELECT count(*), min(id) FROM keyless")?;
     ensure_rows!(rows == "50|51", "the table has {rows}");
+    let target = servers.on_group("shop", "SELECT target FROM pointers")?;
+    ensure_rows!(
+        target == "widened",
+        "a table that was copied again is now called {target}"
+    );
     Ok(())
 }
 
