@@ -556,6 +556,7 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
         (query("insert"), "", "asked again", "asked 40001 I"),
         (query(reset), "T D C", "asked again", "asked closed 08007"),
         (query("-- ping"), "", "again", "again"),
+        (query("BEGIN"), "", "again", "again"),
         (query("DISCARD ALL"), "", "again", "again"),
         (query("begin; insert"), "C", "again", "INSERT 0 1 40001 E"),
         (query(&long_insert()), "", "asked 40001 I", "asked 40001 I"),
@@ -582,8 +583,8 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
         (
             [query("insert"), synced(&[close("s")]), query("begin")].concat(),
             "",
-            "asked 40001 I 3 I 40001 E",
-            "asked 40001 I 3 I 40001 E",
+            "asked 40001 I 3 I 40001 I",
+            "asked 40001 I 3 I 40001 I",
         ),
     ] {
         for (retry, wanted) in [(true, wanted), (false, without_retry)] {

@@ -94,8 +94,9 @@ impl Outline {
         self.statements == 1 && self.last == kind
     }
 
-    /// Whether its client is in a block after it has failed. A commit that fails ends its block.
+    /// Whether its client is in a block after it has failed. A commit that fails ends its block, and after a BEGIN that
+    /// fails no driver sends ROLLBACK.
     pub(super) fn fails_in_block(&self) -> bool {
-        self.ends_in_block && !self.has_commit
+        self.ends_in_block && !self.has_commit && (self.starts_in_block || !self.is_only(Kind::Begin))
     }
 }

@@ -99,7 +99,7 @@ impl Session {
     pub(super) fn take_for_second_attempt(&mut self, link: &mut Link, was_standby: bool) -> Option<Vec<u8>> {
         let outline = self.outstanding.latest;
         let may_be_pools_own = self.may_be_pools_own();
-        let is_allowed = self.preferences.retry || (may_be_pools_own && outline.only_controls());
+        let is_allowed = self.preferences.retry || (outline.only_controls() && !outline.starts_in_block);
         if !(is_allowed
             && self.outstanding.second_attempt.is_none()
             && self.is_repeatable()
