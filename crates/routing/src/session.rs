@@ -222,6 +222,8 @@ pub struct Session {
     status: u8,
     /// It is in a [lost block](lost_block).
     is_block_lost: bool,
+    /// That block's backend would not have reported a session lock, so the connection ends in place of the next error.
+    may_have_lost_lock: bool,
     /// The transaction of a request that it has not ended is lost, and its next message must fail.
     is_implicit_transaction_lost: bool,
     pending: VecDeque<Pending>,
@@ -272,6 +274,7 @@ impl Session {
             unnamed: Unnamed::default(),
             status: IDLE,
             is_block_lost: false,
+            may_have_lost_lock: false,
             is_implicit_transaction_lost: false,
             pending: VecDeque::new(),
             request: Remainder::default(),
@@ -547,6 +550,11 @@ impl Session {
 fn lost_transaction() -> SqlError {
     SqlError::new("40001", "transaction was rolled back because its server was lost")
         .hint("The transaction might succeed if retried.")
+}
+
+fn maybe_lost_lock() -> SqlError {
+    lost_transaction()
+        .detail("The server ran a release of pg_ha before 0.7.0, so the session may have held a lock.")
 }
 
 /// Writes a directive that is a transaction of its own.

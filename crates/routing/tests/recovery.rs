@@ -383,7 +383,17 @@ fn a_block_on_a_backend_that_hides_its_locks_ends_with_its_connection() {
         client.send(&query("begin; select pg_advisory_lock(1)"));
         client.receive(&messages(&[(b'S', &earlier_release), (b'Z', "T")]));
         client.send(&in_flight);
-        assert_eq!(code(client.lose()), "40001");
+        let mut result = client.lose();
+        if in_flight.is_empty() {
+            assert_eq!(result, Ok(Recovery::Done));
+            assert_eq!(
+                client.ask_router(&query(r#"ROLLBACK TO SAVEPOINT "s1_x1""#)),
+                "T ROLLBACK T"
+            );
+            let next = (client.session).advance(&client.registry, &query("rollback"), 1, &mut client.got);
+            result = next.map(|_| Recovery::Done);
+        }
+        assert_eq!(code(result), "40001");
     }
 }
 

@@ -10,7 +10,7 @@
 use super::long_text::{LongText, Purpose};
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, IN_BLOCK, Need, Registry, Session, lost_transaction};
+use super::{FAILED, IDLE, IN_BLOCK, Need, Registry, Session, lost_transaction, maybe_lost_lock};
 use crate::lexer::{self, Kind, Scanner, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -55,6 +55,18 @@ impl Session {
     ) -> Result<Need, SqlError> {
         // As in a failed block, only a statement that ends the block can be prepared, bound and described.
         let statement = self.statement_in(request)?;
+        if request.tag == b'Q' && is_rollback_of_django(text_of(request.head)) {
+            self.outstanding.undo_step = Some(Kind::RollbackTo);
+        }
+        if self.may_have_lost_lock && request.tag != b'C' {
+            let kind = match request.tag {
+                b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),
+                _ => statement.kind,
+            };
+            if !self.is_undo_step(kind) {
+                return Err(maybe_lost_lock());
+            }
+        }
         match (request.tag, request.head) {
             (b'Q', _) => return Ok(self.answer_query(request, to_client)),
             (b'C', target) => {
@@ -112,9 +124,6 @@ impl Session {
             lexer::scan(text_of(request.head), self.syntax(), add);
         } else {
             Scanner::new(self.syntax()).feed(request.start, &mut add);
-        }
-        if is_rollback_of_django(text_of(request.head)) {
-            self.outstanding.undo_step = Some(Kind::RollbackTo);
         }
         let is_alone = count == 1 && request.is_whole();
         match first.filter(|kind| kind.rolls_block_back() || is_alone && self.is_undo_step(*kind)) {

@@ -5,7 +5,7 @@ use pg_ha_router_api::outcome::{Answer, Completion, Evidence, Question, Tag};
 
 use super::outstanding::Phase;
 use super::second_attempt::not_repeated;
-use super::{FAILED, IDLE, Link, Loss, Remainder, Reply, Session, lost_transaction};
+use super::{FAILED, IDLE, Link, Loss, Remainder, Reply, Session, lost_transaction, maybe_lost_lock};
 use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
@@ -196,7 +196,7 @@ impl Session {
     }
 
     /// A client keeps its connection only if the router knows its state, and can restore all of it.
-    fn check_connection_can_stay(&self, link: &Link) -> Result<(), SqlError> {
+    fn check_connection_can_stay(&mut self, link: &Link) -> Result<(), SqlError> {
         if let Some(pins) = link.pins.describe() {
             return Err(unmovable(&pins));
         }
@@ -213,7 +213,13 @@ impl Session {
         } else if outstanding.facts.is_uncertain || may_have_passed_commit {
             "The router cannot tell whether the session is in a transaction block."
         } else if !link.reports_pins_at_once && (self.status != IDLE || is_open && has_results) {
-            "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock."
+            // A client that has sent nothing may be about to undo an error, and would hide a broken connection then.
+            self.may_have_lost_lock = outstanding.phase == Phase::Nothing;
+            return if self.may_have_lost_lock {
+                Ok(())
+            } else {
+                Err(maybe_lost_lock())
+            };
         } else {
             return Ok(());
         };

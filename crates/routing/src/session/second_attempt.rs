@@ -125,11 +125,11 @@ impl Session {
     /// Takes back a step that undoes an error, for the [lost block](super::lost_block) to answer.
     pub(super) fn take_undo_step(&mut self, link: &mut Link) -> Option<Vec<u8>> {
         let step = self.outstanding.undo_step?;
-        let can_stay = link.reports_pins_at_once && !link.pins.any();
-        if !(self.outstanding.latest.is_only(step) && self.is_repeatable() && can_stay) {
+        if !(self.outstanding.latest.is_only(step) && self.is_repeatable()) || link.pins.any() {
             return None;
         }
         self.is_block_lost = true;
+        self.may_have_lost_lock = !link.reports_pins_at_once;
         Some(self.take_request(link))
     }
 

@@ -61,7 +61,9 @@ impl Session {
                 _ if std::mem::take(&mut self.is_implicit_transaction_lost) => {
                     self.fail(request.tag, &lost_transaction(), false, to_client);
                 }
-                _ if self.refusal.is_some() => self.answer_refused(&request, to_client)?,
+                _ if self.refusal.is_some() && !self.may_have_lost_lock => {
+                    self.answer_refused(&request, to_client)?
+                }
                 _ if !self.is_block_lost => break Need::Backend,
                 _ => {
                     if self.answer_in_lost_block(registry, &request, now, to_client)? == Need::Backend {
