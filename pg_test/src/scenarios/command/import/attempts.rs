@@ -147,7 +147,7 @@ fn return_to_source(servers: &Servers<'_>) -> Result<()> {
     )?;
     let finish = ["--finish", "--database", "shop"];
     expect(&mut servers.import(&finish)?, false, &["no import is under way"])?;
-    servers.on_group("shop", "DROP TABLE keyless, switch CASCADE")?;
+    servers.on_group("shop", "DROP TABLE keyless, switch, pointers, widened CASCADE")?;
     expect(&mut servers.import(&[])?, true, &["Tables copied"])?;
     servers.finish()?;
     let rows = servers.on_group("shop", "SELECT count(*) FROM keyless")?;
