@@ -241,7 +241,7 @@ fn signals() -> SigSet {
 
 /// Serves until SIGTERM or SIGINT. SIGHUP reads the certificate again, and SIGUSR2 runs the installed program in this process.
 pub fn run(options: &Options) -> Result<(), String> {
-    // Until they are in use, a failure leaves them to whoever has passed them.
+    // Until they are in use, a failure leaves them with the process that passed them.
     let inherited = ManuallyDrop::new(inheritance::take());
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let seeds = seeds(&options.from, variable).map_err(|problem| format!("invalid --from: {problem}"))?;

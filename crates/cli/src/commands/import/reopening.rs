@@ -1,5 +1,5 @@
 //! The steps that reopen a database of the source. They are stored there, as statements in the publication's comment. No
-//! stored text is run: each is read into one of these steps, and written anew.
+//! stored text is run: each is read into one of these steps, and the SQL is built from the step.
 
 use pg_ha_model::sql::lexer::{self, Token};
 use pg_ha_model::sql::{quote_identifier, quote_literal};

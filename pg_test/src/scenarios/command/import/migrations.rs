@@ -89,7 +89,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
     servers.ensure_written("shop", writer)
 }
 
-/// Runs the import, which must make exactly these tables anew.
+/// Runs the import, which must recreate exactly these tables.
 fn carry_over(servers: &Servers<'_>, wanted: &str) -> Result<()> {
     let newest = servers.on_group("shop", "SELECT max(oid) FROM pg_class")?;
     let steps = expect(&mut servers.command(&[])?, true, &[])?;
@@ -99,7 +99,7 @@ fn carry_over(servers: &Servers<'_>, wanted: &str) -> Result<()> {
     let new = servers.on_group("shop", &query)?;
     ensure!(
         new == wanted,
-        "it has made \"{new}\" anew instead of \"{wanted}\":\n{steps}"
+        "it has recreated \"{new}\" instead of \"{wanted}\":\n{steps}"
     );
     Ok(())
 }
