@@ -13,7 +13,7 @@ use crate::logical::clock;
 use crate::logical::output::holdback;
 use crate::node::tls;
 use crate::pg::error::{self, Report};
-use crate::pg::{bgworker, root_certificate, server, slot};
+use crate::pg::{bgworker, root_certificate, server, slot, wal};
 use crate::router::{login, session};
 
 /// Called by the server once per process that loads the library (under fork, once in the postmaster).
@@ -53,6 +53,7 @@ extern "C-unwind" fn _PG_init() {
         settings::register();
         recovery_settings::raise_at_start();
         tls::repair_at_start();
+        wal::torn_record::register();
     }
     xact::register();
     clock::register();

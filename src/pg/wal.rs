@@ -3,6 +3,7 @@
 
 pub(crate) mod files;
 pub(crate) mod records;
+pub(crate) mod torn_record;
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString};
@@ -22,7 +23,8 @@ use super::{bgworker, compat, server};
 /// Where the WAL ends that this server would have after a crash or a promotion.
 ///
 /// On a standby that is what was received and flushed, where that is further than what was replayed: before the first
-/// byte of a stream has come, the receiver's position is where it *asked* for one, at a segment's beginning.
+/// byte of a stream has come, the receiver's position is where it *asked* for one, at a segment's beginning. After a
+/// [torn record](torn_record) that lies beyond the WAL.
 pub(crate) fn end() -> WalEnd {
     // SAFETY: reads shared memory.
     unsafe {
@@ -37,7 +39,7 @@ pub(crate) fn end() -> WalEnd {
         let (mut received_timeline, mut replayed_timeline) = (0, 0);
         let received = pg_sys::GetWalRcvFlushRecPtr(std::ptr::null_mut(), &mut received_timeline);
         let replayed = pg_sys::GetXLogReplayRecPtr(&mut replayed_timeline);
-        if received > replayed {
+        if received > replayed && torn_record::awaited_segment() != Some(Lsn(received)) {
             WalEnd {
                 timeline: Timeline(received_timeline),
                 lsn: Lsn(received),
@@ -224,15 +226,22 @@ pub(crate) fn receiver_has_stream() -> bool {
 /// Ends the walreceiver, if one runs. The startup process starts another one unless it has read by then that there is
 /// no upstream.
 pub(crate) fn terminate_receiver() {
+    super::latch::terminate(receiver_pid());
+}
+
+/// Ends a pause of the walreceiver, if one runs.
+pub(crate) fn wake_receiver() {
+    super::latch::wake(receiver_pid());
+}
+
+/// 0 if there is no walreceiver.
+fn receiver_pid() -> i32 {
     // SAFETY: shared memory that is there from the server's start; one word, read without its lock: a receiver that has
     // just ended gets no signal, or one that its successor tolerates.
-    let pid = unsafe {
+    unsafe {
         pg_sys::WalRcv
             .as_ref()
             .map_or(0, |receiver| std::ptr::read_volatile(&raw const receiver.pid))
-    };
-    if pid != 0 {
-        super::latch::terminate(pid);
     }
 }
 

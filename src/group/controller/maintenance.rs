@@ -5,6 +5,7 @@ mod disk_guard;
 mod member_slots;
 mod physical_slots;
 mod position;
+mod torn_record;
 mod upstream;
 
 use std::time::{Duration, Instant};
@@ -45,6 +46,7 @@ pub(super) struct Maintenance {
     member_slots: member_slots::MemberSlotTask,
     physical_slots: physical_slots::PhysicalSlotTask,
     position: position::PositionTask,
+    torn_record: torn_record::TornRecordTask,
     upstream: upstream::UpstreamTask,
 }
 
@@ -123,6 +125,9 @@ impl Controller {
             self.poll_fast();
         }
         self.maintain_checkpoint();
+        if self.maintenance.torn_record.step(&self.view) {
+            self.poll_fast();
+        }
         self.maintenance.position.step(&self.view, &self.observer);
         self.reset_rejoin_failures();
         self.clear_incomplete_mark();

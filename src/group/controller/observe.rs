@@ -15,7 +15,7 @@ use super::sync_standby_names::SyncStandbyNames;
 use super::transport::packet::{LimitsReport, MemberStatus, RouterReport, StopReport};
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{recovery_settings, run_id, settings};
-use crate::pg::wal::{self, Checkpoint, files};
+use crate::pg::wal::{self, Checkpoint, files, torn_record};
 use crate::pg::{self, server, shell_commands};
 use crate::shmem::mailbox::request::MemberFault;
 use crate::shmem::{self, fence};
@@ -378,6 +378,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         router: observer.router.clone(),
         rejoin: None,
         stop: observer.stop.clone(),
+        awaited_segment: torn_record::awaited_segment().map(|start| start.0),
         reassembles: true,
         keeps_entries: true,
         knows_regions: true,

@@ -38,6 +38,7 @@ pub(crate) mod sites;
 pub(crate) mod slot_sync;
 pub(crate) mod stale_data;
 pub(crate) mod stalls;
+pub(crate) mod torn_record;
 pub(crate) mod unlike_members;
 
 use crate::runner::scenario::Scenario;
@@ -77,6 +78,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     delayed_standby::SCENARIOS,
     requests::SCENARIOS,
     incomplete_rewind::SCENARIOS,
+    torn_record::SCENARIOS,
     rebuild::SCENARIOS,
     rewind_size::SCENARIOS,
     health::SCENARIOS,

@@ -102,6 +102,10 @@ pub(crate) struct MemberStatus {
     /// It is being stopped as planned. Releases before 0.7.0 neither send nor read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stop: Option<StopReport>,
+    /// The start of the segment that its replay waits for after a torn record. Releases before 0.7.0 neither send nor
+    /// read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) awaited_segment: Option<u64>,
 }
 
 /// How far a member's planned stop has come.
