@@ -4,8 +4,6 @@
 //! pg_ha's own subscribers are left out. They compare whole timeline histories.
 #![allow(unsafe_code)]
 
-use std::sync::OnceLock;
-
 use pg_ha_model::Lsn;
 use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pg_ha_replication::consumer::{self, LastStart};
@@ -15,7 +13,7 @@ use serde_json::json;
 
 use super::{entries, membership};
 use crate::node::events::{self, Severity};
-use crate::pg::builtin::{self, Function};
+use crate::pg::builtin;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::slot::logical::{self, LogicalSlot};
 use crate::pg::{datum, server, slot, wal};
@@ -23,8 +21,7 @@ use crate::pg::{datum, server, slot, wal};
 /// With a slot's name, the key of the group's entry that has its [`LastStart`].
 const KEY_PREFIX: &str = "slot.";
 
-/// The server's `pg_replication_slot_advance`, once this process has wrapped it.
-static ADVANCE: OnceLock<Option<Function>> = OnceLock::new();
+const ADVANCE: u32 = pg_sys::F_PG_REPLICATION_SLOT_ADVANCE;
 
 /// A slot whose consumer is checked, and what is known of that.
 struct Consumer {
@@ -142,26 +139,20 @@ pub(crate) extern "C-unwind" fn before_stream() {
 /// Whether the object access hook must call [`wrap_advance`] for this function. Raises nothing.
 #[inline]
 pub(crate) fn watches(function: pg_sys::Oid) -> bool {
-    function.to_u32() == pg_sys::F_PG_REPLICATION_SLOT_ADVANCE && server::is_walsender()
+    function.to_u32() == ADVANCE && server::is_walsender()
 }
 
 /// Some versions of Debezium advance their slot to their position before they start, on the replication connection. Only
 /// there is the function wrapped, so an administrator can still skip changes.
 pub(crate) fn wrap_advance() {
-    const OID: u32 = pg_sys::F_PG_REPLICATION_SLOT_ADVANCE;
-    if ADVANCE.set(builtin::find(OID)).is_ok() {
-        // SAFETY: a walsender has one thread, and the wrapper passes its call on.
-        if let Err(error) = unsafe { builtin::replace(OID, advance) } {
-            pgrx::log!("pg_ha could not wrap pg_replication_slot_advance(): {error}");
-        }
+    // SAFETY: the wrapper passes its call on.
+    if let Err(error) = unsafe { builtin::wrap(&[(ADVANCE, advance)]) } {
+        pgrx::log!("pg_ha could not wrap pg_replication_slot_advance(): {error}");
     }
 }
 
 #[pg_guard]
 unsafe extern "C-unwind" fn advance(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-    let Some(Some(original)) = ADVANCE.get() else {
-        pgrx::error!("pg_replication_slot_advance() is missing");
-    };
     // SAFETY: the function is strict, and takes a name and an LSN. The call is passed on unchanged.
     unsafe {
         let arguments = (*call).args.as_slice(2);
@@ -169,7 +160,7 @@ unsafe extern "C-unwind" fn advance(call: pg_sys::FunctionCallInfo) -> pg_sys::D
         if let Some(consumer) = Consumer::named(&name, &wal::history()) {
             or_raise(consumer.check(Lsn(arguments[1].value.value() as u64)));
         }
-        pg_sys::ffi::pg_guard_ffi_boundary(|| original(call))
+        pg_sys::ffi::pg_guard_ffi_boundary(|| builtin::pass_on::<ADVANCE>(call))
     }
 }
 

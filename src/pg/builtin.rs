@@ -3,13 +3,66 @@
 //! The function manager finds a built-in function there, without a look at `pg_proc` and without a hook. Replacing an
 //! entry is therefore the only way to see the arguments of fast-path calls that changes no catalog. Code that the JIT
 //! compiler generates, and C code, call the original by its symbol.
+//!
+//! [`WRAPPED`] lists every function that pg_ha may wrap. No other file changes the table, or keeps an original.
 
 use std::ffi::{c_char, c_int};
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use pgrx::pg_sys;
 
 pub(crate) type Function = unsafe extern "C-unwind" fn(pg_sys::FunctionCallInfo) -> pg_sys::Datum;
+
+/// The functions for large objects. The OIDs of built-in functions never change.
+pub(crate) mod large_object {
+    pub(crate) const CREAT: u32 = 957;
+    pub(crate) const CREATE: u32 = 715;
+    pub(crate) const FROM_BYTEA: u32 = 3457;
+    pub(crate) const IMPORT: u32 = 764;
+    pub(crate) const IMPORT_WITH_OID: u32 = 767;
+    pub(crate) const OPEN: u32 = 952;
+    pub(crate) const WRITE: u32 = 955;
+    pub(crate) const TRUNCATE: u32 = 1004;
+    pub(crate) const TRUNCATE64: u32 = 3172;
+    pub(crate) const PUT: u32 = 3460;
+    pub(crate) const UNLINK: u32 = 964;
+    pub(crate) const GET: u32 = 3458;
+    pub(crate) const GET_FRAGMENT: u32 = 3459;
+    pub(crate) const EXPORT: u32 = 765;
+}
+
+/// The functions that may get a wrapper. Keep the table in `SECURITY.md` true.
+const WRAPPED: [u32; 21] = [
+    // In a router's backends, whose session state follows their clients.
+    pg_sys::F_NEXTVAL,
+    pg_sys::F_SETVAL_REGCLASS_INT8,
+    pg_sys::F_SETVAL_REGCLASS_INT8_BOOL,
+    pg_sys::F_CURRVAL,
+    pg_sys::F_LASTVAL,
+    pg_sys::F_PG_PREPARED_STATEMENT,
+    pg_sys::F_SET_CONFIG,
+    // In a walsender that calls it.
+    pg_sys::F_PG_REPLICATION_SLOT_ADVANCE,
+    // In backends of a database with strict tables, from PostgreSQL 19 on.
+    pg_sys::F_RI_FKEY_CHECK_INS,
+    pg_sys::F_RI_FKEY_CHECK_UPD,
+    // In backends of a database that replicates large objects.
+    large_object::CREAT,
+    large_object::CREATE,
+    large_object::FROM_BYTEA,
+    large_object::IMPORT,
+    large_object::IMPORT_WITH_OID,
+    large_object::OPEN,
+    large_object::WRITE,
+    large_object::TRUNCATE,
+    large_object::TRUNCATE64,
+    large_object::PUT,
+    large_object::UNLINK,
+];
+
+/// The server's own code, in the order of [`WRAPPED`]. Each is set before its wrapper is installed.
+static ORIGINALS: [OnceLock<Function>; WRAPPED.len()] = [const { OnceLock::new() }; WRAPPED.len()];
 
 /// `FmgrBuiltin` of `utils/fmgrtab.h`, which pgrx does not bind.
 #[repr(C)]
@@ -36,20 +89,61 @@ fn entry(oid: u32) -> Option<*mut Entry> {
     }
 }
 
-/// The code that runs for a built-in function.
-pub(crate) fn find(oid: u32) -> Option<Function> {
-    // SAFETY: an entry of the table.
-    entry(oid).map(|entry| unsafe { (*entry).function })
+/// The place of a function in [`WRAPPED`], or that list's length.
+const fn position(oid: u32) -> usize {
+    let mut index = 0;
+    while index < WRAPPED.len() && WRAPPED[index] != oid {
+        index += 1;
+    }
+    index
 }
 
-/// Has other code run for a built-in function, in this process and in those that it forks later.
+/// The server's own code of a function that this process has wrapped.
+pub(crate) fn original(oid: u32) -> Option<Function> {
+    ORIGINALS.get(position(oid))?.get().copied()
+}
+
+/// Calls the server's own code. It has no guard: an ERROR jumps over the wrapper's frame, which must have nothing to drop.
 ///
 /// # Safety
-/// The process has one thread, and `function` accepts the same calls.
-pub(crate) unsafe fn replace(oid: u32, function: Function) -> io::Result<()> {
-    let entry = entry(oid).ok_or_else(|| io::Error::other(format!("there is no function {oid}")))?;
+/// `call` is a call of that function, and has reached its wrapper.
+#[inline]
+pub(crate) unsafe fn pass_on<const OID: u32>(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+    // A function that is not on the list does not compile.
+    let index = const {
+        assert!(position(OID) < WRAPPED.len());
+        position(OID)
+    };
+    match ORIGINALS[index].get() {
+        // SAFETY: the caller's promise.
+        Some(original) => unsafe { original(call) },
+        None => pg_sys::Datum::null(),
+    }
+}
+
+/// Installs wrappers in this process. It can be repeated.
+///
+/// # Safety
+/// Each wrapper accepts the calls of its function.
+pub(crate) unsafe fn wrap(wrappers: &[(u32, Function)]) -> io::Result<()> {
+    for &(oid, wrapper) in wrappers {
+        let (Some(original), Some(entry)) = (ORIGINALS.get(position(oid)), entry(oid)) else {
+            return Err(io::Error::other(format!("function {oid} cannot be wrapped")));
+        };
+        // SAFETY: an entry of the table, and the caller's promise.
+        unsafe {
+            original.get_or_init(|| (*entry).function);
+            replace(entry, wrapper)?;
+        }
+    }
+    Ok(())
+}
+
+/// # Safety
+/// `entry` is in the table, and `function` accepts its calls.
+unsafe fn replace(entry: *mut Entry, function: Function) -> io::Result<()> {
     // SAFETY: the pointer is aligned, so it lies within one page. That page is private to the process, and gets its
-    // protection back.
+    // protection back. No helper thread reads the table.
     unsafe {
         let place = &raw mut (*entry).function;
         let size = libc::sysconf(libc::_SC_PAGESIZE) as usize;

@@ -14,11 +14,16 @@ use crate::pg::compat::executor::CHECKS_KEYS_DIRECTLY;
 use crate::pg::error::{Report, SqlResult};
 
 const WRAPPERS: [(u32, Function); 2] = [
-    (pg_sys::F_RI_FKEY_CHECK_INS, check::<0>),
-    (pg_sys::F_RI_FKEY_CHECK_UPD, check::<1>),
+    (
+        pg_sys::F_RI_FKEY_CHECK_INS,
+        check::<{ pg_sys::F_RI_FKEY_CHECK_INS }>,
+    ),
+    (
+        pg_sys::F_RI_FKEY_CHECK_UPD,
+        check::<{ pg_sys::F_RI_FKEY_CHECK_UPD }>,
+    ),
 ];
 
-static ORIGINALS: OnceLock<[Option<Function>; 2]> = OnceLock::new();
 static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
 
 /// Installs the wrappers, unless this process has them or needs none. Called before a statement writes rows.
@@ -26,12 +31,9 @@ pub(super) fn install() -> SqlResult<()> {
     if !CHECKS_KEYS_DIRECTLY {
         return Ok(());
     }
-    let installed = INSTALLED.get_or_init(|| {
-        ORIGINALS.get_or_init(|| WRAPPERS.map(|(oid, _)| builtin::find(oid)));
-        // SAFETY: a backend has one thread; each wrapper passes its call on, and is in a library that is never unloaded.
-        let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
-        (WRAPPERS.into_iter().try_for_each(install)).map_err(|error| error.to_string())
-    });
+    // SAFETY: each wrapper passes its call on.
+    let installed =
+        INSTALLED.get_or_init(|| unsafe { builtin::wrap(&WRAPPERS) }.map_err(|error| error.to_string()));
     installed.clone().map_err(|reason| {
         Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -45,7 +47,7 @@ pub(super) fn install() -> SqlResult<()> {
 }
 
 /// Not guarded: the ERROR of a violated key jumps over this frame, which has nothing to drop.
-unsafe extern "C-unwind" fn check<const INDEX: usize>(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+unsafe extern "C-unwind" fn check<const OID: u32>(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
     // SAFETY: the function manager's call, passed on to the function that it was meant for. A node's tag identifies its
     // type, and the data of a trigger name that trigger.
     unsafe {
@@ -53,8 +55,7 @@ unsafe extern "C-unwind" fn check<const INDEX: usize>(call: pg_sys::FunctionCall
         if !context.is_null() && (*context).type_ == pg_sys::NodeTag::T_TriggerData {
             admit((*(*context.cast::<pg_sys::TriggerData>()).tg_trigger).tgconstrrelid);
         }
-        let original = ORIGINALS.get().and_then(|originals| originals[INDEX]);
-        original.map_or(pg_sys::Datum::null(), |original| original(call))
+        builtin::pass_on::<OID>(call)
     }
 }
 

@@ -1,7 +1,8 @@
 //! The wrappers of the built-in functions that create, write and remove large objects.
 //!
 //! Drivers call those functions through the fast-path protocol, which no hook sees with its arguments. A backend installs
-//! the wrappers in its own memory once it finds that its database replicates large objects.
+//! the wrappers in its own memory once it finds that its database replicates large objects. The wrappers are not guarded: an
+//! ERROR of the original jumps over their frames, which have nothing to drop.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -11,27 +12,15 @@ use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
 use pgrx::{PgSqlErrorCode as Code, pg_guard};
 
 use super::{capture, chunks};
-use crate::pg::builtin::{self, Function};
+use crate::pg::builtin::large_object::{
+    CREAT, CREATE, EXPORT, FROM_BYTEA, GET, GET_FRAGMENT, IMPORT, IMPORT_WITH_OID, OPEN, PUT, TRUNCATE,
+    TRUNCATE64, UNLINK, WRITE,
+};
+use crate::pg::builtin::{self, Function, original, pass_on};
 use crate::pg::compat::session::READ_ONLY_COVERS_LARGE_OBJECTS;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{large_object as native, server, session};
-
-// The OIDs of built-in functions never change.
-const CREAT: u32 = 957;
-const CREATE: u32 = 715;
-const FROM_BYTEA: u32 = 3457;
-const IMPORT: u32 = 764;
-const IMPORT_WITH_OID: u32 = 767;
-const OPEN: u32 = 952;
-const WRITE: u32 = 955;
-const TRUNCATE: u32 = 1004;
-const TRUNCATE64: u32 = 3172;
-const PUT: u32 = 3460;
-const UNLINK: u32 = 964;
-const GET: u32 = 3458;
-const GET_FRAGMENT: u32 = 3459;
-const EXPORT: u32 = 765;
 
 const WRAPPERS: [(u32, Function); 11] = [
     (CREAT, create::<CREAT>),
@@ -47,9 +36,6 @@ const WRAPPERS: [(u32, Function); 11] = [
     (UNLINK, change::<UNLINK>),
 ];
 
-/// The server's own code, in the order of `WRAPPERS`. Set before any of them is installed.
-static ORIGINALS: OnceLock<Vec<Option<Function>>> = OnceLock::new();
-
 /// The outcome of the installation.
 static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
 
@@ -60,12 +46,9 @@ thread_local! {
 
 /// Installs the wrappers, unless this process has them.
 pub(crate) fn install() -> SqlResult<()> {
-    let installed = INSTALLED.get_or_init(|| {
-        ORIGINALS.get_or_init(|| WRAPPERS.map(|(oid, _)| builtin::find(oid)).to_vec());
-        // SAFETY: a backend has one thread; each wrapper passes its call on, and is in a library that is never unloaded.
-        let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
-        (WRAPPERS.into_iter().try_for_each(install)).map_err(|error| error.to_string())
-    });
+    // SAFETY: each wrapper passes its call on.
+    let installed =
+        INSTALLED.get_or_init(|| unsafe { builtin::wrap(&WRAPPERS) }.map_err(|error| error.to_string()));
     installed.clone().map_err(|reason| {
         Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -128,14 +111,6 @@ fn too_late() -> Report {
     .hint("Retry the transaction.")
 }
 
-fn position(function: u32) -> Option<usize> {
-    WRAPPERS.iter().position(|(oid, _)| *oid == function)
-}
-
-fn original(function: u32) -> Option<Function> {
-    *ORIGINALS.get()?.get(position(function)?)?
-}
-
 /// Whether this function changes large objects.
 #[inline]
 pub(crate) fn is_writer(function: Oid) -> bool {
@@ -166,16 +141,6 @@ pub(crate) fn function_called(function: Oid) {
     }
 }
 
-/// Calls the original function. The functions below are not guarded: an ERROR of the original jumps over their frames,
-/// which have nothing to drop.
-///
-/// # Safety
-/// `call` is a call of this function.
-unsafe fn pass_on(function: u32, call: FunctionCallInfo) -> Datum {
-    // SAFETY: the caller's promise. A wrapper is installed only if there is an original.
-    original(function).map_or(Datum::from(0), |original| unsafe { original(call) })
-}
-
 /// # Safety
 /// The call has that many arguments. All the functions are strict.
 unsafe fn argument(call: FunctionCallInfo, index: usize) -> Datum {
@@ -189,7 +154,7 @@ fn as_oid(datum: Datum) -> Oid {
 
 unsafe extern "C-unwind" fn open(call: FunctionCallInfo) -> Datum {
     // SAFETY: a call of lo_open(oid, integer).
-    let (object, result) = unsafe { (as_oid(argument(call, 0)), pass_on(OPEN, call)) };
+    let (object, result) = unsafe { (as_oid(argument(call, 0)), pass_on::<OPEN>(call)) };
     if let Ok(descriptor) = usize::try_from(result.value() as i32) {
         OPENED.with_borrow_mut(|opened| {
             opened.resize(opened.len().max(descriptor + 1), Oid::INVALID);
@@ -203,7 +168,7 @@ unsafe extern "C-unwind" fn change<const FUNCTION: u32>(call: FunctionCallInfo) 
     // SAFETY: a call of that function, whose first argument is an OID or a descriptor.
     unsafe {
         before_change(argument(call, 0), !matches!(FUNCTION, PUT | UNLINK));
-        pass_on(FUNCTION, call)
+        pass_on::<FUNCTION>(call)
     }
 }
 
@@ -236,7 +201,7 @@ unsafe extern "C-unwind" fn create<const FUNCTION: u32>(call: FunctionCallInfo) 
             _ => Oid::INVALID,
         };
         match before_create(asked) {
-            Oid::INVALID => pass_on(FUNCTION, call),
+            Oid::INVALID => pass_on::<FUNCTION>(call),
             chosen => create_as(FUNCTION, call, chosen.into()),
         }
     }

@@ -2,10 +2,10 @@
 //!
 //! The server's own values can only be discarded, and the numbers that it has cached would go with them. So the four
 //! functions have wrappers. An identity column calls none of them; its value is read when the statement has ended.
+//! The wrappers are not guarded: an ERROR of the original jumps over their frames, which have nothing to drop.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
-use std::sync::OnceLock;
 
 use pg_ha_router_api::sequences::{DISCARDED, LAST_USED, SequenceValues};
 use pgrx::pg_guard;
@@ -14,7 +14,7 @@ use pgrx::pg_sys::{self, Datum, FunctionCallInfo, NodeTag, Oid};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::directive;
-use crate::pg::builtin::{self, Function};
+use crate::pg::builtin::{self, Function, original, pass_on};
 use crate::pg::error::Report;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{self, members};
@@ -23,19 +23,19 @@ use crate::pg::{encoding, subxact};
 /// The changes that one report carries; the earliest are dropped.
 const MAX_CHANGES: usize = 1000;
 
-const WRAPPERS: [(u32, Function); 5] = [
-    (pg_sys::F_NEXTVAL, nextval),
-    (pg_sys::F_SETVAL_REGCLASS_INT8, setval::<1>),
-    (pg_sys::F_SETVAL_REGCLASS_INT8_BOOL, setval::<2>),
-    (pg_sys::F_CURRVAL, currval),
-    (pg_sys::F_LASTVAL, lastval),
-];
-const NEXTVAL: usize = 0;
-const CURRVAL: usize = 3;
-const LASTVAL: usize = 4;
+const NEXTVAL: u32 = pg_sys::F_NEXTVAL;
+const SETVAL: u32 = pg_sys::F_SETVAL_REGCLASS_INT8;
+const SETVAL_WITH_FLAG: u32 = pg_sys::F_SETVAL_REGCLASS_INT8_BOOL;
+const CURRVAL: u32 = pg_sys::F_CURRVAL;
+const LASTVAL: u32 = pg_sys::F_LASTVAL;
 
-/// The server's own code, in the order of `WRAPPERS`. Set before any of them is installed.
-static ORIGINALS: OnceLock<[Option<Function>; 5]> = OnceLock::new();
+const WRAPPERS: [(u32, Function); 5] = [
+    (NEXTVAL, nextval),
+    (SETVAL, setval::<SETVAL>),
+    (SETVAL_WITH_FLAG, setval::<SETVAL_WITH_FLAG>),
+    (CURRVAL, currval),
+    (LASTVAL, lastval),
+];
 
 #[derive(Default)]
 struct State {
@@ -90,15 +90,8 @@ static STATE: ProcessRefCell<State> = ProcessRefCell::new(State {
 
 /// Installs the wrappers. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
-    if ORIGINALS
-        .set(WRAPPERS.map(|(oid, _)| builtin::find(oid)))
-        .is_err()
-    {
-        return Ok(());
-    }
-    // SAFETY: a backend has one thread, and each wrapper accepts the calls of its original.
-    let install = |(oid, wrapper)| unsafe { builtin::replace(oid, wrapper) };
-    WRAPPERS.into_iter().try_for_each(install)
+    // SAFETY: each wrapper accepts the calls of its original.
+    unsafe { builtin::wrap(&WRAPPERS) }
 }
 
 /// Whether this function has a wrapper.
@@ -139,20 +132,6 @@ pub(super) fn take_changes(encoded: &mut String) {
     });
 }
 
-fn original(index: usize) -> Option<Function> {
-    ORIGINALS.get()?[index]
-}
-
-/// Calls the original function. The wrappers are not guarded: an ERROR of the original jumps over their frames, which
-/// have nothing to drop.
-///
-/// # Safety
-/// `call` is a call of the function with this index in `WRAPPERS`.
-unsafe fn pass_on(index: usize, call: FunctionCallInfo) -> Datum {
-    // SAFETY: the original gets the call that was meant for it.
-    original(index).map_or(Datum::null(), |original| unsafe { original(call) })
-}
-
 /// # Safety
 /// The call has that many arguments.
 unsafe fn argument(call: FunctionCallInfo, index: usize) -> usize {
@@ -162,20 +141,20 @@ unsafe fn argument(call: FunctionCallInfo, index: usize) -> usize {
 
 unsafe extern "C-unwind" fn nextval(call: FunctionCallInfo) -> Datum {
     // SAFETY: a call of nextval(regclass).
-    let (sequence, value) = unsafe { (argument(call, 0), pass_on(NEXTVAL, call)) };
+    let (sequence, value) = unsafe { (argument(call, 0), pass_on::<NEXTVAL>(call)) };
     if directive::is_used() {
         STATE.with_borrow_mut(|state| state.record(sequence as u32, value.value() as i64, true));
     }
     value
 }
 
-unsafe extern "C-unwind" fn setval<const INDEX: usize>(call: FunctionCallInfo) -> Datum {
-    // SAFETY: a call of setval(regclass, bigint), which at index 2 has the third argument `is_called`.
+unsafe extern "C-unwind" fn setval<const OID: u32>(call: FunctionCallInfo) -> Datum {
+    // SAFETY: a call of setval(regclass, bigint), or of its form with the third argument `is_called`.
     let (sequence, is_called, value) = unsafe {
         (
             argument(call, 0),
-            INDEX == 1 || argument(call, 2) as u8 != 0,
-            pass_on(INDEX, call),
+            OID == SETVAL || argument(call, 2) as u8 != 0,
+            pass_on::<OID>(call),
         )
     };
     if is_called && directive::is_used() {
@@ -191,7 +170,7 @@ unsafe extern "C-unwind" fn currval(call: FunctionCallInfo) -> Datum {
         if directive::is_used() {
             own_currval(Oid::from(argument(call, 0) as u32), &mut value);
         }
-        value.map_or_else(|| pass_on(CURRVAL, call), Datum::from)
+        value.map_or_else(|| pass_on::<CURRVAL>(call), Datum::from)
     }
 }
 
@@ -201,7 +180,7 @@ unsafe extern "C-unwind" fn lastval(call: FunctionCallInfo) -> Datum {
         own_lastval(&mut value);
     }
     // SAFETY: a call of lastval().
-    value.map_or_else(|| unsafe { pass_on(LASTVAL, call) }, Datum::from)
+    value.map_or_else(|| unsafe { pass_on::<LASTVAL>(call) }, Datum::from)
 }
 
 fn exists(sequence: Oid) -> bool {
@@ -267,10 +246,11 @@ extern "C-unwind" fn own_lastval(value: &mut Option<i64>) {
 }
 
 /// The server's own `currval` or `lastval`. An identity column needs no privilege on its sequence, so neither does this.
-fn read_native(index: usize, sequence: Oid, is_defined: bool) -> Option<i64> {
+fn read_native(function: u32, sequence: Oid, is_defined: bool) -> Option<i64> {
     // SAFETY: both functions take at most this argument.
-    let call =
-        || unsafe { pg_sys::DirectFunctionCall1Coll(original(index), pg_sys::InvalidOid, sequence.into()) };
+    let call = || unsafe {
+        pg_sys::DirectFunctionCall1Coll(original(function), pg_sys::InvalidOid, sequence.into())
+    };
     let read = || Ok::<_, ()>(crate::pg::scope::as_superuser(call).value() as i64);
     let result = if is_defined {
         read()

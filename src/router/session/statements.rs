@@ -4,7 +4,6 @@
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -17,7 +16,7 @@ use pgrx::{PgLogLevel, pg_guard};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::{DROPPED_STATEMENTS, send_parameter, settings};
-use crate::pg::builtin::{self, Function};
+use crate::pg::builtin;
 use crate::pg::process_cell::ProcessRefCell;
 
 /// Beyond this many entries in `COPIES`, all copies are prepared again.
@@ -33,7 +32,6 @@ struct Preparing {
 }
 
 static IS_PREPARING: AtomicBool = AtomicBool::new(false);
-static LISTING: OnceLock<Function> = OnceLock::new();
 
 /// A digest of the settings that each copy was parsed with, by the address of its text.
 static COPIES: ProcessRefCell<FxHashMap<usize, u64>> =
@@ -165,19 +163,15 @@ pub(super) fn unlist(name: Option<&[u8]>) {
 
 /// Puts a wrapper around `pg_prepared_statement()`. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
-    let original = builtin::find(pg_sys::F_PG_PREPARED_STATEMENT);
-    match original.map(|original| LISTING.set(original)) {
-        // SAFETY: a backend has one thread, and the wrapper passes its call on.
-        Some(Ok(())) => unsafe { builtin::replace(pg_sys::F_PG_PREPARED_STATEMENT, list) },
-        _ => Ok(()),
-    }
+    // SAFETY: the wrapper passes its call on.
+    unsafe { builtin::wrap(&[(pg_sys::F_PG_PREPARED_STATEMENT, list)]) }
 }
 
 /// Not guarded: an ERROR of the original jumps over this frame, which has nothing to drop.
 unsafe extern "C-unwind" fn list(call: FunctionCallInfo) -> Datum {
     // SAFETY: the server's own function gets the call that was meant for it, and leaves its rows in the call.
     unsafe {
-        let result = LISTING.get().map_or(Datum::null(), |original| original(call));
+        let result = builtin::pass_on::<{ pg_sys::F_PG_PREPARED_STATEMENT }>(call);
         if super::directive::is_used() {
             replace_rows(call);
         }

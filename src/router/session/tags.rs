@@ -5,7 +5,6 @@
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64};
 
@@ -15,7 +14,7 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
 use super::{CHANGED, IS_ALTERED, LISTENS, LOCKS, SERVERS_METHODS, client_statement, outcome, sequences};
-use crate::pg::builtin::{self, Function};
+use crate::pg::builtin;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{Statement, members};
 use crate::pg::wal::{self, records};
@@ -64,13 +63,11 @@ static STATE: State = State {
 };
 /// The text of a [named](Completion::NAMED) completion.
 static NAME: ProcessRefCell<String> = ProcessRefCell::new(String::new());
-static SET_CONFIG: OnceLock<Option<Function>> = OnceLock::new();
 
 /// Wraps `set_config()`, whose last argument tells whether it changes the session. Called once, as a router's backend starts.
 pub(super) fn register() -> std::io::Result<()> {
-    SET_CONFIG.get_or_init(|| builtin::find(pg_sys::F_SET_CONFIG));
-    // SAFETY: a backend has one thread, and the wrapper accepts the calls of its original.
-    unsafe { builtin::replace(pg_sys::F_SET_CONFIG, set_config) }
+    // SAFETY: the wrapper accepts the calls of its original.
+    unsafe { builtin::wrap(&[(pg_sys::F_SET_CONFIG, set_config)]) }
 }
 
 /// Not guarded: an ERROR of the original jumps over this frame, which has nothing to drop.
@@ -81,8 +78,7 @@ unsafe extern "C-unwind" fn set_config(call: pg_sys::FunctionCallInfo) -> pg_sys
         if is_local.isnull || is_local.value.value() as u8 == 0 {
             note_session_change();
         }
-        let original = SET_CONFIG.get().copied().flatten();
-        original.map_or(pg_sys::Datum::null(), |original| original(call))
+        builtin::pass_on::<{ pg_sys::F_SET_CONFIG }>(call)
     }
 }
 
