@@ -20,7 +20,7 @@ static mut STARTUP_VALUE: c_int = 0;
 /// The value of a setting that a hook reads in every statement. Unlike `get`, it needs no thread-local. Raises nothing.
 #[inline(always)]
 pub(crate) fn value<T: GucValue + Copy>(setting: &GucSetting<T>) -> T {
-    super::thread::debug_assert_main();
+    super::thread::assert_main();
     // SAFETY: only the main thread reads it, and the server stores only valid values.
     unsafe { T::from_raw(setting.as_ptr().read()) }
 }

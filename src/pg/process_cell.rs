@@ -1,7 +1,7 @@
 //! Cells for the state of a process that hooks read in every statement.
 //!
 //! In a shared library, each access to a thread-local calls the dynamic linker. These cells are plain statics, like the
-//! server's own variables, and have the same rule: only the main thread uses them. Builds with assertions check that.
+//! server's own variables, and have the same rule: only the main thread uses them. Each access checks that.
 
 use std::cell::{Cell, RefCell};
 
@@ -10,7 +10,7 @@ use super::thread;
 /// A static [`Cell`].
 pub(crate) struct ProcessCell<T>(Cell<T>);
 
-// SAFETY: only the main thread uses it. Helper threads call neither PostgreSQL nor the code of its hooks.
+// SAFETY: every method panics in a helper thread before it touches the value, so only the main thread does.
 unsafe impl<T> Sync for ProcessCell<T> {}
 
 impl<T: Copy> ProcessCell<T> {
@@ -20,7 +20,7 @@ impl<T: Copy> ProcessCell<T> {
 
     #[inline]
     pub(crate) fn get(&self) -> T {
-        thread::debug_assert_main();
+        thread::assert_main();
         self.0.get()
     }
 
@@ -31,7 +31,7 @@ impl<T: Copy> ProcessCell<T> {
 
     #[inline]
     pub(crate) fn replace(&self, value: T) -> T {
-        thread::debug_assert_main();
+        thread::assert_main();
         self.0.replace(value)
     }
 
@@ -57,19 +57,19 @@ impl<T> ProcessRefCell<T> {
 
     #[inline(always)]
     pub(crate) fn with_borrow<R>(&self, look: impl FnOnce(&T) -> R) -> R {
-        thread::debug_assert_main();
+        thread::assert_main();
         look(&self.0.borrow())
     }
 
     #[inline(always)]
     pub(crate) fn with_borrow_mut<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
-        thread::debug_assert_main();
+        thread::assert_main();
         change(&mut self.0.borrow_mut())
     }
 
     #[inline(always)]
     pub(crate) fn set(&self, value: T) {
-        thread::debug_assert_main();
+        thread::assert_main();
         self.0.replace(value);
     }
 

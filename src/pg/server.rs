@@ -165,7 +165,7 @@ pub(crate) fn in_recovery() -> bool {
         // Raises nothing: declared here to be called without pgrx's guard, since each commit asks.
         safe fn RecoveryInProgress() -> bool;
     }
-    super::thread::debug_assert_main();
+    super::thread::assert_main();
     RecoveryInProgress()
 }
 

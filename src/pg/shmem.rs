@@ -124,7 +124,7 @@ struct Held(*mut pg_sys::LWLock);
 impl Held {
     #[inline(never)]
     fn acquire(number: usize, mode: pg_sys::LWLockMode::Type) -> Held {
-        super::thread::debug_assert_main();
+        super::thread::assert_main();
         // SAFETY: the locks were set before any process could see a guarded value, and the number is within them.
         let lock = unsafe { &raw mut (*LOCKS.load(Ordering::Acquire).add(number % LOCK_COUNT)).lock };
         // SAFETY: an initialized lock.

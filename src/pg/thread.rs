@@ -1,23 +1,44 @@
 //! Helper threads for blocking work that does not touch PostgreSQL, such as resolving host names and background writes.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// In a build with assertions, panics in a helper thread. pgrx checks this in every build, which takes a thread-local.
+/// Whether this process, or one that it was forked from, has ever started a helper thread.
+static HAS_HELPERS: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    static IS_HELPER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Panics in a helper thread. A process that has none, such as most backends, does not pay for the thread-local.
 #[inline(always)]
-pub(super) fn debug_assert_main() {
-    if cfg!(debug_assertions) {
-        pgrx::pg_sys::submodules::thread_check::check_active_thread();
+pub(super) fn assert_main() {
+    if HAS_HELPERS.load(Relaxed) {
+        assert_no_helper();
     }
 }
 
+#[cold]
+#[inline(never)]
+fn assert_no_helper() {
+    assert!(
+        !IS_HELPER.get(),
+        "a helper thread has used the main thread's state"
+    );
+}
+
 /// Runs `work` in a thread to which no signal of this process is ever delivered: PostgreSQL's handlers are made for its
-/// one thread. `work` must not call PostgreSQL, nor allocate through it, nor log.
+/// one thread. `work` must not call PostgreSQL, nor allocate through it, nor log. Only this function starts threads.
 pub(crate) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<JoinHandle<T>> {
+    // A new thread sees all that was written before it was started.
+    HAS_HELPERS.store(true, Relaxed);
     // A thread inherits the mask of the one that makes it.
     // SAFETY: sets of this frame; the mask is given back below.
     let before = unsafe {
@@ -29,7 +50,10 @@ pub(crate) fn spawn<T: Send + 'static>(
     };
     let spawned = std::thread::Builder::new()
         .name("pg_ha waits".to_owned())
-        .spawn(work);
+        .spawn(|| {
+            IS_HELPER.set(true);
+            work()
+        });
     // SAFETY: the mask from above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, std::ptr::null_mut()) };
     spawned

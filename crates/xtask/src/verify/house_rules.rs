@@ -38,6 +38,9 @@ const USER_SWITCHES: &[&str] = &[
 /// The one file that may call them. Only the scope can use it.
 const USER_FILE: &str = "src/pg/scope/user.rs";
 
+/// The one file of the extension that may start threads. The soundness of `ProcessCell` rests on that.
+const THREAD_FILE: &str = "src/pg/thread.rs";
+
 /// The files of `src/` and of the programs that opt in to `unsafe`, so that one more is a change that a reviewer sees.
 const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
 
@@ -118,6 +121,9 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
         if name != USER_FILE && USER_SWITCHES.iter().any(|function| has_word(code, function)) {
             report(number, "a switch of the user outside src/pg/scope: enter a Scope");
         }
+        if name.starts_with("src/") && name != THREAD_FILE && starts_threads(code) {
+            report(number, "a thread that is not started by src/pg/thread.rs");
+        }
         if !version_file && mentions_version(with_strings) {
             report(number, "a PostgreSQL version's cfg outside src/pg/compat");
         }
@@ -140,6 +146,20 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
         report(0, "a pure crate starts with #![forbid(unsafe_code)]");
     }
     found
+}
+
+/// Whether the line names more of `std::thread` than what cannot start a thread.
+fn starts_threads(code: &str) -> bool {
+    const HARMLESS: [&str; 5] = [
+        "::sleep",
+        "::panicking",
+        "::available_parallelism",
+        "::JoinHandle",
+        "::LocalKey",
+    ];
+    let mut uses = code.split("std::thread").skip(1);
+    let is_grouped = code.contains("std::{") && has_word(code, "thread");
+    is_grouped || uses.any(|rest| !HARMLESS.iter().any(|item| rest.starts_with(item)))
 }
 
 fn is_pure(name: &str) -> bool {
@@ -190,6 +210,19 @@ mod tests {
         let call = "fn f() { pg_sys::SetUserIdAndSecContext(user, 0) }";
         assert_eq!(sentences("src/pg/sequence.rs", call).len(), 1);
         assert!(sentences(USER_FILE, call).is_empty());
+    }
+
+    #[test]
+    fn one_file_starts_threads() {
+        for start in [
+            "std::thread::spawn(work);",
+            "use std::thread;",
+            "use std::{io, thread};",
+        ] {
+            assert_eq!(sentences("src/status/mod.rs", start).len(), 1, "{start}");
+            assert!(sentences(THREAD_FILE, start).is_empty());
+        }
+        assert!(sentences("src/status/mod.rs", "std::thread::sleep(time);").is_empty());
     }
 
     #[test]
