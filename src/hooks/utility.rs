@@ -30,7 +30,8 @@ use crate::router::{password, session};
 type Feature = fn(&mut Statement) -> Option<AfterStep>;
 
 /// Called in this order; their later steps run in the reverse order. The fence comes before any change. DDL
-/// capture precedes those that lock tables or change the statement. [`routine`] statements skip the list.
+/// capture precedes those that lock tables or change the statement. [`routine`] statements skip the list,
+/// so a feature that acts on one of them must be in [`routine::MIRRORED`] too.
 const FEATURES: &[Feature] = &[
     commit::before_utility,
     fence::before_utility,
@@ -132,6 +133,10 @@ unsafe extern "C-unwind" fn on_utility(
     // SAFETY: the hook's own arguments.
     let original = unsafe { Statement::new(planned, query, read_only_tree, context) };
     if routine::before_utility(&original) {
+        if cfg!(debug_assertions) {
+            // SAFETY: the hook's own arguments.
+            check_routine(&mut unsafe { Statement::new(planned, query, read_only_tree, context) });
+        }
         return pass_on(planned, read_only_tree);
     }
     // SAFETY: the hook's own arguments; the steps run within this call.
@@ -203,6 +208,26 @@ extern "C-unwind" fn before(statement: &mut Statement, steps: &mut AfterSteps) {
         if statement.finished().is_some() {
             break;
         }
+    }
+}
+
+/// Checks that the short path has missed nothing: no other feature raises, changes the statement, runs it, or asks for
+/// a later step.
+#[pg_guard]
+extern "C-unwind" fn check_routine(statement: &mut Statement) {
+    let planned = statement.planned();
+    for (index, feature) in FEATURES.iter().enumerate() {
+        if routine::MIRRORED
+            .iter()
+            .any(|mirrored| std::ptr::fn_addr_eq(*mirrored, *feature))
+        {
+            continue;
+        }
+        let step = feature(statement);
+        debug_assert!(
+            step.is_none() && statement.finished().is_none() && statement.planned() == planned,
+            "feature {index} of the utility hook acts on a statement that takes the short path"
+        );
     }
 }
 

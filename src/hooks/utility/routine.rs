@@ -1,10 +1,12 @@
 //! The short path of the utility hook, for the statements that a client sends in every transaction: BEGIN, COMMIT and EXECUTE.
 //!
-//! A feature that acts on one of these must do so here too, or be named in the conditions.
+//! A feature that acts on one of these must do so here too, or be named in the conditions. A build with assertions
+//! runs all other features as well, and checks that they leave the statement alone.
 
 use pgrx::pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_COMMIT, TRANS_STMT_START};
 use pgrx::pg_sys::{self, NodeTag};
 
+use super::Feature;
 use crate::logical::consistency::commit;
 use crate::logical::ddl;
 use crate::logical::join::gate;
@@ -12,6 +14,13 @@ use crate::logical::large_object::wrappers;
 use crate::logical::residency::{labels, reads};
 use crate::pg::utility::Statement;
 use crate::router::session;
+
+/// The features whose work [`before_utility`] does by itself.
+pub(super) const MIRRORED: [Feature; 3] = [
+    commit::before_utility,
+    session::before_utility,
+    wrappers::before_utility,
+];
 
 /// Does all that the features would do for such a statement. False if it must pass their list instead. Needs no guard.
 #[inline]
