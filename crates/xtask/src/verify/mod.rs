@@ -11,6 +11,7 @@ mod parts;
 mod pgdg;
 mod pgrx_package;
 mod plan;
+mod private_state;
 mod program;
 mod progress;
 mod regress;
@@ -22,6 +23,7 @@ mod search_paths;
 mod shipped;
 mod simulation;
 mod source_text;
+mod spread_types;
 mod upgrades;
 
 use std::hash::{BuildHasher, RandomState};

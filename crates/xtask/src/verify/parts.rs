@@ -9,7 +9,10 @@ use testkit::results::Test;
 
 use super::counting::Counting;
 use super::run::{Run, whole};
-use super::{PartOutcome, Tally, house_rules, packages, program, regress, search_paths, upgrades};
+use super::{
+    PartOutcome, Tally, house_rules, packages, private_state, program, regress, search_paths, spread_types,
+    upgrades,
+};
 use crate::docs;
 
 impl Run {
@@ -28,6 +31,8 @@ impl Run {
             let repository = layout::repository();
             let mut found = house_rules::scan(&repository)?;
             found.extend(search_paths::check(&repository)?);
+            found.extend(private_state::check(&repository)?);
+            found.extend(spread_types::check(&repository)?);
             found.extend(packages::check(&repository)?);
             found.extend(upgrades::check(&repository)?);
             found.extend(docs::check_pages(&repository)?);
