@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, Parser, Subcommand};
 
 use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
@@ -16,48 +16,10 @@ use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};
 
-const EXAMPLES: &str = "Examples:
-  pg_ha init    -D data --name n1 --host db1.example.com --dbname shop
-  pg_ha standby -D data --name n2 --from db1.example.com
-  pg_ha status
-
-Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
-
-/// The headings of `--help`, each with its subcommands.
-const SECTIONS: [(&str, &[&str]); 7] = [
-    (
-        "Set up",
-        &["init", "standby", "witness", "join", "run", "import", "uninstall"],
-    ),
-    (
-        "Start and stop",
-        &["start", "stop", "restart", "service", "router"],
-    ),
-    ("Inspect", &["status", "doctor", "history", "help"]),
-    (
-        "Operate a group",
-        &[
-            "switchover",
-            "promote",
-            "pause",
-            "resume",
-            "reinit",
-            "rejoin",
-            "part",
-        ],
-    ),
-    (
-        "Several groups",
-        &["database", "diff", "repair", "upgrade", "shard"],
-    ),
-    ("Back up and restore", &["backup", "restore", "restore-point"]),
-    ("Access and encryption", &["allow", "tls", "rotate-password"]),
-];
-
 /// Set up and operate PostgreSQL servers with failover and multi-master replication
 #[derive(Debug, Parser)]
 // As in psql, -h is the host.
-#[command(name = "pg_ha", version, disable_help_flag = true, after_help = EXAMPLES)]
+#[command(name = "pg_ha", version, disable_help_flag = true)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -80,7 +42,7 @@ pub(crate) enum Command {
     Join(MemberOptions),
     /// Restore a backup to a point in time, and start it as a server of its own
     Restore(restore::RestoreOptions),
-    /// Be a member of a group of containers: set the volume up if it is empty, and run its server
+    /// The entry point of a container: set up an empty volume, and run its server
     Run(Box<RunOptions>),
     /// Start a server on this machine
     Start {
@@ -92,7 +54,7 @@ pub(crate) enum Command {
     },
     /// Stop a server on this machine; without --planned, a primary's group fails over
     Stop(crate::commands::stop::StopOptions),
-    /// Have systemd start a server at boot and after a crash, and stop it without an error for clients; needs root
+    /// As root: have systemd start a server at boot and after a crash, and stop it
     Service {
         #[command(flatten)]
         options: service::ServiceOptions,
@@ -107,7 +69,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         options: service::ServiceOptions,
     },
-    /// Lead the clients of this host to the primary, through the loss of any member; it needs no server
+    /// Run a proxy to the primary on an application's host; it needs no server
     Router(router::RouterOptions),
     #[command(flatten)]
     Client(ClientCommand),
@@ -260,7 +222,7 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Upgrade a group to a new major version of PostgreSQL, without downtime or in place; run it again after each step
+    /// Upgrade a group to a new major version of PostgreSQL, online or in place
     Upgrade {
         #[command(flatten)]
         options: upgrade::UpgradeOptions,
@@ -290,7 +252,7 @@ pub(crate) enum ClientCommand {
     },
     /// Change the password with which nodes log in to each other, on all members
     RotatePassword(Target),
-    /// Remove pg_ha from the only group, and leave a plain primary with streaming standbys
+    /// Remove pg_ha from the only group, and leave a plain primary with its standbys
     Uninstall {
         #[command(flatten)]
         options: uninstall::UninstallOptions,
@@ -356,35 +318,8 @@ impl ClientCommand {
     }
 }
 
-/// Reads the command line, or exits with the help or a usage error.
-pub(crate) fn parse() -> Arguments {
-    let matches = Arguments::command().override_help(help()).get_matches();
-    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
-}
-
-/// clap's help, with its one list of subcommands divided into [`SECTIONS`].
-fn help() -> String {
-    let plain = Arguments::command().render_help().to_string();
-    let parts = plain.split_once("Commands:\n");
-    let Some((before, (list, after))) =
-        parts.and_then(|(before, rest)| Some((before, rest.split_once("\n\n")?)))
-    else {
-        return plain;
-    };
-    let line = |name: &&str| {
-        list.lines()
-            .find(|line| line.split_whitespace().next() == Some(name))
-    };
-    let sections = SECTIONS.map(|(heading, names)| {
-        let lines: Vec<&str> = names.iter().filter_map(line).collect();
-        format!("{heading}:\n{}\n\n", lines.join("\n"))
-    });
-    format!("{before}{}{after}", sections.concat())
-}
-
 /// Writes the manual pages into a directory, or a completion script to stdout.
-pub(crate) fn generate(what: &str, directory: Option<&PathBuf>) -> Result<()> {
-    let mut command = Arguments::command();
+pub(crate) fn generate(mut command: clap::Command, what: &str, directory: Option<&PathBuf>) -> Result<()> {
     match what.parse::<clap_complete::Shell>() {
         Ok(shell) => {
             clap_complete::generate(shell, &mut command, "pg_ha", &mut std::io::stdout());
@@ -412,20 +347,13 @@ fn write_pages(command: &clap::Command, directory: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
 
     #[test]
     fn the_definition_is_consistent() {
         Arguments::command().debug_assert();
-    }
-
-    #[test]
-    fn the_help_has_headings_and_every_line_once() {
-        let (plain, help) = (Arguments::command().render_help().to_string(), help());
-        for line in plain.lines().filter(|line| !["", "Commands:"].contains(line)) {
-            assert_eq!(help.lines().filter(|other| *other == line).count(), 1, "{line}");
-        }
-        assert!(help.contains("Set up:\n  init "), "{help}");
     }
 
     #[test]

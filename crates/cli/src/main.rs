@@ -7,6 +7,7 @@ mod terminal;
 mod arguments;
 mod cluster;
 mod commands;
+mod help;
 mod host;
 mod setup;
 
@@ -28,7 +29,7 @@ use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
 
 fn main() -> ExitCode {
-    let arguments = arguments::parse();
+    let arguments = help::arguments_or_exit();
     interrupt::install();
     match run(&arguments) {
         Ok(true) => ExitCode::SUCCESS,
@@ -79,7 +80,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
             remove: true,
         } => service::remove(options)?,
         Command::ServiceHook { hook, options } => service::hook(*hook, options)?,
-        Command::Generate { what, directory } => arguments::generate(what, directory.as_ref())?,
+        Command::Generate { what, directory } => {
+            arguments::generate(help::definition(), what, directory.as_ref())?
+        }
     }
     Ok(true)
 }

@@ -22,6 +22,7 @@ use crate::terminal::{interrupt, output};
 pub(crate) enum DatabaseAction {
     /// Replicate a database on all groups, and create it where it is missing
     Add {
+        /// The database
         #[arg(value_parser = parse_object_name)]
         name: String,
         /// The application's login role, which owns a new database [default: the database's name]
@@ -32,6 +33,7 @@ pub(crate) enum DatabaseAction {
     },
     /// Stop replicating a database; each group keeps its copy
     Remove {
+        /// The database
         name: String,
         /// Do not ask for confirmation on a terminal
         #[arg(short, long)]

@@ -359,7 +359,7 @@ fn command_rank(path: &str) -> Option<usize> {
     let modules = COMMAND_LAYERS
         .iter()
         .flat_map(|(layer, modules)| modules.iter().map(move |module| format!("{layer}::{module}")));
-    let top = ["commands", "arguments", "main"].map(str::to_owned);
+    let top = ["commands", "arguments", "help", "main"].map(str::to_owned);
     modules.chain(top).position(|module| contains(&module, path))
 }
 

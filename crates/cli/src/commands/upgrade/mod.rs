@@ -30,6 +30,7 @@ use crate::terminal::{interrupt, output};
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("on_host").multiple(true).args(["in_place", "back", "finish"])))]
+#[command(after_help = "An online upgrade names its next step. Run the command again after each one.")]
 pub(crate) struct UpgradeOptions {
     /// The new version's programs: for --in-place, or for a rehearsal before the join
     #[arg(long, value_name = "DIR")]
@@ -37,10 +38,10 @@ pub(crate) struct UpgradeOptions {
     /// The new group [default: the one in the same region that has another major version]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// Move the clients back to the old group
+    /// Move the clients back to the old group; with -D, return this member to the old version
     #[arg(long, conflicts_with = "finish")]
     back: bool,
-    /// Remove the old group from the cluster; there is no way back afterwards
+    /// Remove the old group from the cluster, or with -D this member's old server; there is no way back afterwards
     #[arg(long)]
     finish: bool,
     /// Take the clients back from a new group that is gone for good, and remove it; this can lose its last changes
@@ -49,7 +50,7 @@ pub(crate) struct UpgradeOptions {
     /// Do not compare the rows and large objects before the move
     #[arg(long)]
     no_compare: bool,
-    /// Move the clients although these checks have failed [without a value: any]
+    /// Go on although these checks have failed [without a value: any]
     #[arg(long, value_name = "CHECK", num_args = 0.., value_delimiter = ',')]
     force: Option<Vec<Check>>,
     /// Check everything, but change nothing

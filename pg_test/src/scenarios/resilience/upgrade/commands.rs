@@ -43,7 +43,8 @@ fn collect(program: &Path, words: &[&str], lines: &mut BTreeSet<String>) -> Resu
         let names = entry.split("  ").next().unwrap_or_default();
         // The headings differ between releases, so a subcommand is known by its form.
         let is_word = names.chars().all(|c| c.is_ascii_lowercase() || c == '-');
-        if entry.starts_with('-') {
+        // A wrapped description can begin with an option too, but is indented further.
+        if entry.starts_with('-') && line.len() - entry.len() <= 6 {
             let options = names.split([',', ' ']).filter(|word| word.starts_with('-'));
             lines.extend(options.map(|option| format!("{path} {option}")));
         } else if is_word && line.len() - entry.len() == 2 && names != entry && names != "help" {
