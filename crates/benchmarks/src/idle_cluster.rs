@@ -98,7 +98,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         preface: "`cargo bench-peers --parts idle_cluster`: one minute after `pg_ha init` and `pg_ha join`, with ten tables \
                   and without autovacuum. CPU is that of all processes of one server and its router, in percent of a core. \
                   Connections and bytes are the whole machine's, with IP headers and without the scrapes' responses. The \
-                  minute lies between two of the doctor's [logins to other nodes](../guides/monitoring.md#freshness)."
+                  minute lies between two of the doctor's [logins to other nodes](../reference/metrics.md#freshness)."
             .to_owned(),
         header: strings(["servers", "scraped", "CPU %", "new connections/min", "kB/min"]),
         rows,

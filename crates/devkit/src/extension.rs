@@ -312,7 +312,7 @@ pub fn install_into_system(arguments: &InstallArguments) -> Result<()> {
     say!(
         "Installed. As the server's user, set a server up with:\n\n  \
          {bindir}/pg_ha init -D DIR --name n1 --host HOST --dbname DB\n\n\
-         docs/install.md also lists the settings for doing it by hand."
+         docs/guides/manual-setup.md lists the settings for doing it by hand."
     );
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! The driver `command`: a program of the user's, which is run with an action and its arguments, without a shell.
-//! `docs/guides/backups.md` specifies the actions.
+//! `docs/guides/backup-drivers.md` specifies the actions.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

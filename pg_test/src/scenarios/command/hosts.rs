@@ -11,6 +11,7 @@ use testkit::account::POSTGRES;
 use testkit::command::tail;
 use testkit::host::{HOME, HostNetwork, Version};
 
+use super::guides::INSTALL;
 use super::machines::{DATA, Machines};
 use super::page::Page;
 use crate::runner::scenario::Stage;
@@ -55,8 +56,16 @@ impl Hosts {
 
     /// Follows the installation page on db1 to db3, beginning with the server that Debian's package creates.
     pub(super) fn create_group(&self) -> Result<()> {
+        self.follow_installation(INSTALL)
+    }
+
+    /// The same without the application's database, as the page advises before an import.
+    pub(super) fn create_empty_group(&self) -> Result<()> {
+        self.follow_installation(&INSTALL.replace(" --dbname shop", ""))
+    }
+
+    fn follow_installation(&self, text: &str) -> Result<()> {
         self.run(1, "root", "pg_createcluster --start 15 main -- --no-sync")?;
-        let text = include_str!("../../../../docs/install.md");
         let mut page = Page::parse(&text.replace("pg_dropcluster --stop 15 main", ""))?;
         page.skip("Install the packages");
         page.section(self, "Create a group")?;

@@ -74,7 +74,8 @@ fn follow(hosts: &Hosts) -> Result<()> {
         .replace("--dry-run\n", "--dry-run >report\n")
         .replace("pg_ha import --from", "env -u PGPASSWORD pg_ha import --from");
     let mut page = Page::parse(&text)?;
-    for heading in ["Create the group", "Rehearse", "Copy"] {
+    hosts.create_empty_group()?;
+    for heading in ["Rehearse", "Copy"] {
         page.section(hosts, heading)?;
     }
     hosts.until(1, "pg_ha switchover n2 --if-not-primary")?;

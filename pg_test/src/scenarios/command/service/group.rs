@@ -44,8 +44,8 @@ impl<'a> Group<'a> {
         install.section(hosts, "Create a group")?;
         install.finish()?;
         hosts.run(APPLICATION, "root", "pg_dropcluster --stop 15 main")?;
-        let mut router = page(include_str!("../../../../../docs/guides/standalone-router.md"))?;
-        router.section(hosts, "Under systemd")?;
+        let mut router = page(include_str!("../../../../../docs/connect.md"))?;
+        router.section(hosts, "Run the router")?;
         router.finish()?;
         let client = application(hosts, "127.0.0.1")?.replace(" PGCONNECT_TIMEOUT=3", "");
         hosts.until(APPLICATION, &format!("{client}psql -c SELECT"))?;
