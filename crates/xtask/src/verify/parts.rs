@@ -37,6 +37,7 @@ impl Run {
             found.extend(upgrades::check(&repository)?);
             found.extend(docs::check_pages(&repository)?);
             found.extend(docs::site::unlisted_pages(&repository)?);
+            found.extend(docs::site::check_first_pages(&repository)?);
             Ok(outcome_of(&found))
         });
     }
