@@ -1,5 +1,6 @@
 //! Failover: groups of a primary and its physical standbys.
 
+pub(crate) mod away;
 pub(crate) mod consumers;
 pub(crate) mod copies;
 pub(crate) mod delayed_standby;
@@ -53,6 +54,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     least_privilege::SCENARIOS,
     no_false_failover::SCENARIOS,
     single_member::SCENARIOS,
+    away::SCENARIOS,
     slot_sync::SCENARIOS,
     consumers::SCENARIOS,
     reports::SCENARIOS,
