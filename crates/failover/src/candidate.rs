@@ -21,6 +21,8 @@ const LONG_REPLAY: u64 = 256 << 20;
 pub const AFTER_ANY_CHANGE: &str = "; if it becomes primary, ";
 /// The same if that holds only while the present primary is missing.
 pub const AFTER_FAILOVER: &str = "; if it replaces a lost primary, ";
+/// The part of the reason of an eligible member that could not continue all logical slots.
+pub const WITHOUT_SLOTS: &str = ", but would lose logical slots of which it has no complete copy";
 
 /// The last status received from a member.
 #[derive(Debug, Clone)]
@@ -423,6 +425,15 @@ impl FailoverView<'_> {
             .is_some_and(|peer| peer.status.has_slot_copies)
     }
 
+    /// Whether no member that a failover could choose now could continue all logical slots.
+    pub(crate) fn would_lose_slots(&self) -> bool {
+        !self.state.members.values().any(|member| {
+            let node = member.id.node;
+            let is_candidate = self.state.primary() != Some(node) && self.state.is_electable(member);
+            is_candidate && self.is_fresh(node) && self.has_slot_copies(node)
+        })
+    }
+
     /// Whether a member is in another region than the last primary, and so far from its clients.
     fn is_in_other_region(&self, member: &Member) -> bool {
         let last = self.state.history.last();
@@ -720,7 +731,12 @@ impl FailoverView<'_> {
                 .map_err(|obstacle| self.describe(&obstacle))?,
         }
         self.can_record_failover(primary)?;
-        Ok("it could become primary".to_owned())
+        let slots = if self.has_slot_copies(node) {
+            ""
+        } else {
+            WITHOUT_SLOTS
+        };
+        Ok(format!("it could become primary{slots}"))
     }
 }
 

@@ -93,6 +93,14 @@ impl Leader {
             outbox.log_once("automatic failover is paused: the primary is unavailable".to_owned());
             return;
         }
+        if crate::turn::waits_for_slots(view, state, primary) {
+            outbox.log_once(
+                "the primary is away as planned; waiting for it until its turn ends, because no standby could continue \
+                 its logical slots"
+                    .to_owned(),
+            );
+            return;
+        }
         if view.now < damped_until(view, state) {
             outbox.log_once(
                 "the primary is unavailable; failover is delayed after several recent changes of primary"

@@ -209,8 +209,20 @@ impl PlannedStop {
         match switchover_start(view, None, waited) {
             SwitchoverStart::NoTarget(why) => skipped(&why),
             SwitchoverStart::Later => Outcome::Pending("waiting for a standby that can take over".to_owned()),
-            // The failover after a plain shutdown would lose the slots too.
-            SwitchoverStart::Now | SwitchoverStart::NoSlotCopies(_) => {
+            SwitchoverStart::NoSlotCopies(why) if turn::is_held_by(view, state, view.me) => {
+                skipped(&format!(
+                    "{why}. The group waits for this member until its turn ends, and accepts no writes meanwhile"
+                ))
+            }
+            start @ (SwitchoverStart::Now | SwitchoverStart::NoSlotCopies(_)) => {
+                // Without a turn, the failover after a plain shutdown would lose the slots too.
+                if let SwitchoverStart::NoSlotCopies(why) = start
+                    && self.proposed_at.is_none()
+                {
+                    let warning = format!("switching over although {why}");
+                    outbox.push(Action::Log(warning.clone()));
+                    self.warnings.push(warning);
+                }
                 if view.now.since(*self.proposed_at.get_or_insert(view.now)) >= DECISION_TIMEOUT {
                     return skipped("the group has not begun it in time");
                 }
@@ -346,6 +358,11 @@ pub fn why_needed(view: &MemberView) -> Option<String> {
     if state.paused {
         return Some("it is the primary, and automatic failover is paused".to_owned());
     }
-    let has_successor = !successors(&view.failover_view()?, None).is_empty();
-    (!has_successor).then(|| "it is the primary, and no standby can take over".to_owned())
+    let failover = view.failover_view()?;
+    let successors = successors(&failover, None);
+    if successors.is_empty() {
+        return Some("it is the primary, and no standby can take over".to_owned());
+    }
+    let keeps_slots = successors.iter().any(|node| failover.has_slot_copies(*node));
+    (!keeps_slots).then(|| "it is the primary, and no standby could continue its logical slots".to_owned())
 }

@@ -13,7 +13,7 @@ use crate::state_table::Condition;
 use crate::sync_set::{desired, is_strict};
 use crate::view::MemberView;
 
-/// How long a switchover waits for copies of logical slots. Some can be created only after their consumers advance.
+/// How long a switchover waits for copies of logical slots. The target may have to fetch their WAL.
 pub(crate) const SLOT_COPIES_TIMEOUT: Millis = Millis(30_000);
 /// How long a switchover waits for copies of slots if its session is on a standby, where the session's snapshot may
 /// block the replay that the copies wait for.
@@ -73,8 +73,8 @@ pub(crate) fn why_switchover_failed(view: &MemberView, target: Option<NodeId>) -
     let Some(failover) = view.failover_view() else {
         return String::new();
     };
-    match check_start(&failover, target, ABSENCE_TIMEOUT, SLOT_COPIES_TIMEOUT) {
-        SwitchoverStart::NoTarget(why) => why,
+    match check_start(&failover, target, ABSENCE_TIMEOUT, ABSENCE_TIMEOUT) {
+        SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) => why,
         _ => format!(
             "the WAL replay of {} did not catch up with the primary in time",
             member_names(failover.state, &successors(&failover, target))

@@ -42,6 +42,19 @@ pub(crate) fn current(view: &MemberView, state: &GroupState) -> Option<Turn> {
     (view.now.since(since) < turn.timeout && state.members.contains_key(&turn.node)).then_some(turn)
 }
 
+/// Whether it is this member's turn.
+pub(crate) fn is_held_by(view: &MemberView, state: &GroupState, node: NodeId) -> bool {
+    current(view, state).is_some_and(|turn| turn.node == node)
+}
+
+/// Whether the group waits for a primary that is away as planned, because its successor would lose logical slots.
+pub(crate) fn waits_for_slots(view: &MemberView, state: &GroupState, primary: NodeId) -> bool {
+    is_held_by(view, state, primary)
+        && view
+            .failover_view()
+            .is_some_and(|failover| failover.would_lose_slots())
+}
+
 /// The command that replaces the turn which this member knows.
 pub(crate) fn replace(state: &GroupState, turn: Option<Turn>) -> Command {
     Command::SetEntry {

@@ -95,6 +95,11 @@ pub fn explain(local: &MemberLoop, is_forcing: bool) -> Result<Vec<(&'static str
             .into_iter()
             .chain(others.sync_warning(local.id().node, state));
         rows.extend(warnings.map(|warning| ("warning", warning)));
+        let server = &local.view().server;
+        if server.role == ServerRole::Standby && !server.has_slot_copies {
+            let warning = "Logical slots of which this server has no complete copy are lost.";
+            rows.push(("warning", warning.to_owned()));
+        }
     }
     let describe = |obstacle: RequestError| ("obstacle", format!("{} {}", obstacle.detail, obstacle.hint));
     rows.extend(obstacles.into_iter().map(describe));

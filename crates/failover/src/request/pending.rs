@@ -445,8 +445,8 @@ fn may_begin(view: &MemberView, target: Option<NodeId>, waited: Millis) -> Resul
         SwitchoverStart::NoSlotCopies(why) => Err(refused("switchover would lose logical replication slots")
             .detail(format!("{why}."))
             .hint(
-                "See copied_to in ha.status_slots for the missing copies, and the standby's log for the cause. Try \
-                 again on the primary, which waits longer for them, name another standby, or drop unused slots.",
+                "See ha.doctor() on the primary for the missing copies and their cause. Try again on the primary, \
+                 which waits longer for them, name another standby, or drop the slots.",
             )),
     }
 }

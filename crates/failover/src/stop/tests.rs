@@ -311,3 +311,50 @@ fn the_messages_of_the_command_keep_their_form() {
     let read: Vec<Answer> = serde_json::from_str(answers).unwrap();
     assert_eq!(serde_json::to_string(&read).unwrap(), answers);
 }
+
+fn without_slot_copies(view: &mut MemberView) {
+    for peer in view.peers.values_mut() {
+        peer.status.has_slot_copies = false;
+    }
+}
+
+#[test]
+fn a_primary_with_the_turn_keeps_slots_that_no_standby_has() {
+    let stop_with = |request: StopRequest| {
+        let mut view = view_of(1, |state| {
+            give_turn(state, if request.wait_ms == 0 { 3 } else { 1 })
+        });
+        view.wall = PgTimestamp(1);
+        without_slot_copies(&mut view);
+        let (mut stop, proposed) = begin(&mut view, request);
+        assert_eq!((stop.step, proposed), (StopStep::Switchover, vec![]));
+        view.turn = view.turn.map(|(turn, _)| (turn, Millis(30_000)));
+        pass(&mut view, 30_000);
+        let proposed = advance(&mut stop, &mut view);
+        (proposed, stop.warnings.concat())
+    };
+    let (proposed, warning) = stop_with(REQUEST);
+    assert!(
+        proposed.is_empty() && warning.contains("The group waits"),
+        "{warning}"
+    );
+    let (proposed, warning) = stop_with(StopRequest {
+        wait_ms: 0,
+        ..REQUEST
+    });
+    assert!(proposed.len() == 1 && warning.contains("although"), "{warning}");
+}
+
+#[test]
+fn the_group_waits_for_slots_only_during_the_primarys_turn() {
+    let waits = |view: &MemberView| turn::waits_for_slots(view, view.state.as_ref().unwrap(), node(1));
+    let mut view = view_of(2, |state| give_turn(state, 1));
+    assert!(!waits(&view));
+    without_slot_copies(&mut view);
+    assert!(waits(&view));
+    pass(&mut view, REQUEST.turn_ms);
+    assert!(!waits(&view));
+    let mut view = view_of(2, |state| give_turn(state, 3));
+    without_slot_copies(&mut view);
+    assert!(!waits(&view));
+}

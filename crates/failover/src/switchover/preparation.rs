@@ -4,7 +4,7 @@
 use pg_ha_model::group::{Command, GroupState};
 use pg_ha_model::{Epoch, Lsn, Millis};
 
-use super::{CATCH_UP_TIMEOUT, CHECKPOINT_TIMEOUT, cannot_leave, successors, why_switchover_failed};
+use super::{CATCH_UP_TIMEOUT, CHECKPOINT_TIMEOUT, cannot_leave, successors, why_switchover_failed, works};
 use crate::event::Action;
 use crate::outbox::Outbox;
 use crate::view::MemberView;
@@ -64,7 +64,13 @@ impl Preparation {
                 is_over.then_some(Stage::CatchUp(view.server.end.lsn))
             }
             Stage::CatchUp(position) => {
-                let mut successors = successors(&failover, target).into_iter();
+                // Copies can get lost during the checkpoint. A failing primary goes anyway, as does one that is stopped
+                // without a turn.
+                let is_forced = !works(&failover, view.me)
+                    || view.stops.contains_key(&view.me)
+                        && view.turn.is_none_or(|(turn, _)| turn.node != view.me);
+                let successors = successors(&failover, target).into_iter();
+                let mut successors = successors.filter(|node| is_forced || failover.has_slot_copies(*node));
                 // The shutdown does not wait for a standby that is known to lag.
                 let mut streams = view.server.standbys.iter();
                 let is_ready = cannot_leave(&failover, view.me).is_none()

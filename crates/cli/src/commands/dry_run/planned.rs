@@ -1,6 +1,6 @@
 //! The dry run of a switchover, or of a promotion without force.
 
-use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER};
+use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
 use serde_json::Value;
 
 use super::{Candidate, Plan, candidates, member};
@@ -199,6 +199,10 @@ impl Facts {
         )];
         if let Some((_, effect)) = candidate.reason.split_once(AFTER_FAILOVER) {
             plan.effects.push(("Warning", format!("Afterwards {effect}.")));
+        }
+        if candidate.reason.contains(WITHOUT_SLOTS) {
+            let warning = format!("\"{name}\" would lose logical slots of which it has no complete copy.");
+            plan.effects.push(("Warning", warning));
         }
         // A pause and a priority of 0 hold back only the group's own choice.
         let is_only_passed_over = candidate.priority == 0 || candidate.is_paused();
