@@ -50,6 +50,13 @@ pub extern "C-unwind" fn pg_ha_controller_main(_argument: pg_sys::Datum) {
 
 #[pg_guard]
 #[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_wal_fetch_main(_argument: pg_sys::Datum) {
+    initialize();
+    crate::group::slot_sync::fetch_worker::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_router_agent_main(_argument: pg_sys::Datum) {
     initialize();
     agent::run();

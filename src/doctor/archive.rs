@@ -162,11 +162,14 @@ fn takeover(state: &ArchiveState) -> Check {
     )
 }
 
-/// Slots of other tools that have no client and retain more than a segment, or have lost their WAL.
+/// Slots of other tools that have no client and retain more than a segment, or have lost their WAL. A primary's lost
+/// logical slots have a check of their own.
 fn idle_slots() -> SqlResult<Vec<Check>> {
     let slots = spi::read(
         "SELECT slot_name::text, restart_lsn::text, wal_status IS NOT DISTINCT FROM 'lost' \
-           FROM pg_catalog.pg_replication_slots WHERE NOT active AND plugin IS DISTINCT FROM 'pg_ha' ORDER BY 1",
+           FROM pg_catalog.pg_replication_slots WHERE NOT active AND plugin IS DISTINCT FROM 'pg_ha' \
+            AND (slot_type = 'physical' OR wal_status IS DISTINCT FROM 'lost' OR pg_catalog.pg_is_in_recovery()) \
+          ORDER BY 1",
         &[],
         |row| {
             Ok((

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tables::TableChecks;
-use super::{Scope, progress, runtime, service, takeover};
+use super::{Scope, progress, runtime, service, slots, takeover};
 use crate::group::membership;
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
@@ -127,6 +127,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
             ..check
         }));
     }
+    checks.extend(slots::copies(&members));
     checks.extend(takeover::same_for_clients(&members));
     // Two members never fail over by themselves.
     if members.len() > 2 + crate::status::regions::remote_learners() {

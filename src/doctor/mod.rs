@@ -264,6 +264,7 @@ fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Ch
     // The primary would show them once for each member.
     if scope == Scope::Group {
         checks.extend(regions::checks());
+        checks.extend(slots::own_copies());
     }
     Ok(checks)
 }
@@ -542,13 +543,18 @@ fn slot_check(subscription: &Subscription) -> Check {
 
 fn slot_of(subscription: &Subscription, peer: &mut Peer, name: String, wanted: String) -> Check {
     let found = peer.query(
-        "SELECT CASE WHEN active THEN 'in use' ELSE 'not in use' END \
+        "SELECT CASE WHEN wal_status = 'lost' THEN 'lost' WHEN active THEN 'in use' ELSE 'not in use' END \
            FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND plugin = 'pg_ha'",
         &[&subscription.slot_name],
     );
     match found {
         Err(error) => Check::failed(name, wanted, &error.into()),
         Ok(rows) => match rows.value() {
+            Some(state) if state == "lost" => {
+                let hint =
+                    "It cannot catch up. See the HINT in its last_error, or ha.doctor() on the provider.";
+                Check::new(name, false, state, wanted, hint)
+            }
             Some(state) => Check::new(name, true, state, wanted, ""),
             None => Check::new(
                 name,

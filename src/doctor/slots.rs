@@ -1,17 +1,23 @@
-//! Checks of the WAL that this server retains for subscribers and members.
+//! Checks of the WAL that this server retains for subscribers and members, and of the standbys' copies of its slots.
+
+use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, slot_name};
 
 use crate::group::consumers;
+use crate::group::slot_sync::{state, wal as slot_wal};
 use crate::group::wal_space::{self, Outlook};
 use crate::node::catalog::Node;
 use crate::node::lost_slot;
 use crate::node::prerequisites::Check;
 use crate::pg::slot::logical::{self, LogicalSlot};
-use crate::pg::{server, wal};
+use crate::pg::{latch, server, wal};
 use crate::shmem::databases;
+use crate::shmem::mailbox::request::{self, MemberInfo};
 
 const WANTED: &str = "a subscriber that keeps up";
+/// How long the doctor waits for copies that are on their way.
+const COPY_WAIT: Duration = Duration::from_secs(3);
 
 /// The start of the names of the checks for the slots that this group reads from.
 pub(super) fn name_prefix(origin: &Node) -> Option<String> {
@@ -26,6 +32,8 @@ pub(super) fn is_lost(check: &Check) -> bool {
 /// One check for each subscriber's slot, on a primary.
 pub(super) fn checks() -> Vec<Check> {
     let name = |slot: &str| format!("slot \"{slot}\"");
+    // Before the slots, which may advance and let WAL go meanwhile.
+    let local_wal = slot_wal::read();
     let mut slots = logical::logical_slots();
     // A further database checks its own, and the first one all others.
     let further = databases::further();
@@ -39,8 +47,8 @@ pub(super) fn checks() -> Vec<Check> {
         .map(|slot| slot.name.clone())
         .collect();
     slots.retain(|slot| !elsewhere.contains(&slot.name));
-    let (own, foreign): (Vec<_>, Vec<_>) = slots.iter().partition(|slot| slot.plugin == "pg_ha");
-    let refused = foreign.into_iter().filter_map(|slot| {
+    let foreign = slots.iter().filter(|slot| slot.plugin != "pg_ha" && slot.valid);
+    let refused = foreign.filter_map(|slot| {
         let wanted = "a consumer that has not read beyond the fork";
         Some(Check::failed(
             name(&slot.name),
@@ -48,15 +56,26 @@ pub(super) fn checks() -> Vec<Check> {
             &consumers::refusal(slot)?,
         ))
     });
-    let lost = own.into_iter().filter(|slot| !slot.valid).map(|slot| {
-        let found = "lost the WAL that its subscriber needs";
-        Check::new(
-            name(&slot.name),
-            false,
-            found,
-            WANTED,
-            lost_slot::advice_for_slot(&slot.name),
-        )
+    let lost = slots.iter().filter_map(|slot| {
+        let restart = slot.position.restart;
+        let lacks_wal = !slot.valid
+            || local_wal
+                .as_ref()
+                .is_some_and(|wal| wal.missing_bytes(restart) > 0);
+        if lacks_wal {
+            let found = "lost the WAL that its subscriber needs";
+            return Some(Check::new(
+                name(&slot.name),
+                false,
+                found,
+                WANTED,
+                lost_slot::advice_for_slot(&slot.name),
+            ));
+        }
+        let is_refused = !slot_wal::can_be_sent(restart) && wal::slot_position(&slot.name) == restart;
+        let found = "has WAL that the server had removed, and sends only after a restart";
+        let hint = "Restart this member with ha.restart().";
+        is_refused.then(|| Check::new(name(&slot.name), false, found, WANTED, hint))
     });
     let mut outlooks = wal_space::outlooks();
     outlooks.retain(|outlook| {
@@ -75,6 +94,41 @@ pub(super) fn checks() -> Vec<Check> {
         )
     });
     refused.chain(lost).chain(others).collect()
+}
+
+/// One check for each standby that could not continue a logical slot. The copies of a new slot get a moment.
+pub(super) fn copies(members: &[MemberInfo]) -> Vec<Check> {
+    let mut members = members.to_vec();
+    let is_settled = |member: &MemberInfo| member.slots.as_ref().is_none_or(|slots| slots.is_lasting);
+    let started = Instant::now();
+    while !members.iter().all(is_settled) && started.elapsed() < COPY_WAIT {
+        latch::pause(Duration::from_millis(100));
+        let Ok(current) = request::members() else { break };
+        members = current;
+    }
+    let check = |member: MemberInfo| {
+        let slots = member.slots?;
+        Some(Check::new(
+            format!("member \"{}\": slots", member.name),
+            false,
+            slots.reason,
+            "a complete copy of each logical slot",
+            format!(
+                "A failover to this member would cut the consumer off. {}",
+                slots.hint
+            ),
+        ))
+    };
+    members.into_iter().filter_map(check).collect()
+}
+
+/// The same for this server, on a standby.
+pub(super) fn own_copies() -> Vec<Check> {
+    if !server::in_recovery() || state::primary_slots().is_none_or(|slots| slots.is_empty()) {
+        return Vec::new();
+    }
+    // A controller that does not answer has a finding of its own.
+    copies(&request::members().unwrap_or_default())
 }
 
 /// What a slot retains and how long that can go on, if it is behind.

@@ -7,6 +7,7 @@
 
 mod activity;
 mod basebackup;
+mod bridge_slot;
 mod diverged_wal;
 pub(crate) mod journal;
 pub(crate) mod obstacles;
@@ -132,6 +133,7 @@ fn leave_staging() -> SqlResult<()> {
 fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> {
     leave_staging()?;
     pgdata::remove(&journal::kept_files()).map_err(io_error("remove", &journal::kept_files()))?;
+    bridge_slot::save().map_err(io_error("save a replication slot in", &state_dir::directory()))?;
     if let Some(location) = obstacles::misplaced_tablespace() {
         let reason = format!(
             "Tablespace location \"{}\" is inside one of PostgreSQL's own directories.",
@@ -257,6 +259,7 @@ fn give_up(rejoin: &Rejoin, what: &str, output: &str, out_of_reach: bool) -> Sql
     {
         io_error("remove", &CLONE.path())(error).log();
     }
+    bridge_slot::discard().map_err(io_error("remove a file from", &state_dir::directory()))?;
     journal::remove_rejoin()?;
     if !out_of_reach {
         // The next attempt escalates to a re-clone. An unreachable source is no reason for that.
@@ -445,6 +448,7 @@ fn finish(rejoin: &Rejoin) -> SqlResult<()> {
     let data = server::data_directory();
     leave_staging()?;
     pgdata::restore_kept_files().map_err(io_error("restore the configuration files in", &data))?;
+    bridge_slot::restore().map_err(io_error("restore a replication slot in", &data))?;
     settings::follow(&rejoin.source.settings)?;
     make_standby()?;
     if rejoin.clone {

@@ -261,7 +261,7 @@ fn pump(
     connection: &mut Connection,
     queue: &mut Sender,
 ) -> Result<Never, StreamEnd> {
-    let lost = |error: StreamError| StreamEnd::Lost(mask_secrets(&subscription.dsn, &error));
+    let lost = |error: StreamError| StreamEnd::of_stream(mask_secrets(&subscription.dsn, &error));
     let mut feed = Feed {
         shared,
         queue,

@@ -20,7 +20,8 @@ pub(crate) fn subscriber_of(slot: &str) -> Option<NodeView> {
 pub(crate) fn advice_for_slot(slot: &str) -> String {
     match subscriber_of(slot) {
         Some(node) => advice_for_group(node.group_name.as_str()),
-        None => "Its client has to start again from a new copy of the data, with a new slot.".to_owned(),
+        None => "Drop the slot. Its client has to start again from a new copy of the data, with a new slot."
+            .to_owned(),
     }
 }
 

@@ -174,6 +174,26 @@ pub(crate) fn start_backup_worker() {
         .load_dynamic();
 }
 
+/// Starts the worker that fetches these WAL segments. It runs on a standby, without a database.
+pub(crate) fn start_wal_fetch_worker(segments: &str) -> Option<WorkerGuard> {
+    let started = BackgroundWorkerBuilder::new("pg_ha WAL fetch")
+        .set_type("pg_ha WAL fetch")
+        .set_library("pg_ha")
+        .set_function("pg_ha_wal_fetch_main")
+        .set_extra(segments)
+        .enable_shmem_access(None)
+        .set_start_time(BgWorkerStartTime::ConsistentState)
+        .set_restart_time(None)
+        .set_notify_pid(process_id())
+        .load_dynamic();
+    started.ok().map(|worker| WorkerGuard(Some(worker)))
+}
+
+/// The text that this worker was started with.
+pub(crate) fn own_extra() -> &'static str {
+    pgrx::bgworkers::BackgroundWorker::get_extra()
+}
+
 /// Starts a worker that retries one quarantined transaction, or all with 0, and exits.
 pub(crate) fn start_retry_worker(transaction_id: i64) -> Option<WorkerGuard> {
     prepared(

@@ -175,6 +175,12 @@ pub(crate) fn is_consistent() -> bool {
     unsafe { pg_sys::HotStandbyActive() }
 }
 
+/// The number of the newest segment that a checkpoint has removed since the server started; 0 if none.
+pub(crate) fn last_removed_segment() -> u64 {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::XLogGetLastRemovedSegno() }
+}
+
 /// Bytes of a WAL segment.
 pub(crate) fn segment_size() -> u64 {
     // SAFETY: set when the server starts.

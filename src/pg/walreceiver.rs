@@ -158,7 +158,19 @@ impl Connection {
         Ok(connection)
     }
 
-    fn log_in(conninfo: &Conninfo, compression: Compression) -> Result<Connection, StreamError> {
+    /// Connects for physical replication, as a walreceiver would with this `primary_conninfo`.
+    pub(crate) fn open_physical(
+        mut conninfo: Conninfo,
+        application_name: &str,
+    ) -> Result<Connection, StreamError> {
+        conninfo.set("application_name", application_name)?;
+        conninfo.set("replication", "true")?;
+        // The server ignores it, but it selects the line of a password file.
+        conninfo.set("dbname", "replication")?;
+        Connection::connect(&conninfo)
+    }
+
+    fn connect(conninfo: &Conninfo) -> Result<Connection, StreamError> {
         let parameters: Vec<(&str, &str)> = conninfo.iter().collect();
         let raw = libpq::Connection::open(&parameters, NO_TIMEOUT, InterruptMode::Interruptible).map_err(
             |error| match &error {
@@ -168,13 +180,17 @@ impl Connection {
                 _ => StreamError::Connect(error.to_string()),
             },
         )?;
-        let mut connection = Connection {
+        Ok(Connection {
             waiting: None,
             raw: Rc::new(raw),
             is_copying: false,
             input: None,
             requested: VecDeque::new(),
-        };
+        })
+    }
+
+    fn log_in(conninfo: &Conninfo, compression: Compression) -> Result<Connection, StreamError> {
+        let mut connection = Connection::connect(conninfo)?;
         let is_wanted = match compression {
             Compression::On => "true",
             Compression::Auto if connection.leaves_machine() => "setting <> 'off'",

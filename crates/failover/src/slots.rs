@@ -10,11 +10,15 @@
 pub mod archive;
 pub mod physical;
 pub mod rewind;
+pub mod wal;
 
 use std::collections::BTreeSet;
 
 use pg_ha_model::group::{GroupState, PrimaryState};
 use pg_ha_model::{Lsn, NodeId};
+
+/// How the `last_error` of a standby begins that lacks a complete copy of a slot.
+pub const CANNOT_CONTINUE: &str = "could not continue logical";
 
 /// The positions of a logical slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

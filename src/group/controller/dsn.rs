@@ -200,6 +200,7 @@ impl Controller {
                     peer.health == PeerHealth::Starting
                         || peer.health == PeerHealth::Accepting && self.view.is_responsive(*node)
                 }),
+                slots: self.slots.shortfall_of(&self.view, *node),
             })
             .collect();
         Ok(json!(infos))

@@ -10,6 +10,7 @@ use super::transport::packet::Packet;
 use super::{Controller, LocalMember, now};
 use crate::group::membership::{self, Membership};
 use crate::group::rejoin::REWIND_SLOT;
+use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::group::{entries, parameters, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -225,7 +226,7 @@ impl Controller {
         for slot in wal::standby_slots()
             .iter()
             .map(String::as_str)
-            .chain([REWIND_SLOT])
+            .chain([REWIND_SLOT, BRIDGE_SLOT])
         {
             if let Err(error) = wal::drop_slot(slot) {
                 log_once(format!("could not drop replication slot \"{slot}\": {error}"));

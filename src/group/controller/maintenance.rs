@@ -208,13 +208,16 @@ impl Controller {
         let local_status = observe::member_status(&self.view.status, &mut self.observer);
         let Some(local) = &self.view.local else { return };
         let Some(state) = local.state() else { return };
-        let errors = self
-            .peers
-            .iter()
-            .filter_map(|(node, peer)| {
+        let errors = state
+            .members
+            .keys()
+            .filter_map(|node| {
+                let peer = self.peers.get(node);
+                let error =
+                    peer.and_then(|peer| peer.last_error.clone().or_else(|| self.version_error(*node)));
                 Some((
                     *node,
-                    peer.last_error.clone().or_else(|| self.version_error(*node))?,
+                    error.or_else(|| self.slots.status_error(&self.view, *node))?,
                 ))
             })
             .collect();

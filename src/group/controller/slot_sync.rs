@@ -5,25 +5,31 @@
 //! session or a database. PostgreSQL's own synchronization (17 and later) is not enough: it copies only slots with the
 //! `failover` option and needs its own connection. If it is enabled, those slots are left to it.
 
+mod bridge;
+mod fetch;
+mod lost;
+mod mappings;
+mod shortfall;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
+use pg_ha_failover::slots::wal::{LocalWal, WalLimit};
 use pg_ha_failover::slots::{
     Holdback, SlotSyncInput, SlotSyncStep, WaitReason, follow, guard, holds, is_guarded, older,
 };
 use pg_ha_model::group::{GroupState, MemberKind};
-use pg_ha_model::{Epoch, Lsn, NodeId};
+use pg_ha_model::{Epoch, Lsn, NodeId, Release};
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
 use super::transport::packet::{OfferedSlot, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
 use super::{LocalMember, View};
 use crate::group::rejoin::REWIND_SLOT;
-use crate::group::slot_sync::state;
+use crate::group::slot_sync::state::{self, KnownSlot};
+use crate::group::slot_sync::wal::{self as slot_wal, BRIDGE_SLOT};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
@@ -31,10 +37,16 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::slot::logical::{self, LogicalSlot};
 use crate::pg::{server, wal};
 use crate::shmem::layout::MAX_SLOTS;
+use crate::shmem::mailbox::request::SlotShortfall;
 use crate::shmem::{self, holdback};
+use bridge::{Bridge, Demand};
+use fetch::Fetcher;
+use shortfall::Cause;
 
 /// Between two checks of the slots, and between two reports to a member.
 const PAUSE: Duration = Duration::from_millis(200);
+/// Between two listings of `pg_wal`, unless it is known to have changed.
+const LISTING_INTERVAL: Duration = Duration::from_secs(5);
 /// After an attempt that failed.
 const RETRY: Duration = Duration::from_secs(2);
 /// A standby that is silent for this long is lost: subscribers wait for it only if it may decide a failover.
@@ -61,13 +73,24 @@ struct SnapshotFetch {
     bytes: Vec<u8>,
 }
 
+/// A listing of `pg_wal`.
+struct WalListing {
+    wal: LocalWal,
+    at: Instant,
+    /// See [`wal::last_removed_segment`].
+    last_removed: u64,
+}
+
 #[derive(Default)]
 pub(super) struct SlotSync {
-    checked_at: Option<Instant>,
+    /// When the slots were last checked, and in which role. None until the server has loaded them.
+    checked: Option<(Instant, ServerRole)>,
     /// This server's logical slots.
     local: Vec<LogicalSlot>,
     /// On a primary: the slots it offers; None before the first check. Standbys drop copies that are not offered.
     offered: Option<Vec<OfferedSlot>>,
+    /// On a primary: its invalidated slots.
+    lost: Vec<KnownSlot>,
     /// When each member was last sent a report.
     reported_at: BTreeMap<NodeId, Instant>,
     /// Each member's last report on its copies.
@@ -76,12 +99,24 @@ pub(super) struct SlotSync {
     guarded: BTreeMap<NodeId, u32>,
     /// On a standby: the names of the primary's slots, once they are known.
     names: Option<BTreeSet<String>>,
+    /// See [`state::primary_slots`].
+    primary_slots: Option<Vec<KnownSlot>>,
+    /// The local slots that this server could continue.
+    complete: BTreeSet<String>,
+    /// Why the last attempt to create a copy has failed.
+    refusals: BTreeMap<String, Cause>,
+    /// The gravest reason why a copy is missing or incomplete.
+    shortfall: Option<SlotShortfall>,
+    listing: Option<WalListing>,
+    fetcher: Fetcher,
+    bridge: Bridge,
+    demand: Demand,
     waiting: BTreeMap<String, PendingSlot>,
     /// The epoch in which the pending slots were offered.
     epoch: Option<Epoch>,
     fetching: Option<SnapshotFetch>,
     fetched: BTreeMap<Lsn, Vec<u8>>,
-    /// WAL that some copies need was removed here. They can be created once the primary's slots have advanced.
+    /// See [`SlotCopies::lacks_wal`].
     lacks_wal: bool,
     running_xacts_at: Option<Instant>,
     /// The holdback of logical senders, as last published.
@@ -128,8 +163,12 @@ impl SlotSync {
         Ok(())
     }
 
-    /// Logs once why a slot is not copied.
+    /// Notes why a slot is not copied, and logs that once.
     fn log_once(&mut self, name: &str, why: Report) {
+        if !self.complete.contains(name) {
+            self.refusals
+                .insert(name.to_owned(), Cause::Failed(why.message().to_owned()));
+        }
         if self.logged_errors.get(name) != Some(&why) {
             let text = format!("could not synchronize replication slot \"{name}\" to this standby: {why}");
             log!("pg_ha controller: {text}");
@@ -157,11 +196,63 @@ impl SlotSync {
         self.local.iter().any(|slot| slot.name == name && slot.valid)
     }
 
-    /// On a standby: whether every slot that the primary has offered exists here.
+    /// On a standby: the primary's slots that it could not continue.
+    fn missing_here(&self) -> impl Iterator<Item = &str> {
+        let valid = self.primary_slots.iter().flatten().filter(|slot| !slot.is_lost);
+        let names = valid.map(|slot| slot.name.as_str());
+        names.filter(|name| !self.complete.contains(*name))
+    }
+
+    /// On a standby: whether it could continue every slot of the primary. Until the first offer after a start, the other
+    /// members may know of newer slots.
     pub(super) fn has_all(&self) -> bool {
-        self.names
-            .as_ref()
-            .is_some_and(|names| names.iter().all(|name| self.is_here(name)))
+        let mut elsewhere = self.members.values().flat_map(|report| &report.names);
+        let is_current = self.names.is_some() || elsewhere.all(|name| self.complete.contains(name));
+        self.primary_slots.is_some() && is_current && self.missing_here().next().is_none()
+    }
+
+    /// A member's report, unless it has been silent for long or is being rebuilt.
+    fn current_report(&self, view: &View, node: NodeId) -> Option<&SlotCopies> {
+        let peer = view.peer_status.get(&node)?;
+        let is_current = peer.at.elapsed() < LOST && peer.member_status.rejoin.is_none();
+        self.members.get(&node).filter(|_| is_current)
+    }
+
+    /// Whether a member could continue this slot of the primary.
+    fn has_copy(&self, view: &View, node: NodeId, slot: &OfferedSlot) -> bool {
+        let lacks_wal = view.peer_status.get(&node).is_some_and(|peer| {
+            let status = &peer.member_status;
+            Release::V0_7.is_newer_than(&status.extension_version) && status.oldest_wal > slot.restart
+        });
+        let report = self.current_report(view, node);
+        !lacks_wal && report.is_some_and(|report| report.names.contains(&slot.name))
+    }
+
+    /// Retains the slots' WAL through the rewind or re-clone that is about to begin.
+    pub(super) fn keep_wal_for_rejoin(&mut self) {
+        let slots = logical::logical_slots().into_iter().filter(|slot| slot.valid);
+        let bridge = Some(wal::slot_position(BRIDGE_SLOT)).filter(|position| position.is_valid());
+        let offered = self.waiting.values().map(|waiting| Lsn(waiting.slot.restart));
+        let oldest = slots
+            .map(|slot| slot.position.restart)
+            .chain(offered)
+            .chain(bridge)
+            .min();
+        if let Some(Err(error)) = oldest.map(|position| self.bridge.keep_for_rejoin(position)) {
+            log_once(format!(
+                "could not retain WAL for the copies of logical slots: {error}"
+            ));
+        }
+    }
+
+    fn set_primary_slots(&mut self, slots: Option<Vec<KnownSlot>>) {
+        if self.primary_slots == slots {
+            return;
+        }
+        if let Err(error) = state::set_primary_slots(slots.as_deref()) {
+            log_once(error.to_string());
+        }
+        self.primary_slots = slots;
     }
 
     /// The snapshot to fetch next.
@@ -207,7 +298,8 @@ impl SlotSync {
             }
         });
         let due = self.reported_at.get(&to).is_none_or(|at| at.elapsed() >= PAUSE);
-        if !due && piece.is_none() {
+        // An empty report would release the catalog rows of copies that are not loaded yet.
+        if self.checked.is_none() || !due && piece.is_none() {
             return (None, None, None);
         }
         self.reported_at.insert(to, Instant::now());
@@ -221,6 +313,7 @@ impl SlotSync {
             .map(|offered| SlotOffer {
                 guarded: self.guarded.get(&to).copied().unwrap_or(0),
                 slots: offered,
+                lost: self.lost.clone(),
             });
         let wants = match &self.fetching {
             Some(fetching) => Some((fetching.lsn.0, fetching.bytes.len() as u64)),
@@ -228,13 +321,8 @@ impl SlotSync {
         };
         let report = SlotCopies {
             needs: self.oldest_catalog_xmin(),
-            names: self
-                .local
-                .iter()
-                .filter(|slot| slot.valid)
-                .map(|slot| slot.name.clone())
-                .take(MAX_SLOTS)
-                .collect(),
+            names: self.complete.iter().take(MAX_SLOTS).cloned().collect(),
+            shortfall: self.shortfall.clone(),
             lacks_wal: self.lacks_wal,
             wants,
         };
@@ -253,11 +341,38 @@ impl SlotSync {
         if let Some(report) = report {
             self.members.insert(from, report.clone());
         }
+        // A member that is being rebuilt sends no report, and comes back without its copies.
+        let is_rebuilt = view
+            .peer_status
+            .get(&from)
+            .is_some_and(|peer| peer.member_status.rejoin.is_some());
+        if let Some(report) = self.members.get_mut(&from).filter(|_| is_rebuilt) {
+            report.names.clear();
+        }
         if let Some(piece) = piece {
             self.receive_chunk(piece);
         }
         let is_confirmed = view.state().and_then(GroupState::confirmed) == Some(from);
-        if let Some(offer) = offer.filter(|_| is_confirmed && view.status.role == ServerRole::Standby) {
+        let role = view.status.role;
+        let follows = is_confirmed && matches!(role, ServerRole::Standby | ServerRole::Recovering);
+        let Some(offer) = offer.filter(|_| follows && self.checked.is_some()) else {
+            return;
+        };
+        self.set_primary_slots(Some(offer.known_slots()));
+        let awaited = offer.slots.iter().filter(|slot| {
+            !native_has(slot) && !self.is_here(&slot.name) && !self.refusals.contains_key(&slot.name)
+        });
+        // A pending slot may be copied at a position from an earlier offer.
+        let restart = |slot: &OfferedSlot| {
+            self.waiting
+                .get(&slot.name)
+                .map_or(slot.restart, |waiting| waiting.slot.restart)
+        };
+        self.demand = awaited
+            .map(restart)
+            .min()
+            .map_or(Demand::Nothing, |oldest| Demand::From(Lsn(oldest)));
+        if role == ServerRole::Standby {
             self.receive_offer(view, offer);
         }
     }
@@ -267,6 +382,7 @@ impl SlotSync {
         let names: BTreeSet<String> = offer.slots.iter().map(|slot| slot.name.clone()).collect();
         self.waiting.retain(|name, _| names.contains(name));
         self.logged_errors.retain(|name, _| names.contains(name));
+        self.refusals.retain(|name, _| names.contains(name));
         self.names = Some(names);
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
             let here = self.is_here(&slot.name);
@@ -324,14 +440,33 @@ impl SlotSync {
     }
 
     /// Reads this server's slots, retains catalog rows for other members' copies, and advances the local copies.
-    /// `released`: the oldest position that a new copy may retain.
+    /// `released`: the disk guard has let go of the WAL before this position.
     pub(super) fn step(&mut self, view: &View, released: Lsn) {
-        if self.checked_at.is_some_and(|at| at.elapsed() < PAUSE) {
+        let role = view.status.role;
+        // Recovery loads the slots before it replays anything.
+        let is_replaying = role == ServerRole::Recovering && wal::replayed().is_valid();
+        if !is_replaying && !matches!(role, ServerRole::Primary | ServerRole::Standby) {
+            return self.fetcher.stop();
+        }
+        match self.checked {
+            Some((at, before)) if before == role && at.elapsed() < PAUSE => return,
+            Some(_) => {}
+            None => self.primary_slots = state::primary_slots(),
+        }
+        self.checked = Some((Instant::now(), role));
+        if let Err(error) = self.bridge.step(view, self.demand) {
+            log_once(format!(
+                "could not maintain replication slot \"{BRIDGE_SLOT}\": {error}"
+            ));
+        }
+        if role == ServerRole::Primary {
+            self.take_over();
+        }
+        if !view.local.as_ref().is_some_and(LocalMember::has_others) {
             return;
         }
-        self.checked_at = Some(Instant::now());
-        let several = view.local.as_ref().is_some_and(LocalMember::has_others);
-        if !several || !matches!(view.status.role, ServerRole::Primary | ServerRole::Standby) {
+        if is_replaying {
+            self.local = logical::logical_slots();
             return;
         }
         // Retain the rows before reading the slots, so that the offered positions are protected.
@@ -349,7 +484,90 @@ impl SlotSync {
         if let Err(error) = done {
             log_once(format!("could not synchronize logical slots: {error}"));
         }
-        self.publish_copies();
+        if role == ServerRole::Standby {
+            self.complete_copies(view);
+        }
+        self.publish_copies(view);
+    }
+
+    /// On a primary: ends what it did as a standby, and marks the slots that it could not continue.
+    fn take_over(&mut self) {
+        self.fetcher.stop();
+        self.refusals.clear();
+        self.shortfall = None;
+        self.lacks_wal = false;
+        match self.primary_slots.as_deref().map(lost::mark) {
+            Some(Ok(())) => self.set_primary_slots(None),
+            Some(Err(error)) => log_once(format!("could not mark a logical slot as lost: {error}")),
+            None => {}
+        }
+    }
+
+    /// Lists `pg_wal` again if that is due.
+    fn list_wal(&mut self) {
+        let last_removed = wal::last_removed_segment();
+        let has_fetched = self.fetcher.reap();
+        self.listing.take_if(|listing| {
+            has_fetched || listing.last_removed != last_removed || listing.at.elapsed() >= LISTING_INTERVAL
+        });
+        if self.listing.is_none() && !(self.local.is_empty() && self.waiting.is_empty()) {
+            self.listing = slot_wal::read().map(|wal| WalListing {
+                wal,
+                at: Instant::now(),
+                last_removed,
+            });
+        }
+    }
+
+    /// Why a copy at `restart` may not retain its WAL. One that has it all stays until the disk guard gives it up.
+    fn wal_limit(&self, restart: Lsn, released: Lsn) -> Option<WalLimit> {
+        let wal = &self.listing.as_ref()?.wal;
+        let missing = wal.missing_bytes(restart);
+        if missing == 0 && restart >= released {
+            return None;
+        }
+        slot_wal::room().map_or(Some(WalLimit::Disk), |room| {
+            room.limit(wal.needed_bytes(restart), missing)
+        })
+    }
+
+    /// On a standby: finds out which copies it could continue, and fetches the WAL that the others lack.
+    fn complete_copies(&mut self, view: &View) {
+        self.local = logical::logical_slots();
+        self.complete.clear();
+        let mut causes: Vec<Cause> = self.refusals.values().cloned().collect();
+        let mut oldest_incomplete: Option<Lsn> = None;
+        let managed = self.managed().cloned().unwrap_or_default();
+        let wal = self.listing.as_ref().map(|listing| &listing.wal);
+        let is_copy = |slot: &&LogicalSlot| slot.valid && (slot.synced || managed.contains(&slot.name));
+        for slot in self.local.iter().filter(is_copy) {
+            let restart = slot.position.restart;
+            match wal.map(|wal| wal.missing_bytes(restart)) {
+                None => {}
+                Some(0) if slot_wal::can_be_sent(restart) => {
+                    self.complete.insert(slot.name.clone());
+                }
+                Some(0) => causes.push(Cause::NeedsRestart),
+                Some(bytes) => {
+                    oldest_incomplete = Some(oldest_incomplete.map_or(restart, |oldest| oldest.min(restart)));
+                    causes.push(if self.fetcher.has_failed() {
+                        Cause::FetchFails(bytes)
+                    } else {
+                        Cause::Fetching(bytes)
+                    });
+                }
+            }
+        }
+        let run = wal
+            .zip(oldest_incomplete)
+            .and_then(|(wal, restart)| wal.next_run(restart));
+        self.fetcher.step(view, run);
+        self.lacks_wal = causes.iter().any(Cause::ends_with_advance);
+        let own_name = view
+            .local
+            .as_ref()
+            .map_or("", |local| &local.membership.node_name);
+        self.shortfall = causes.iter().max().map(|cause| cause.describe(own_name));
     }
 
     /// Retains catalog rows for the copies of all other members. Every member does, so that a new primary has them.
@@ -386,12 +604,13 @@ impl SlotSync {
     fn build_offer(&mut self) -> SqlResult<()> {
         self.names = None;
         self.waiting.clear();
-        let known = if self.local.is_empty() {
-            Vec::new()
-        } else {
-            snapshots::list()
-        };
-        let offered = self
+        let mut known = Vec::new();
+        let mut rewrites = Vec::new();
+        if !self.local.is_empty() {
+            known = snapshots::list();
+            rewrites = mappings::list();
+        }
+        let offered: Vec<OfferedSlot> = self
             .local
             .iter()
             .filter(|slot| slot.valid)
@@ -402,9 +621,22 @@ impl SlotSync {
                     slot.position.restart,
                     slot.position.confirmed,
                 );
-                OfferedSlot::of(slot, snapshot)
+                let rewrite = rewrites.iter().find(|lsn| **lsn >= slot.position.restart);
+                OfferedSlot::of(slot, snapshot, rewrite.copied())
             })
             .collect();
+        let lost = self
+            .local
+            .iter()
+            .filter(|slot| !slot.valid)
+            .map(|slot| KnownSlot {
+                name: slot.name.clone(),
+                plugin: slot.plugin.clone(),
+                database: slot.database,
+                is_lost: true,
+            });
+        self.lost = lost.take(MAX_SLOTS - offered.len()).collect();
+        self.complete = offered.iter().map(|slot| slot.name.clone()).collect();
         self.offered = Some(offered);
         let beyond = self.local.iter().filter(|slot| slot.valid).count() > MAX_SLOTS;
         // If this server becomes a standby, these slots follow the next primary's.
@@ -432,6 +664,7 @@ impl SlotSync {
     fn follow_primary(&mut self, view: &View, released: Lsn) -> SqlResult<()> {
         self.enter_epoch(view);
         self.offered = None;
+        self.list_wal();
         let Some(names) = self.names.clone() else {
             return Ok(());
         };
@@ -450,7 +683,8 @@ impl SlotSync {
             .collect();
         let marked = !native_runs();
         for slot in self.local.clone() {
-            let lost = !slot.valid && self.waiting.contains_key(&slot.name);
+            let has_no_room = slot.valid && self.wal_limit(slot.position.restart, Lsn(0)).is_some();
+            let lost = has_no_room || !slot.valid && self.waiting.contains_key(&slot.name);
             // PostgreSQL's own synchronization rejects a name that is in use.
             let conflicts = !marked && slot.failover && !slot.synced;
             if ours.contains(&slot.name) && (lost || conflicts || !names.contains(&slot.name)) {
@@ -470,8 +704,6 @@ impl SlotSync {
             .collect();
         let kept = kept.into_iter().filter(|name| !foreign.contains(name)).collect();
         self.set_managed(kept)?;
-        let replayed = wal::replayed();
-        let mut lacks_wal = false;
         for name in self.waiting.keys().cloned().collect::<Vec<_>>() {
             if foreign.contains(&name) {
                 let why = "another slot with that name already exists";
@@ -479,13 +711,14 @@ impl SlotSync {
                 self.waiting.remove(&name);
                 continue;
             }
-            match self.follow_one(&name, released..replayed, marked) {
+            match self.follow_one(&name, released, marked) {
                 Ok(()) => {}
-                Err(SlotSyncError::NoWal) => lacks_wal = true,
+                Err(SlotSyncError::Refused(cause)) => {
+                    self.refusals.insert(name, cause);
+                }
                 Err(SlotSyncError::Other(why)) => self.log_once(&name, why),
             }
         }
-        self.lacks_wal = lacks_wal;
         let wanted: BTreeSet<Lsn> = self
             .waiting
             .values()
@@ -524,8 +757,11 @@ impl SlotSync {
         let mut former = core::mem::take(self);
         if let Some(area) = shmem::area() {
             holdback::publish(area, &[]);
+            area.slots.write(|slots| slots.show(&[]));
         }
-        self.publish_copies();
+        if let Err(error) = state::set_primary_slots(None) {
+            log_once(error.to_string());
+        }
         if !server::in_recovery() {
             return;
         }
@@ -544,32 +780,33 @@ impl SlotSync {
     }
 
     /// Publishes which members have a copy of each slot, for `ha.status_slots`.
-    fn publish_copies(&self) {
+    fn publish_copies(&self, view: &View) {
         let Some(area) = shmem::area() else { return };
         let shown: Vec<(&str, Vec<NodeId>)> = self
             .offered
             .iter()
             .flatten()
             .map(|slot| {
-                let has = |report: &&SlotCopies| report.names.contains(&slot.name);
-                let members = self.members.iter().filter(|(_, report)| has(report));
-                (slot.name.as_str(), members.map(|(node, _)| *node).collect())
+                let members = self
+                    .members
+                    .keys()
+                    .filter(|node| self.has_copy(view, **node, slot));
+                (slot.name.as_str(), members.copied().collect())
             })
             .collect();
-        area.slots.write(|view| view.show(&shown));
+        area.slots.write(|slots| slots.show(&shown));
     }
 }
 
 /// Why a slot was not copied.
 enum SlotSyncError {
-    /// The primary's slot has to advance first.
-    NoWal,
+    /// This standby cannot have what decoding needs.
+    Refused(Cause),
     Other(Report),
 }
 
 impl SlotSync {
-    /// `wal`: from the oldest position that a new copy may retain, to the replay position.
-    fn follow_one(&mut self, name: &str, wal: Range<Lsn>, marked: bool) -> Result<(), SlotSyncError> {
+    fn follow_one(&mut self, name: &str, released: Lsn, marked: bool) -> Result<(), SlotSyncError> {
         // A retry starts from scratch, since it may need another snapshot.
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.not_before.take_if(|at| *at <= Instant::now());
@@ -578,11 +815,7 @@ impl SlotSync {
             return Ok(());
         };
         if waiting.not_before.is_some() {
-            return if self.lacks_wal {
-                Err(SlotSyncError::NoWal)
-            } else {
-                Ok(())
-            };
+            return Ok(());
         }
         let theirs = waiting.slot.to_local();
         let ours = self.local.iter().find(|slot| slot.name == name).cloned();
@@ -597,7 +830,7 @@ impl SlotSync {
             .as_ref()
             .is_some_and(|ours| ours.position.restart == theirs.position.restart);
         let input = SlotSyncInput {
-            replayed: wal.end,
+            replayed: wal::replayed(),
             guarded: waiting.guarded,
             has_snapshot: same_start || snapshot.is_none_or(|lsn| self.has_snapshot(lsn)),
         };
@@ -611,7 +844,8 @@ impl SlotSync {
             },
             _ => Ok(()),
         };
-        let mut lacks_wal = false;
+        let mapping = waiting.slot.mapping.map(Lsn);
+        let mut refusal = None;
         let done = match follow(&theirs.position, ours.as_ref().map(|ours| &ours.position), &input) {
             SlotSyncStep::Keep => Ok(()),
             SlotSyncStep::Wait(WaitReason::Guard | WaitReason::Replay | WaitReason::Snapshot) => {
@@ -619,32 +853,37 @@ impl SlotSync {
             }
             SlotSyncStep::Advance if same_start => logical::follow(&theirs, marked),
             SlotSyncStep::Advance => complete().and_then(|()| logical::follow(&theirs, marked)),
-            SlotSyncStep::Create => logical::make(&theirs, marked, || {
-                if theirs.position.restart < wal.start || !snapshots::has_wal(theirs.position.restart) {
-                    lacks_wal = true;
-                    return Err(Report::new(
-                        PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,
-                        "the WAL at its restart position was removed",
-                    ));
+            // The copy comes before its WAL, which no restartpoint may remove once it has been fetched.
+            SlotSyncStep::Create => {
+                refusal = self
+                    .wal_limit(theirs.position.restart, released)
+                    .map(Cause::NoRoom);
+                let refused = || Report::new(PgSqlErrorCode::ERRCODE_UNDEFINED_FILE, "it lacks files");
+                if refusal.is_some() {
+                    Err(refused())
+                } else {
+                    logical::make(&theirs, marked, || {
+                        if mapping.is_some_and(|lsn| !mappings::list().contains(&lsn)) {
+                            refusal = Some(Cause::NoMappings);
+                            return Err(refused());
+                        }
+                        complete()
+                    })
                 }
-                complete()
-            }),
+            }
         };
         match done {
             Ok(()) => {
                 self.waiting.remove(name);
                 self.logged_errors.remove(name);
+                self.refusals.remove(name);
                 Ok(())
             }
             Err(error) => {
                 if let Some(waiting) = self.waiting.get_mut(name) {
                     waiting.not_before = Some(Instant::now() + RETRY);
                 }
-                Err(if lacks_wal {
-                    SlotSyncError::NoWal
-                } else {
-                    SlotSyncError::Other(error)
-                })
+                Err(refusal.map_or(SlotSyncError::Other(error), SlotSyncError::Refused))
             }
         }
     }

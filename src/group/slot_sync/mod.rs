@@ -1,5 +1,7 @@
-//! Stored state of the slots that are synchronized to standbys.
+//! The slots that are synchronized to standbys: their stored state, and their WAL.
 
 pub(crate) mod archive;
+pub(crate) mod fetch_worker;
 pub(crate) mod physical;
 pub(crate) mod state;
+pub(crate) mod wal;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::archive::ARCHIVE_SLOT;
+use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::node::state_dir::{self, Error};
 
 /// The most physical slots that follow the primary.
@@ -16,7 +17,7 @@ pub(crate) const MAX_PHYSICAL_SLOTS: usize = 64;
 
 /// Whether pg_ha itself uses the physical slot of this name.
 pub(crate) fn is_internal(name: &str) -> bool {
-    name == REWIND_SLOT || name == ARCHIVE_SLOT || name.starts_with("ha_standby_")
+    [REWIND_SLOT, ARCHIVE_SLOT, BRIDGE_SLOT].contains(&name) || name.starts_with("ha_standby_")
 }
 
 /// A member's report on the group's physical slots.

@@ -1,10 +1,15 @@
 //! The list of the logical slots that the group manages: those copied from a primary, or created here while this server
 //! was primary. On a standby they follow the primary's. Slots created on the standby itself (16 and later) are left
 //! alone.
+//!
+//! A standby also stores which slots its primary has, to know after a restart or a promotion which ones it lacks.
 
 use std::path::PathBuf;
 
-use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, write_sealed};
+use serde::{Deserialize, Serialize};
+
+use crate::group::rejoin::journal::{read_json, write_json};
+use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, remove, write_sealed};
 
 fn path() -> PathBuf {
     directory().join("copied-slots")
@@ -26,4 +31,31 @@ pub(crate) fn replace(names: &[&str]) -> Result<(), Error> {
         reason: error.to_string(),
     })?;
     write_sealed(&path(), &payload)
+}
+
+/// A logical slot of the primary.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KnownSlot {
+    pub(crate) name: String,
+    pub(crate) plugin: String,
+    pub(crate) database: u32,
+    /// It is invalidated there.
+    pub(crate) is_lost: bool,
+}
+
+fn primary_slots_path() -> PathBuf {
+    directory().join("primary-slots")
+}
+
+/// The primary's slots as it last offered them. None on a primary, and on a standby that has had no offer since it was one.
+pub(crate) fn primary_slots() -> Option<Vec<KnownSlot>> {
+    read_json(&primary_slots_path()).ok().flatten()
+}
+
+/// Replaces them. Written by the controller alone.
+pub(crate) fn set_primary_slots(slots: Option<&[KnownSlot]>) -> Result<(), Error> {
+    match slots {
+        Some(slots) => write_json(&primary_slots_path(), &slots),
+        None => remove(&primary_slots_path()),
+    }
 }

@@ -20,7 +20,8 @@ SELECT jsonb_build_object(
                    'copied', coalesce(cardinality(copied_to), 0) >= (
                        SELECT count(*) - 1 FROM ha.node_catalog
                         WHERE kind IN ('data', 'standby') AND group_name = (SELECT group_name FROM ha.node_info())))
-          FROM ha.status_slots WHERE plugin = 'pg_ha' AND database = current_database() AND NOT temporary),
+          FROM ha.status_slots WHERE plugin = 'pg_ha' AND database = current_database() AND NOT temporary
+           AND wal_status IS DISTINCT FROM 'lost'),
     'joins', ARRAY(SELECT jsonb_build_object('name', node_name, 'id', node_id, 'has_turn', has_turn) FROM ha.joins),
     'parted', ARRAY(
         SELECT jsonb_build_object('group_name', group_name, 'node_name', node_name, 'node_id', node_id,

@@ -19,6 +19,8 @@ pub(super) enum StreamEnd {
     SlotMissing(String),
     /// The slot was invalidated.
     LostSlot(String),
+    /// The slot is valid, but the provider cannot read its WAL.
+    WalRemoved(Report),
     Lost(Report),
     Closed,
     /// Another member of the provider's group is primary now.
@@ -41,11 +43,28 @@ pub(super) enum StreamEnd {
     Catalog(Report),
 }
 
+const RECREATE: &str = "Drop the subscription, create it again with ha.sub_create(), and resynchronize its tables with \
+                        ha.sub_resync_table().";
+
+fn lost_slot_advice() -> String {
+    match shmem::local_node() {
+        Some(local) => lost_slot::advice_for_group(local.group_name.as_str()),
+        None => RECREATE.to_owned(),
+    }
+}
+
 impl StreamEnd {
+    /// For an error of the provider or the connection during the stream.
+    pub(super) fn of_stream(error: Report) -> StreamEnd {
+        if error.code() == PgSqlErrorCode::ERRCODE_UNDEFINED_FILE {
+            StreamEnd::WalRemoved(error)
+        } else {
+            StreamEnd::Lost(error)
+        }
+    }
+
     /// The reason as users see it.
     pub(super) fn into_report(self) -> Report {
-        const RECREATE: &str = "Drop the subscription, create it again with ha.sub_create(), and resynchronize its \
-                                tables with ha.sub_resync_table().";
         let down = |message: &str| Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, message);
         let broken = |message: String| {
             Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message).hint(RECREATE)
@@ -53,18 +72,20 @@ impl StreamEnd {
         match self {
             StreamEnd::Unreachable(error) | StreamEnd::Rejected(error) => error.prefixed("could not connect to the provider"),
             StreamEnd::Refused(error) => error.prefixed("could not start streaming from the provider"),
+            StreamEnd::WalRemoved(error) => error
+                .prefixed("the provider has lost a file that the replication slot needs")
+                .hint(format!("See ha.doctor() on the provider. If it names no cure: {}", lost_slot_advice())),
             StreamEnd::Lost(error) => error.prefixed("lost the connection to the provider"),
             StreamEnd::Catalog(error) => error.prefixed("could not read the subscription"),
             StreamEnd::SlotMissing(slot) => broken(format!("replication slot \"{slot}\" does not exist on the provider"))
-                .detail("The changes that it retained can no longer be sent."),
+                .detail("The changes that it retained are lost, and can no longer be sent.")
+                .hint(lost_slot_advice()),
             StreamEnd::LostSlot(slot) => broken(format!("replication slot \"{slot}\" was invalidated on the provider"))
                 .detail(
-                    "It retained more WAL than \"ha.max_slot_retained\", \"ha.min_free_space\" or \"max_slot_wal_keep_size\" allows.",
+                    "It is lost: it retained more WAL than \"ha.max_slot_retained\", \"ha.min_free_space\" or \
+                     \"max_slot_wal_keep_size\" allows, or a standby without a complete copy became the primary.",
                 )
-                .hint(match shmem::local_node() {
-                    Some(local) => lost_slot::advice_for_group(local.group_name.as_str()),
-                    None => RECREATE.to_owned(),
-                }),
+                .hint(lost_slot_advice()),
             StreamEnd::Forked { node, applied, timeline, fork } => {
                 broken(format!("gap in the stream from new primary \"{node}\"")).detail(format!(
                     "The changes applied here end at {applied} on timeline {timeline}, but the new primary's WAL \
@@ -118,6 +139,7 @@ impl StreamEnd {
             StreamEnd::Refused(_)
             | StreamEnd::SlotMissing(_)
             | StreamEnd::LostSlot(_)
+            | StreamEnd::WalRemoved(_)
             | StreamEnd::Forked { .. }
             | StreamEnd::Catalog(_) => Some(Status::Failed),
             // An applier that failed has set the status itself.

@@ -140,8 +140,8 @@ fn database_in_drop() -> Report {
     )
 }
 
-/// Creates the copy of a slot. `complete` is called once it retains WAL and snapshots, and must ensure that they exist;
-/// if it fails, no slot remains. `synced` marks the slot as a copy.
+/// Creates the copy of a slot. `complete` is called once it retains the files of `pg_logical`, and must ensure that they
+/// exist; if it fails, no slot remains. `synced` marks the slot as a copy.
 pub(crate) fn make(
     slot: &LogicalSlot,
     synced: bool,
@@ -182,6 +182,29 @@ pub(crate) fn make(
         wal::release_after_error();
         Report::from(caught)
     })?
+}
+
+/// Creates a slot that is invalidated from the start, so that no client can ever read from it.
+pub(crate) fn make_lost(name: &str, plugin: &str, database: u32) -> SqlResult<()> {
+    let _database = DatabaseLock::keep(database).ok_or_else(database_in_drop)?;
+    let name = super::c_name(name)?;
+    let position = wal::end().lsn;
+    // SAFETY: a worker without a slot creates one, which no other process can acquire before its release.
+    let made = bgworker::catch(|| unsafe {
+        slot::create_ephemeral_slot(name.as_ptr(), false);
+        let own = pg_sys::MyReplicationSlot;
+        set_name(&mut (*own).data.plugin, plugin);
+        // PostgreSQL 15 marks a lost slot by the position that it had.
+        (*own).data.restart_lsn = position.0;
+        compat::mark_slot_lost(own);
+        (*own).data.database = pg_sys::Oid::from(database);
+        pg_sys::ReplicationSlotPersist();
+        pg_sys::ReplicationSlotRelease();
+    });
+    made.map_err(|caught| {
+        wal::release_after_error();
+        Report::from(caught)
+    })
 }
 
 /// Moves a copy to where its slot is.

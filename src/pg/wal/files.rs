@@ -40,11 +40,17 @@ pub(crate) fn known_timelines(directory: &Path) -> Vec<Timeline> {
         .collect()
 }
 
+/// The names of all segments, including those that wait to be reused.
+pub(crate) fn segments(directory: &Path) -> Option<Vec<SegmentName>> {
+    let listing = std::fs::read_dir(directory).ok()?;
+    let names = listing.filter_map(|entry| SegmentName::parse(entry.ok()?.file_name().to_str()?));
+    Some(names.collect())
+}
+
 /// Where the oldest segment begins that is still there.
 pub(crate) fn oldest(directory: &Path, segment_size: u64) -> Option<Lsn> {
-    std::fs::read_dir(directory)
-        .ok()?
-        .filter_map(|entry| SegmentName::parse(entry.ok()?.file_name().to_str()?))
+    segments(directory)?
+        .into_iter()
         .map(|name| name.number(segment_size))
         .min()
         .map(|segment| Lsn(segment * segment_size))

@@ -49,6 +49,17 @@ pub(crate) struct MemberInfo {
     pub(crate) is_witness: bool,
     /// It is another member, and a connection to it would probably not have to wait.
     pub(crate) responds: bool,
+    /// The logical slots that it would lose as the primary.
+    pub(crate) slots: Option<SlotShortfall>,
+}
+
+/// Why a standby could not continue logical slots, as requests and control packets carry it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlotShortfall {
+    pub(crate) reason: String,
+    pub(crate) hint: String,
+    /// It will not end in a moment by itself.
+    pub(crate) is_lasting: bool,
 }
 
 /// An [`Impairment`] as requests and control packets carry it.

@@ -14,6 +14,7 @@ use super::due;
 use crate::group::controller::{View, now, observe::Observer};
 use crate::group::slot_sync::archive::ARCHIVE_SLOT;
 use crate::group::slot_sync::physical::is_internal;
+use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::group::wal_space;
 use crate::node::events::{self, Severity};
 use crate::node::lost_slot;
@@ -158,10 +159,10 @@ impl DiskGuardTask {
         );
         let advice = if holder.temporary {
             "The copy that used this slot has to start again.".to_owned()
-        } else if is_internal(name) {
+        } else if is_internal(name) && name != BRIDGE_SLOT {
             "A member that needs this WAL is re-created from a base backup by itself.".to_owned()
         } else if server::in_recovery() {
-            "The primary's slot is not affected, and is copied here again once it has advanced.".to_owned()
+            "The primary's slot is not affected, and is copied here again once its WAL fits.".to_owned()
         } else {
             lost_slot::advice_for_slot(name)
         };

@@ -8,10 +8,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 use pg_ha_model::Lsn;
-use pg_ha_model::wal::SegmentName;
 
 use crate::node::durable;
-use crate::pg::{server, wal};
+use crate::pg::server;
 
 fn directory() -> PathBuf {
     server::data_directory().join("pg_logical/snapshots")
@@ -60,16 +59,5 @@ pub(crate) fn write(lsn: Lsn, bytes: &[u8]) -> io::Result<()> {
     let temporary = target.with_extension(format!("snap.{}.tmp", server::process_id()));
     durable::replace(&target, &temporary, durable::AS_DATA_FILES, |file| {
         file.write_all(bytes)
-    })
-}
-
-/// Whether the WAL segment with this position still exists, on any timeline.
-pub(super) fn has_wal(lsn: Lsn) -> bool {
-    let size = wal::segment_size();
-    fs::read_dir(server::data_directory().join("pg_wal")).is_ok_and(|listing| {
-        listing
-            .filter_map(Result::ok)
-            .filter_map(|entry| SegmentName::parse(entry.file_name().to_str()?))
-            .any(|name| name.number(size) == lsn.0 / size)
     })
 }

@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
+use crate::group::slot_sync::state::KnownSlot;
 use crate::pg::slot::logical::LogicalSlot;
 use crate::shmem::layout::MAX_MAIL_BYTES;
-use crate::shmem::mailbox::request::MemberFault;
+use crate::shmem::mailbox::request::{MemberFault, SlotShortfall};
 
 /// The version of the packet format. A controller rejects other versions with an error message.
 pub(crate) const VERSION: u32 = 1;
@@ -198,10 +199,13 @@ pub(crate) struct OfferedSlot {
     pub(crate) failover: bool,
     /// The first snapshot that decoding from the slot reads, if there is one.
     pub(crate) snapshot: Option<u64>,
+    /// The first rewrite of a catalog whose mapping files the slot needs. Releases before 0.7.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mapping: Option<u64>,
 }
 
 impl OfferedSlot {
-    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>) -> OfferedSlot {
+    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>, mapping: Option<Lsn>) -> OfferedSlot {
         OfferedSlot {
             name: slot.name.clone(),
             plugin: slot.plugin.clone(),
@@ -213,6 +217,7 @@ impl OfferedSlot {
             two_phase_at: slot.two_phase_at,
             failover: slot.failover,
             snapshot: snapshot.map(|lsn| lsn.0),
+            mapping: mapping.map(|lsn| lsn.0),
         }
     }
 
@@ -241,6 +246,22 @@ pub(crate) struct SlotOffer {
     /// The catalog xmin retained for the receiver, according to its report; 0: none.
     pub(crate) guarded: u32,
     pub(crate) slots: Vec<OfferedSlot>,
+    /// Its invalidated slots, which stay so on the next primary. Releases before 0.7.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lost: Vec<KnownSlot>,
+}
+
+impl SlotOffer {
+    /// All slots, as a standby stores them.
+    pub(crate) fn known_slots(&self) -> Vec<KnownSlot> {
+        let valid = self.slots.iter().map(|slot| KnownSlot {
+            name: slot.name.clone(),
+            plugin: slot.plugin.clone(),
+            database: slot.database,
+            is_lost: false,
+        });
+        valid.chain(self.lost.iter().cloned()).collect()
+    }
 }
 
 /// A member's report on its own logical slots.
@@ -248,9 +269,13 @@ pub(crate) struct SlotOffer {
 pub(crate) struct SlotCopies {
     /// Their oldest catalog xmin; 0: there are no slots.
     pub(crate) needs: u32,
+    /// Those that it could continue. Releases before 0.7.0 do not look at their WAL.
     pub(crate) names: Vec<String>,
-    /// Copies cannot be made before the primary's slots need less WAL.
+    /// It would help if the primary's slots needed less WAL.
     pub(crate) lacks_wal: bool,
+    /// Why a copy is missing or incomplete. Releases before 0.7.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shortfall: Option<SlotShortfall>,
     /// The snapshot that the member needs, and how many bytes of it were received.
     pub(crate) wants: Option<(u64, u64)>,
 }

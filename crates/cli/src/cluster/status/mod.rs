@@ -11,6 +11,7 @@ mod stopped;
 
 use std::collections::BTreeSet;
 
+use pg_ha_failover::slots::CANNOT_CONTINUE;
 use serde_json::{Value, json};
 
 use self::rows::{ClusterStatus, finding};
@@ -412,6 +413,16 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
             _ => "Add a standby or a witness.",
         };
         add("two members cannot fail over", hint);
+    }
+    for node in nodes {
+        let error = node["last_error"].as_str();
+        if let Some(error) = error.filter(|error| error.starts_with(CANNOT_CONTINUE)) {
+            let member = node["node_name"].as_str().unwrap_or_default();
+            add(
+                &format!("as the primary, {member} {error}"),
+                "pg_ha doctor says what to do.",
+            );
+        }
     }
     findings
 }

@@ -23,7 +23,7 @@ impl TimelineHistory {
         end.lsn.0 / self.segment_size.max(1)
     }
 
-    pub(super) fn owner(&self, number: u64) -> Timeline {
+    pub(crate) fn owner(&self, number: u64) -> Timeline {
         let ancestor = self.past.iter().find(|end| number < self.fork_segment(end));
         ancestor.map_or(self.current, |end| end.timeline)
     }
