@@ -32,6 +32,8 @@ pub(super) enum Event {
     Limited,
     /// That limit is lifted, and the operator does what the doctor says.
     Relieved,
+    /// The primary rewrites catalogs. After that, a rebuilt member may need what the doctor says.
+    Rewritten,
 }
 
 /// How the member of the last event becomes the primary. No other member may.
@@ -47,7 +49,7 @@ pub(super) enum Change {
 }
 
 impl Event {
-    pub(super) const ALL: [Event; 8] = [
+    pub(super) const ALL: [Event; 9] = [
         Event::Rewound,
         Event::Recloned,
         Event::Added,
@@ -56,6 +58,7 @@ impl Event {
         Event::Crashed,
         Event::Limited,
         Event::Relieved,
+        Event::Rewritten,
     ];
 }
 
@@ -102,6 +105,9 @@ impl History {
             member = undergo(&mut provider, *event, member)?;
             provider.group.wait_complete()?;
             provider.check_listed_copies()?;
+            if self.events.contains(&Event::Rewritten) {
+                follow_doctor(&provider, member)?;
+            }
         }
         let is_warned = self.change_primary(&mut provider, member)?;
         provider.write()?;
@@ -210,7 +216,17 @@ fn undergo<'a>(provider: &mut Provider<'a>, event: Event, standby: &'a Node) -> 
             provider.recycle_wal()?;
             reclone(primary, standby)?;
         }
-        Event::Relieved => relieve(provider, standby)?,
+        Event::Relieved => {
+            provider.recycle_wal()?;
+            standby.configure(&[(LIMIT, "-1")])?;
+            standby.exec("SELECT pg_reload_conf()")?;
+            standby.eventually(&format!("SHOW {LIMIT}"), "-1")?;
+            follow_doctor(provider, standby)?;
+        }
+        Event::Rewritten => {
+            primary.exec("VACUUM FULL pg_attribute, pg_class")?;
+            provider.write()?;
+        }
     }
     Ok(standby)
 }
@@ -220,24 +236,17 @@ fn reclone(primary: &Node, standby: &Node) -> Result<()> {
     run_plan(primary, &call, &format!("{} done", standby.name))
 }
 
-fn relieve(provider: &mut Provider<'_>, standby: &Node) -> Result<()> {
-    provider.recycle_wal()?;
-    standby.configure(&[(LIMIT, "-1")])?;
-    standby.exec("SELECT pg_reload_conf()")?;
-    let call = format!("ha.restart({})", literal(&standby.name));
-    let needs_restart = wait::until(
-        "the member has the slots, or needs a restart",
-        wait::TIMEOUT,
-        || {
-            Ok(match provider.warning(standby)? {
-                None => wait::Probe::Ready(false),
-                Some(warning) if warning.contains(&call) => wait::Probe::Ready(true),
-                Some(warning) => wait::Probe::NotYet(warning),
-            })
-        },
-    )?;
-    if needs_restart {
-        run_plan(provider.primary()?, &call, &format!("{} done", standby.name))?;
-    }
-    Ok(())
+/// Makes the calls that the doctor advises, until it has no finding on the member or the member has a limit.
+fn follow_doctor(provider: &Provider<'_>, standby: &Node) -> Result<()> {
+    let calls = ["restart", "reinit"].map(|function| format!("ha.{function}({})", literal(&standby.name)));
+    let is_limited = standby.text(&format!("SHOW {LIMIT}"))? != "-1";
+    wait::until("the member has the slots", wait::TIMEOUT, || {
+        let Some(warning) = provider.warning(standby)?.filter(|_| !is_limited) else {
+            return Ok(wait::Probe::Ready(()));
+        };
+        if let Some(call) = calls.iter().find(|call| warning.contains(*call)) {
+            run_plan(provider.primary()?, call, &format!("{} done", standby.name))?;
+        }
+        Ok(wait::Probe::NotYet(warning))
+    })
 }

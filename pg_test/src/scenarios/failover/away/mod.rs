@@ -23,6 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     variant("away_added_stop"),
     variant("away_restored_switchover"),
     variant("away_restarted_crashed_failover"),
+    variant("away_rewritten_rewound_failover"),
     variant("away_limited_sudden"),
     variant("away_limited_switchover"),
     variant("away_limited_stop"),
