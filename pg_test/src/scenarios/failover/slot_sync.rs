@@ -69,8 +69,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "group_slots_young_standby",
-        "a standby that lacks the WAL which a slot begins with gets no copy even when the slot has \
-         moved on",
+        "a standby that lacks the WAL which a slot begins with gets no copy while the slot has no reader",
         young_standby,
     )
     .full_only(),
@@ -567,15 +566,19 @@ fn young_standby(stage: &Stage) -> Result<()> {
     let group = group::bootstrap(stage, group::plan(2))?;
     let (one, two) = (group.node(1)?, group.node(2)?);
     create_slot(&group, "unread")?;
+    one.exec("INSERT INTO acknowledged VALUES (1)")?;
+    // More segments than one connection fetches.
+    for _ in 0..10 {
+        one.exec("COMMENT ON TABLE acknowledged IS 'once more'; SELECT pg_switch_wal()")?;
+    }
     group::join(&group, two)?;
     group::wait_complete(&group)?;
-    let copies = "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'unread'";
-    wait::holds("there is no copy without its WAL", Duration::from_secs(3), || {
-        ensure!(one.number(copies)? == 0, "there is one");
-        Ok(())
-    })?;
-    read_on(&group, "unread")?;
-    wait_copied(&group, "unread")
+    wait_copied(&group, "unread")?;
+    group::switch_over(one, two)?;
+    group::other_primary(&group, one)?.expect(
+        "SELECT count(*) FROM pg_logical_slot_get_changes('unread', NULL, NULL) WHERE data LIKE '%acknowledged: INSERT%'",
+        "1",
+    )
 }
 
 fn beyond_fork(stage: &Stage) -> Result<()> {
