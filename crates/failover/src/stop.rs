@@ -154,11 +154,26 @@ impl PlannedStop {
         let own = Turn {
             node: view.me,
             requested_at: self.requested_at,
-            timeout: Millis(self.request.turn_ms),
+            timeout: match self.request.turn_ms {
+                0 => Turn::DEFAULT_TIMEOUT,
+                timeout => Millis(timeout),
+            },
         };
         let is_taken = view.turn.is_some_and(|(turn, _)| turn == own);
-        if is_taken || self.request.wait_ms == 0 || !turn::prepares_stops(view, state) {
+        if is_taken || !turn::prepares_stops(view, state) {
             return Outcome::Done;
+        }
+        if self.request.wait_ms == 0 {
+            // Only a turn makes the group wait for its primary, so that one takes a free turn for the sake of its slots.
+            let is_free = view.all_know_turns && turn::current(view, state).is_none();
+            let has_time = view.now.since(self.since) < DECISION_TIMEOUT && turn::majority_stays(view, state);
+            if !(is_free && has_time && would_lose_slots(view, state)) {
+                return Outcome::Done;
+            }
+            outbox.propose(view, turn::replace(state, Some(own)));
+            return Outcome::Pending(
+                "taking the group's turn, since no standby has all logical slots".to_owned(),
+            );
         }
         if !view.all_know_turns {
             return skipped("not every member is known to run pg_ha 0.7.0 or later");
@@ -358,11 +373,21 @@ pub fn why_needed(view: &MemberView) -> Option<String> {
     if state.paused {
         return Some("it is the primary, and automatic failover is paused".to_owned());
     }
-    let failover = view.failover_view()?;
-    let successors = successors(&failover, None);
-    if successors.is_empty() {
+    if successors(&view.failover_view()?, None).is_empty() {
         return Some("it is the primary, and no standby can take over".to_owned());
     }
-    let keeps_slots = successors.iter().any(|node| failover.has_slot_copies(*node));
-    (!keeps_slots).then(|| "it is the primary, and no standby could continue its logical slots".to_owned())
+    would_lose_slots(view, state)
+        .then(|| "it is the primary, and no standby could continue its logical slots".to_owned())
+}
+
+/// Whether this member is the primary, and has successors of which none could continue all logical slots.
+fn would_lose_slots(view: &MemberView, state: &GroupState) -> bool {
+    let Some(failover) = view
+        .failover_view()
+        .filter(|_| state.confirmed() == Some(view.me))
+    else {
+        return false;
+    };
+    let successors = successors(&failover, None);
+    !successors.is_empty() && !successors.iter().any(|node| failover.has_slot_copies(*node))
 }

@@ -20,9 +20,9 @@ pub enum Call {
 /// The options of a stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRequest {
-    /// For how long the member may wait for its turn. 0: it takes none.
+    /// For how long the member may wait for its turn. 0: it takes none, unless it is free and logical slots need it.
     pub wait_ms: u64,
-    /// For how long its turn may last.
+    /// For how long its turn may last. 0: the default.
     pub turn_ms: u64,
 }
 

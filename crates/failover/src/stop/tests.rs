@@ -358,3 +358,17 @@ fn the_group_waits_for_slots_only_during_the_primarys_turn() {
     without_slot_copies(&mut view);
     assert!(!waits(&view));
 }
+
+#[test]
+fn a_primary_that_waits_for_no_turn_takes_a_free_one_for_its_slots() {
+    let request = StopRequest {
+        wait_ms: 0,
+        turn_ms: 0,
+    };
+    assert!(!takes_turn(&begin(&mut view_of(1, |_| {}), request).1));
+    for (me, takes_it) in [(1, true), (2, false)] {
+        let mut view = view_of(me, |_| {});
+        without_slot_copies(&mut view);
+        assert_eq!(takes_turn(&begin(&mut view, request).1), takes_it);
+    }
+}
