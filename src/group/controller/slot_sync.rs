@@ -844,7 +844,8 @@ impl SlotSync {
             },
             _ => Ok(()),
         };
-        let mapping = waiting.slot.mapping.map(Lsn);
+        // Replay writes the files of a later rewrite.
+        let mapping = waiting.slot.mapping.map(Lsn).filter(|lsn| *lsn < input.replayed);
         let mut refusal = None;
         let done = match follow(&theirs.position, ours.as_ref().map(|ours| &ours.position), &input) {
             SlotSyncStep::Keep => Ok(()),

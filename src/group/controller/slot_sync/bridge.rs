@@ -10,7 +10,7 @@ use pg_ha_model::Lsn;
 
 use super::super::{LocalMember, View};
 use crate::group::rejoin::REWIND_SLOT;
-use crate::group::slot_sync::wal::{BRIDGE_SLOT, room};
+use crate::group::slot_sync::wal::{BRIDGE_SLOT, can_be_sent, room};
 use crate::guc;
 use crate::pg::error::SqlResult;
 use crate::pg::server;
@@ -53,6 +53,16 @@ impl Bridge {
                 physical::set_position(BRIDGE_SLOT, oldest)?;
             }
         }
+        // A copy that waits for replay may need WAL that a restartpoint is about to remove.
+        if let Demand::From(needed) = demand
+            && view.status.role == ServerRole::Standby
+            && needed.0 / wal::segment_size() < wal::replayed().0 / wal::segment_size()
+            && wal::slot_reader(BRIDGE_SLOT).is_none()
+            && can_be_sent(needed)
+            && has_room(needed)
+        {
+            physical::set_position(BRIDGE_SLOT, needed)?;
+        }
         let is_rejoining = self.rejoin_planned_at.is_some_and(|at| at.elapsed() < TIMEOUT);
         if is_rejoining || wal::slot_reader(BRIDGE_SLOT).is_none() {
             return Ok(());
@@ -60,10 +70,7 @@ impl Bridge {
         let role = view.status.role;
         let is_overdue = role == ServerRole::Standby
             && self.standby_since.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT;
-        // The disk guard does not run before the standby is up.
-        let position = wal::slot_position(BRIDGE_SLOT);
-        let retained = wal::replayed().bytes_since(position);
-        let has_room = position.is_valid() && room().is_some_and(|room| room.limit(retained, 0).is_none());
+        let has_room = has_room(wal::slot_position(BRIDGE_SLOT));
         match demand {
             _ if role == ServerRole::Primary || !has_room => wal::drop_slot(BRIDGE_SLOT),
             Demand::From(needed) => wal::advance_slot(BRIDGE_SLOT, needed),
@@ -71,6 +78,12 @@ impl Bridge {
             Demand::Unknown | Demand::Nothing => wal::drop_slot(BRIDGE_SLOT),
         }
     }
+}
+
+/// Whether the WAL from `position` on may be retained. The disk guard does not run before the standby is up.
+fn has_room(position: Lsn) -> bool {
+    let retained = wal::replayed().bytes_since(position);
+    position.is_valid() && room().is_some_and(|room| room.limit(retained, 0).is_none())
 }
 
 /// Whether this server is a standby with new data, which have no slots, and is a member or meant to become one.
