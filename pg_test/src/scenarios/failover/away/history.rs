@@ -109,9 +109,13 @@ impl History {
                 follow_doctor(&provider, member)?;
             }
         }
+        let old = provider.primary()?;
         let is_warned = self.change_primary(&mut provider, member)?;
         provider.write()?;
         let has_caught_up = consumers.come_back(&provider, is_warned)?;
+        if !has_caught_up {
+            check_stays_lost(&provider, old)?;
+        }
         stage.measured(format!(
             "{}: warned {is_warned}, caught up {has_caught_up}",
             self.name()
@@ -170,6 +174,25 @@ impl History {
         }
         Ok(false)
     }
+}
+
+/// A lost slot must stay lost on the next primary, until it is dropped.
+fn check_stays_lost(provider: &Provider<'_>, crashed: &Node) -> Result<()> {
+    let lost = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots \
+                 WHERE wal_status = 'lost' AND slot_type = 'logical'";
+    let primary = provider.primary()?;
+    let names = primary.text(lost)?;
+    crashed.start()?;
+    provider.group.wait_complete()?;
+    group::switch_over(primary, crashed)?;
+    provider.await_primary(crashed)?;
+    crashed.eventually(lost, &names)?;
+    for name in names.split(' ') {
+        crashed.exec(&format!("SELECT pg_drop_replication_slot({})", literal(name)))?;
+    }
+    crashed.expect("SELECT count(*) FROM ha.doctor() WHERE found LIKE 'lost%'", "0")?;
+    provider.group.wait_complete()?;
+    primary.eventually(&format!("SELECT ({lost}) IS NULL"), "t")
 }
 
 /// Returns the member that the event has met. That is `standby`, unless the event needs another.
