@@ -125,6 +125,11 @@ impl<'a> Provider<'a> {
         let output = command.arg(node.install.inside(&node.data())).output()?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         ensure!(output.status.success(), "the stop has failed: {text}");
+        ensure!(
+            node.exit_status()?.is_some(),
+            "{} still runs after: {text}",
+            node.name
+        );
         Ok(text)
     }
 
