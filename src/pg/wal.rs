@@ -336,9 +336,6 @@ pub(crate) fn control_file<R>(read: impl FnOnce(&pg_sys::ControlFileData) -> R) 
 
 /// Asks the checkpointer for a checkpoint now, without waiting for it.
 pub(crate) fn request_checkpoint() {
-    unsafe extern "C-unwind" {
-        fn RequestCheckpoint(flags: core::ffi::c_int);
-    }
     let flags = compat::wal::FAST_CHECKPOINT | pg_sys::CHECKPOINT_FORCE;
     // SAFETY: without the flag to wait it sets a flag in shared memory and signals the checkpointer.
     let asked = bgworker::catch(|| unsafe {
@@ -346,6 +343,21 @@ pub(crate) fn request_checkpoint() {
     });
     // There is no checkpointer during startup and shutdown. The caller retries.
     drop(asked);
+}
+
+/// Hurries a running checkpoint or restartpoint, and waits until the next one is over. A standby skips that one unless
+/// it has replayed another checkpoint.
+pub(crate) fn await_checkpoint() -> SqlResult<()> {
+    let flags = compat::wal::FAST_CHECKPOINT | pg_sys::CHECKPOINT_WAIT;
+    // SAFETY: signals the checkpointer, and waits interruptibly on a condition variable; needs no transaction.
+    let waited = bgworker::catch(|| unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| RequestCheckpoint(flags as core::ffi::c_int));
+    });
+    waited.map_err(Report::from)
+}
+
+unsafe extern "C-unwind" {
+    fn RequestCheckpoint(flags: core::ffi::c_int);
 }
 
 /// The value that this process, and so the postmaster, has read for `synchronous_standby_names`.

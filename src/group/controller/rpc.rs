@@ -154,13 +154,7 @@ impl Controller {
         };
         self.view.peer_status.insert(from, status);
         self.maintenance.receive_reports(from, packet);
-        self.slots.receive_reports(
-            &self.view,
-            from,
-            packet.offer.as_ref(),
-            packet.copies.as_ref(),
-            packet.piece.as_ref(),
-        );
+        self.slots.receive_reports(&self.view, from, packet);
     }
 
     /// Stores a member's catalog uid, in case it has to be invited again.

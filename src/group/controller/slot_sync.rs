@@ -25,7 +25,7 @@ use pg_ha_model::{Epoch, Lsn, NodeId, Release};
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
-use super::transport::packet::{OfferedSlot, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
+use super::transport::packet::{OfferedSlot, Packet, SlotCopies, SlotOffer, SnapshotChunk, from_hex, to_hex};
 use super::{LocalMember, View};
 use crate::group::rejoin::REWIND_SLOT;
 use crate::group::slot_sync::state::{self, KnownSlot};
@@ -95,6 +95,8 @@ pub(super) struct SlotSync {
     reported_at: BTreeMap<NodeId, Instant>,
     /// Each member's last report on its copies.
     members: BTreeMap<NodeId, SlotCopies>,
+    /// The boot id in each member's last packet.
+    boot_ids: BTreeMap<NodeId, u64>,
     /// The catalog xmin retained here for each member.
     guarded: BTreeMap<NodeId, u32>,
     /// On a standby: the names of the primary's slots, once they are known.
@@ -330,37 +332,33 @@ impl SlotSync {
     }
 
     /// Handles a member's slot reports.
-    pub(super) fn receive_reports(
-        &mut self,
-        view: &View,
-        from: NodeId,
-        offer: Option<&SlotOffer>,
-        report: Option<&SlotCopies>,
-        piece: Option<&SnapshotChunk>,
-    ) {
-        if let Some(report) = report {
+    pub(super) fn receive_reports(&mut self, view: &View, from: NodeId, packet: &Packet) {
+        // A member that has started again may have other data, and sends no report at first.
+        let has_restarted = self.boot_ids.insert(from, packet.life) != Some(packet.life);
+        if let Some(report) = self.members.get_mut(&from).filter(|_| has_restarted) {
+            report.names.clear();
+            self.publish_copies(view);
+        }
+        if let Some(report) = &packet.copies {
             self.members.insert(from, report.clone());
         }
-        // A member that is being rebuilt sends no report, and comes back without its copies.
-        let is_rebuilt = view
-            .peer_status
-            .get(&from)
-            .is_some_and(|peer| peer.member_status.rejoin.is_some());
-        if let Some(report) = self.members.get_mut(&from).filter(|_| is_rebuilt) {
-            report.names.clear();
-        }
-        if let Some(piece) = piece {
+        if let Some(piece) = &packet.piece {
             self.receive_chunk(piece);
         }
         let is_confirmed = view.state().and_then(GroupState::confirmed) == Some(from);
         let role = view.status.role;
         let follows = is_confirmed && matches!(role, ServerRole::Standby | ServerRole::Recovering);
-        let Some(offer) = offer.filter(|_| follows && self.checked.is_some()) else {
+        let Some(offer) = packet
+            .offer
+            .as_ref()
+            .filter(|_| follows && self.checked.is_some())
+        else {
             return;
         };
         self.set_primary_slots(Some(offer.known_slots()));
         let awaited = offer.slots.iter().filter(|slot| {
-            !native_has(slot) && !self.is_here(&slot.name) && !self.refusals.contains_key(&slot.name)
+            let is_settled = self.complete.contains(&slot.name) || self.refusals.contains_key(&slot.name);
+            !native_has(slot) && !is_settled && slot_wal::can_be_sent(Lsn(slot.restart))
         });
         // A pending slot may be copied at a position from an earlier offer.
         let restart = |slot: &OfferedSlot| {
@@ -755,6 +753,7 @@ impl SlotSync {
     /// Ends the holdback and drops the copies when the membership ends. They would otherwise retain WAL forever.
     pub(super) fn drop_copies(&mut self) {
         let mut former = core::mem::take(self);
+        self.bridge = core::mem::take(&mut former.bridge);
         if let Some(area) = shmem::area() {
             holdback::publish(area, &[]);
             area.slots.write(|slots| slots.show(&[]));

@@ -13,6 +13,7 @@ use pg_ha_model::{Conninfo, Lsn};
 use crate::group::{rejoin, settings};
 use crate::node::durable;
 use crate::pg::error::Report;
+use crate::pg::slot::logical::{self, LogicalSlot};
 use crate::pg::wal::files::archiver;
 use crate::pg::walreceiver::{Connection, Received};
 use crate::pg::{bgworker, server, wal};
@@ -44,6 +45,12 @@ pub(crate) fn clean_up() {
 
 fn fetch(run: &SegmentRun, conninfo: &str) -> io::Result<()> {
     let size = wal::segment_size();
+    // A restartpoint that began before the copy existed invalidates it, and would remove what has been fetched.
+    wal::await_checkpoint().map_err(|report| io::Error::other(report.to_string()))?;
+    let is_retained = |slot: &LogicalSlot| slot.valid && slot.position.restart.0 / size <= run.numbers.start;
+    if !logical::logical_slots().iter().any(is_retained) {
+        return Ok(());
+    }
     let mut stream = WalStream::open(conninfo, run)?;
     for number in run.numbers.clone() {
         let segment = WalFile::Segment {

@@ -1,4 +1,4 @@
-//! The bridge slot: it retains WAL on a new or rebuilt standby until the copies of the logical slots do.
+//! The bridge slot: it retains WAL on a new or rebuilt standby until the copies of the logical slots are complete.
 //!
 //! Fetching that WAL again would not do: once a restartpoint has removed a segment, walsenders refuse all earlier ones
 //! until the server restarts.
@@ -26,7 +26,7 @@ pub(super) enum Demand {
     /// The primary has not offered them yet.
     #[default]
     Unknown,
-    /// Copies are still to be created, and need the WAL from here.
+    /// Copies are still to be created or completed, and need the WAL from here.
     From(Lsn),
     Nothing,
 }
