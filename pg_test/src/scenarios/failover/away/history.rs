@@ -16,6 +16,7 @@ use crate::scenarios::failover::rolling_restart::run_plan;
 
 /// The setting by which a member has no room for the slots' WAL.
 const LIMIT: &str = "max_slot_wal_keep_size";
+const SMALL_DISK_MEGABYTES: u32 = 200;
 
 /// What a member goes through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +35,8 @@ pub(super) enum Event {
     Relieved,
     /// The primary rewrites catalogs. After that, a rebuilt member may need what the doctor says.
     Rewritten,
+    /// A member is added whose disk is too small for the slots' WAL.
+    Cramped,
 }
 
 /// How the member of the last event becomes the primary. No other member may.
@@ -49,7 +52,7 @@ pub(super) enum Change {
 }
 
 impl Event {
-    pub(super) const ALL: [Event; 9] = [
+    pub(super) const ALL: [Event; 10] = [
         Event::Rewound,
         Event::Recloned,
         Event::Added,
@@ -59,6 +62,7 @@ impl Event {
         Event::Limited,
         Event::Relieved,
         Event::Rewritten,
+        Event::Cramped,
     ];
 }
 
@@ -94,7 +98,11 @@ impl History {
     }
 
     pub(super) fn run(&self, stage: &Stage) -> Result<()> {
-        let cluster = stage.cluster(Provider::plan())?;
+        let disk = self
+            .events
+            .contains(&Event::Cramped)
+            .then_some(SMALL_DISK_MEGABYTES);
+        let cluster = stage.cluster(Provider::plan().node(4, |spec| spec.disk_megabytes = disk))?;
         let mut provider = Provider::start(&cluster)?;
         let consumers = Consumers::start(stage, &cluster, &provider)?;
         provider.group.wait_copied()?;
@@ -129,8 +137,11 @@ impl History {
     fn change_primary(&self, provider: &mut Provider<'_>, member: &Node) -> Result<bool> {
         let old = provider.primary()?;
         provider.allow_only(member)?;
-        let has_room = member.text(&format!("SHOW {LIMIT}"))? == "-1";
-        if !has_room {
+        let is_cramped = self.events.contains(&Event::Cramped);
+        let has_room = !is_cramped && member.text(&format!("SHOW {LIMIT}"))? == "-1";
+        if is_cramped {
+            provider.await_warnings(member, "disk has no room")?;
+        } else if !has_room {
             provider.await_warnings(member, LIMIT)?;
         } else if self.change == Change::Failover {
             provider.await_copies(member)?;
@@ -215,6 +226,11 @@ fn undergo<'a>(provider: &mut Provider<'a>, event: Event, standby: &'a Node) -> 
         }
         Event::Recloned => reclone(primary, standby)?,
         Event::Added => return provider.add_member(),
+        Event::Cramped => {
+            provider.recycle_wal()?;
+            provider.recycle_wal()?;
+            return provider.add_member();
+        }
         Event::Restored => {
             let backup = standby.directory.join("backup");
             primary.base_backup(&backup, &[])?;

@@ -11,7 +11,7 @@ mod provider;
 use anyhow::{Context, Result};
 
 use self::history::{Change, Event, History};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     central("away_rewound_failover"),
@@ -24,6 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     variant("away_restored_switchover"),
     variant("away_restarted_crashed_failover"),
     variant("away_rewritten_rewound_failover"),
+    variant("away_cramped_sudden").needs(&[Need::Root]),
     variant("away_limited_sudden"),
     variant("away_limited_switchover"),
     variant("away_limited_stop"),
@@ -52,6 +53,7 @@ fn run_named(stage: &Stage) -> Result<()> {
 fn run_drawn(stage: &Stage) -> Result<()> {
     for _ in 0..stage.repetitions(1, 6) {
         let mut events = Event::ALL.to_vec();
+        events.retain(|event| *event != Event::Cramped);
         stage.shuffle(&mut events);
         events.truncate(3);
         let change = *stage.pick(&Change::ALL).context("there are no changes")?;
