@@ -51,6 +51,8 @@ pub extern "C-unwind" fn pg_ha_controller_main(_argument: pg_sys::Datum) {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_wal_fetch_main(_argument: pg_sys::Datum) {
+    // SAFETY: at its start; it never connects.
+    unsafe { compat::activity::show_this_process() };
     initialize();
     crate::group::slot_sync::fetch_worker::run();
 }
