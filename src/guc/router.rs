@@ -19,6 +19,7 @@ static MAX_BACKENDS: GucSetting<i32> = GucSetting::<i32>::new(0);
 static PROXY_NETWORKS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static PIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 static THREADS: GucSetting<i32> = GucSetting::<i32>::new(1);
+static DEFER_BEGIN: GucSetting<i32> = GucSetting::<i32>::new(2);
 static WAIT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(120_000);
 static REFUSE_AFTER: GucSetting<i32> = GucSetting::<i32>::new(0);
 static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
@@ -211,6 +212,16 @@ fn define_pools() {
         GucFlags::UNIT_MS,
     );
     GucRegistry::define_int_guc(
+        c"ha.router_defer_begin",
+        c"Sets how long the router keeps a BEGIN that it has answered.",
+        c"It sends that BEGIN with the next request, which saves a round trip. 0 turns this off.",
+        &DEFER_BEGIN,
+        0,
+        1000,
+        GucContext::Sighup,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
         c"ha.router_refuse_after",
         c"Sets the time without a majority after which the router refuses logins on its read-write port.",
         c"Drivers then try their next host. 0 means never.",
@@ -341,6 +352,7 @@ pub(crate) fn router_config(server_port: u16) -> Config {
         max_backends: number(&MAX_BACKENDS),
         proxy_networks: split_list(&text(&PROXY_NETWORKS).unwrap_or_default()),
         threads: number(&THREADS),
+        defer_begin_ms: number(&DEFER_BEGIN).into(),
         wait_timeout_ms: number(&WAIT_TIMEOUT).into(),
         refuse_after_ms: number(&REFUSE_AFTER).into(),
         idle_timeout_ms: number(&IDLE_TIMEOUT).into(),

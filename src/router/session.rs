@@ -25,7 +25,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
 use pg_ha_router_api::backend::{
-    BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
+    BEGIN_ALONE, BEGIN_WITH_REQUEST, BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT,
+    STATEMENT_PREFIX,
 };
 use pg_ha_router_api::directive::TEXT_BETWEEN;
 use pg_ha_router_api::outcome::{is_completion, is_result};
@@ -191,6 +192,21 @@ fn client_statement() -> &'static [u8] {
     }
 }
 
+/// Whether the running statement is a `BEGIN` that the router has answered already.
+fn is_deferred_begin() -> bool {
+    let text = client_statement();
+    text.ends_with(BEGIN_WITH_REQUEST.as_bytes()) || text.ends_with(BEGIN_ALONE.as_bytes())
+}
+
+/// Lets a scenario fail a `BEGIN` that the router has answered already.
+#[cfg(feature = "injection_points")]
+#[pg_guard]
+extern "C-unwind" fn reach_begin_point() {
+    if is_deferred_begin() {
+        pg::injection::point!("router_begin");
+    }
+}
+
 /// Called for each message, and so without a guard: nothing here panics, or has to be dropped if the server raises.
 unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length: usize) -> c_int {
     let Some(methods) = SERVERS_METHODS.get() else {
@@ -214,17 +230,24 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
                 standalone::before_ready(bytes() == b"I");
             }
             b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
+            b'C' if matches!(bytes(), b"BEGIN\0" | b"START TRANSACTION\0")
+                && client_statement().ends_with(BEGIN_WITH_REQUEST.as_bytes()) =>
+            {
+                directive::hold_flush();
+            }
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
             b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
             b'E' => {
                 statements::take_preparing();
                 directive::after_error();
                 liveness::resume();
-                if client_statement().starts_with(COMMAND_PREFIX.as_bytes()) {
-                    // The client's query follows the failed command, and must not run in another client's state.
+                let is_command = client_statement().starts_with(COMMAND_PREFIX.as_bytes());
+                if is_command || is_deferred_begin() {
+                    // The client's query follows, and must not run in another client's state, or outside its block.
                     pg_sys::ProcDiePending = 1;
                     pg_sys::InterruptPending = 1;
-                } else if bytes().split(|byte| *byte == 0).any(|field| field == b"C57P01") {
+                }
+                if !is_command && bytes().split(|byte| *byte == 0).any(|field| field == b"C57P01") {
                     report_termination(&bytes());
                 }
             }
@@ -250,6 +273,8 @@ unsafe extern "C-unwind" fn after_analysis(
     jumble: compat::planner::Jumble,
 ) {
     standalone::check_start();
+    #[cfg(feature = "injection_points")]
+    reach_begin_point();
     // SAFETY: the hook's own arguments, passed on to the previous hook.
     unsafe {
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY

@@ -62,6 +62,8 @@ pub struct Options {
     pub http: Option<ListenAddress>,
     /// The certificate and the private key for clients.
     pub tls: Option<(PathBuf, PathBuf)>,
+    /// As `ha.router_defer_begin`.
+    pub defer_begin_ms: u64,
 }
 
 /// Reads `--from`. Of libpq's variables only those count that say how to verify a server.
@@ -122,6 +124,7 @@ fn config(options: &Options) -> Config {
         max_clients: 10_000,
         threads: 1,
         wait_timeout_ms: 120_000,
+        defer_begin_ms: options.defer_begin_ms,
         authentication_timeout_ms: 60_000,
         max_lag_bytes: 16 << 20,
         read_your_writes: true,

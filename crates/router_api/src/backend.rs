@@ -13,6 +13,10 @@ pub const MARKER: &str = "ha.router_backend";
 pub const REPORT: &str = "ha.router";
 /// How a command begins. The statement itself clears `currval` and `lastval`.
 pub const COMMAND_PREFIX: &str = "DISCARD SEQUENCES /*pg_ha ";
+/// The end of a `BEGIN` that the router has answered already. A request may be behind it, so the backend exits if it fails.
+pub const BEGIN_ALONE: &str = "; /*pg_ha deferred*/";
+/// The same, if a request is behind it. The backend sends both answers together.
+pub const BEGIN_WITH_REQUEST: &str = "; /*pg_ha pipelined*/";
 /// How the names of the router's prepared statements begin.
 pub const STATEMENT_PREFIX: &str = "pg_ha_router_";
 /// The state of a new backend.

@@ -81,6 +81,8 @@ pub struct Config {
     pub threads: u32,
     /// `ha.router_wait_timeout`: how long a client waits for a backend; 0: no limit.
     pub wait_timeout_ms: u64,
+    /// `ha.router_defer_begin`: how long an answered `BEGIN` waits for a request; 0: the server answers it.
+    pub defer_begin_ms: u64,
     /// `ha.router_refuse_after`: how long the read-write port takes clients without a majority; 0: no limit.
     pub refuse_after_ms: u64,
     /// `ha.router_idle_timeout`: when an unused backend is closed; 0: never.

@@ -8,6 +8,7 @@
 //! takes back what a failed pipeline has skipped, and knows when the backend is free.
 
 mod aliases;
+mod begin;
 mod copies;
 mod crashes;
 mod link;
@@ -96,6 +97,8 @@ enum Reply {
     FailingCommand,
     /// ReadyForQuery, after [`Directive::Handover`]. The backend holds it back until it answers the client.
     Handover,
+    /// ReadyForQuery, after the [`BEGIN`](begin) of a block that the client is in already. It may be held back too.
+    Begin,
 }
 
 impl Reply {
@@ -103,7 +106,12 @@ impl Reply {
     fn is_ready(self) -> bool {
         matches!(
             self,
-            Reply::Synced | Reply::Ready | Reply::Command | Reply::FailingCommand | Reply::Handover
+            Reply::Synced
+                | Reply::Ready
+                | Reply::Command
+                | Reply::FailingCommand
+                | Reply::Handover
+                | Reply::Begin
         )
     }
 }
@@ -212,6 +220,8 @@ pub struct Session {
     names: Names,
     /// The time of its latest named Parse. No two have the same.
     parsed_at: u64,
+    /// The same as of its last prepared `BEGIN`.
+    parsed_before_begin: u64,
     unnamed: Unnamed,
     /// The shape that the backend is describing.
     described: Shape,
@@ -271,6 +281,7 @@ impl Session {
             type_oids: TypeOids::default(),
             names: Names::default(),
             parsed_at: 0,
+            parsed_before_begin: 0,
             unnamed: Unnamed::default(),
             status: IDLE,
             is_block_lost: false,
@@ -489,7 +500,7 @@ impl Session {
         self.pending.iter().any(|pending| {
             !matches!(
                 pending.reply,
-                Reply::CopyEnd | Reply::Command | Reply::FailingCommand | Reply::Handover
+                Reply::CopyEnd | Reply::Command | Reply::FailingCommand | Reply::Handover | Reply::Begin
             )
         })
     }
@@ -503,9 +514,9 @@ impl Session {
 
     /// Whether a command of the router's is under way, which a cancel request must not hit.
     pub fn runs_command(&self) -> bool {
-        self.pending
-            .front()
-            .is_some_and(|first| matches!(first.reply, Reply::Command | Reply::FailingCommand))
+        let mut replies = self.pending.iter().map(|pending| pending.reply);
+        let first = replies.find(|reply| *reply != Reply::Begin);
+        matches!(first, Some(Reply::Command | Reply::FailingCommand))
     }
 
     /// Whether the client is in the middle of a message from the server, so that no other can be sent to it.

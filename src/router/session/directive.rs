@@ -42,7 +42,12 @@ pub(super) fn is_used() -> bool {
     IS_USED.load(Relaxed)
 }
 
-/// Whether the next flush is left out, because the client's request has arrived with the directive.
+/// Leaves out the next flush. The client's request has arrived with the router's own, and one answer serves both.
+pub(super) fn hold_flush() {
+    HOLDS_FLUSH.store(true, Relaxed);
+}
+
+/// Whether this flush is left out.
 pub(super) fn take_held_flush() -> bool {
     HOLDS_FLUSH.swap(false, Relaxed)
 }
@@ -124,7 +129,7 @@ fn run(directive: Directive<'_>) {
         }
         Directive::Handover(values) => {
             sequences::adopt(values);
-            HOLDS_FLUSH.store(true, Relaxed);
+            hold_flush();
         }
         Directive::Await(position) if client_statement() == TEXT_WITHIN.as_bytes() => await_within(position),
         Directive::Await(position) => await_position(position),

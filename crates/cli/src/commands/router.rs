@@ -24,6 +24,9 @@ pub(crate) struct RouterOptions {
     /// Its private key
     #[arg(long, value_name = "FILE", requires = "ssl_cert_file")]
     ssl_key_file: Option<PathBuf>,
+    /// How long a BEGIN that the router has answered waits for the next request; 0 turns that off
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(..=1000))]
+    defer_begin: u64,
 }
 
 pub(crate) fn run(options: &RouterOptions) -> Result<()> {
@@ -31,6 +34,7 @@ pub(crate) fn run(options: &RouterOptions) -> Result<()> {
         from: options.from.clone(),
         listen: options.listen.clone(),
         http: options.http.clone(),
+        defer_begin_ms: options.defer_begin,
         tls: options.ssl_cert_file.clone().zip(options.ssl_key_file.clone()),
     })
     .map_err(Error::new)

@@ -7,6 +7,7 @@ mod attachment;
 mod cancellation;
 mod checkout;
 mod connected;
+mod deferral;
 mod eviction;
 mod hold;
 mod loss;
@@ -104,6 +105,7 @@ impl Client {
             cancel_pid,
             admission: Box::new(admission),
             recheck: None,
+            begin_due: None,
             active_at: context.now,
         });
         client.serve(Cause::Again, context)
@@ -397,7 +399,8 @@ impl Client {
         if !self.is_blocked() && self.phase.is_login() {
             return welcome::begin_welcome(self, context).map(|()| true);
         }
-        if !self.is_blocked() && !self.connection.input.is_empty() {
+        let has_work = !self.connection.input.is_empty() || deferral::is_due(self, context.now);
+        if has_work && !self.is_blocked() {
             let input = std::mem::take(&mut self.connection.input);
             let result = self.forward(&input, context);
             self.connection.input = input;
@@ -440,6 +443,9 @@ impl Client {
         }
         let mut used = 0;
         let begins = !self.state.is_at(Stage::Running);
+        if begins && deferral::defer_begin(self, input, context) {
+            return self.send_to_client(context).map(|()| (input.len(), true));
+        }
         if begins {
             let need;
             (used, need) = self.session.advance(
@@ -448,16 +454,15 @@ impl Client {
                 context.now,
                 &mut context.to_client,
             )?;
-            let is_ready = match need {
-                Need::Input => {
-                    queue::stand_down(self, context);
-                    false
-                }
-                Need::Backend => attachment::obtain(self, &input[used..], &mut used, context)?,
-            };
+            let needs_backend =
+                need == Need::Backend || (deferral::is_due(self, context.now) && !self.session.is_terminated);
+            if !needs_backend {
+                queue::stand_down(self, context);
+            }
+            let is_ready = needs_backend && attachment::obtain(self, &input[used..], &mut used, context)?;
             self.send_to_client(context)?;
             if !is_ready {
-                return Ok((used, need == Need::Backend));
+                return Ok((used, needs_backend));
             }
         }
         if self.peer.is_read_only {
@@ -502,7 +507,10 @@ impl Client {
         let result = checkout.backend.connection.send(&context.to_server);
         context.to_server.clear();
         match result {
-            Ok(()) => Ok((used + if trial.is_some() { 0 } else { sent }, begins)),
+            Ok(()) => {
+                self.begin_due = None;
+                Ok((used + if trial.is_some() { 0 } else { sent }, begins))
+            }
             // The backend had exited while it was free, and has received nothing.
             Err(written) if trial.is_some() || (written == 0 && begins && !link.pins.any()) => {
                 self.session.abandon(link);

@@ -52,6 +52,8 @@ pub(super) struct Context {
     pub(super) reads: u64,
     /// The connections that get another turn.
     pub(super) again: Vec<RawFd>,
+    /// When the `BEGIN` of each of these clients is due, unless it has been sent. The earliest comes first.
+    pub(super) deferred_begins: VecDeque<(u64, RawFd)>,
     pub(super) mail: VecDeque<Mail>,
     holders: Vec<Option<RawFd>>,
 }
@@ -73,6 +75,7 @@ impl Context {
             avoided: Vec::new(),
             reads: 0,
             again: Vec::new(),
+            deferred_begins: VecDeque::new(),
             mail: VecDeque::new(),
             holders: Vec::new(),
         }

@@ -19,7 +19,7 @@ use super::mail::{ClientEvent, Eviction, MAILBOX, Mail};
 use super::opener;
 use super::peer::Address;
 
-/// The interval at which timeouts are checked. No query sets a timer.
+/// The interval at which timeouts are checked. Only a deferred `BEGIN` sets a timer of its own.
 const TICK: Duration = Duration::from_millis(200);
 
 /// What a file descriptor belongs to.
@@ -49,8 +49,10 @@ impl EventLoop {
     pub(super) fn run(mut self, mut poll: Poll) {
         let (mut events, mut next_tick) = (Events::with_capacity(512), 0);
         loop {
+            let next_begin = self.context.deferred_begins.front();
+            let wake_at = next_begin.map_or(next_tick, |(due, _)| next_tick.min(*due));
             let timeout = if self.context.again.is_empty() {
-                next_tick - self.context.now.min(next_tick)
+                wake_at.saturating_sub(self.context.now)
             } else {
                 0
             };
@@ -74,7 +76,23 @@ impl EventLoop {
                 next_tick = self.context.now + micros(TICK);
                 self.tick();
             }
+            self.send_due_begins();
             self.read_mail();
+        }
+    }
+
+    /// Also forgets those that have been sent, so that they do not wake the loop.
+    fn send_due_begins(&mut self) {
+        while let Some(&(due, fd)) = self.context.deferred_begins.front() {
+            let slot = self.slots.get(fd as usize);
+            let is_unsent = matches!(slot, Some(Slot::Client(client)) if client.begin_due == Some(due));
+            if is_unsent && due > self.context.now {
+                return;
+            }
+            self.context.deferred_begins.pop_front();
+            if is_unsent {
+                self.serve(fd, Cause::Again);
+            }
         }
     }
 

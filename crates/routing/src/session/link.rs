@@ -109,6 +109,8 @@ pub struct Link {
     pub is_terminated: bool,
     /// It has ended because another process of its server has crashed.
     pub(super) has_seen_crash: bool,
+    /// It has ended at the block's `BEGIN`, and has run nothing behind that.
+    pub(super) has_failed_begin: bool,
     /// For a standalone router: the latest report on its server, until the caller takes it.
     pub server_report: Option<Box<ServerReport>>,
     /// It has run nothing since its last ReadyForQuery, and exits.
@@ -151,6 +153,7 @@ impl Default for Link {
             fatal: None,
             is_terminated: false,
             has_seen_crash: false,
+            has_failed_begin: false,
             server_report: None,
             has_refused: false,
             pool_limit: None,

@@ -193,7 +193,7 @@ impl Session {
     fn begin_empty_block(&mut self) {
         self.status = IN_BLOCK;
         self.is_block_lost = false;
-        self.outstanding.lost_begin = Some(Box::from(&b"BEGIN"[..]));
+        self.outstanding.unsent_begin = Some(Box::from(&b"BEGIN"[..]));
     }
 
     fn parse_locally(

@@ -67,8 +67,10 @@ pub(super) struct Outstanding {
     pub(super) second_attempt: Option<SecondAttempt>,
     /// The request that began the open block, while no statement has run in that.
     pub(super) begin: Vec<u8>,
-    /// The BEGIN of such a block whose backend was lost.
-    pub(super) lost_begin: Option<Box<[u8]>>,
+    /// The [BEGIN](super::begin) of such a block that each new backend gets, until a request in it has been answered.
+    pub(super) unsent_begin: Option<Box<[u8]>>,
+    /// No request is sent until the backend has answered that BEGIN.
+    pub(super) awaits_begin: bool,
     /// The present backend has got that BEGIN, and what a second attempt needs.
     pub(super) is_restored: bool,
     /// The statement with which the client would go on to undo an error of the server's: ROLLBACK TO, and then RELEASE.
@@ -222,13 +224,14 @@ impl Outstanding {
             _ => None,
         };
         self.second_attempt = None;
-        self.lost_begin = None;
+        self.unsent_begin = None;
         self.take_back();
     }
 
     /// Forgets the requests, as if they had not been sent.
     pub(super) fn take_back(&mut self) {
         self.phase = Phase::Nothing;
+        self.awaits_begin = false;
         self.latest = Outline::default();
         self.facts = Facts::default();
         if self.earlier.capacity() > 0 {

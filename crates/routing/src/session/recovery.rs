@@ -54,6 +54,10 @@ impl Session {
             .fatal
             .take_if(|fatal| !(may_be_servers && matches!(&*fatal.code, "57P01" | "57P02")));
         if let Some(fatal) = own {
+            if link.has_failed_begin && self.check_connection_can_stay(link).is_ok() {
+                self.fail_requests(link, &fatal, to_client);
+                return Ok(Recovery::Done);
+            }
             self.release_answer(to_client);
             return Err(fatal);
         }
@@ -179,7 +183,7 @@ impl Session {
             let completion = (link.tags.completions == 0).then(|| Completion::parse(b"ROLLBACK\0"));
             self.acknowledge(link, completion, to_client);
         } else {
-            self.fail_requests(link, to_client);
+            self.fail_requests(link, &lost_transaction(), to_client);
         }
         Ok(Recovery::Done)
     }
@@ -225,8 +229,8 @@ impl Session {
         Err(lost_transaction().detail(reason))
     }
 
-    /// Answers each outstanding request with 40001. Only a Close succeeds, so that its statement is gone.
-    fn fail_requests(&mut self, link: &mut Link, to_client: &mut Vec<u8>) {
+    /// Answers each outstanding request with an error. Only a Close succeeds, so that its statement is gone.
+    fn fail_requests(&mut self, link: &mut Link, error: &SqlError, to_client: &mut Vec<u8>) {
         let outstanding = &mut self.outstanding;
         let is_open = outstanding.phase == Phase::Open;
         let mut has_failed = outstanding.facts.has_failed;
@@ -250,7 +254,7 @@ impl Session {
             self.take_back_next(link);
             let Some(reply) = reply else { continue };
             if !has_failed && (reply != Reply::Synced || has_lost_work) {
-                lost_transaction().put(to_client);
+                error.put(to_client);
                 has_failed = true;
             }
             if matches!(reply, Reply::Synced | Reply::Ready) {

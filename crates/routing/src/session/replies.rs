@@ -78,7 +78,11 @@ impl Session {
                 break;
             };
             link.note_message(tag);
-            let is_forwarded = match self.runs_command() || self.next_reply() == Some(Reply::Handover) {
+            let is_routers = matches!(
+                self.next_reply(),
+                Some(Reply::Command | Reply::FailingCommand | Reply::Handover | Reply::Begin)
+            );
+            let is_forwarded = match is_routers {
                 _ if tag == b'A' && is_read && link.takes_directives() => {
                     self.receive_notification(link, body, to_client)?;
                     false
@@ -142,9 +146,13 @@ impl Session {
         match tag {
             b'S' => _ = self.receive_parameter(link, body)?,
             b'E' if self.next_reply() != Some(Reply::FailingCommand) || is_fatal(body) => {
+                link.has_failed_begin = self.next_reply() == Some(Reply::Begin) && !is_fatal(body);
                 link.fatal = Some(SqlError::parse(body));
             }
-            b'Z' => _ = self.pending.pop_front(),
+            b'Z' => {
+                self.outstanding.awaits_begin &= self.next_reply() != Some(Reply::Begin);
+                self.pending.pop_front();
+            }
             b'N' => _ = link.note_notice(body),
             _ => {}
         }

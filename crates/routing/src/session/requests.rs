@@ -105,7 +105,7 @@ impl Session {
             return Err(lost_transaction());
         }
         self.type_oids.enter(link.catalog)?;
-        self.restore(to_server);
+        self.restore(link, input, to_server);
         let has_prepared = self.is_unsynced && self.only_prepares && !self.is_skipping;
         if has_prepared && self.pending.is_empty() && self.request.length == 0 {
             self.outstanding.forget_preparation();
@@ -163,6 +163,7 @@ impl Session {
     /// Whether the backend must answer before [`Session::requests`] is called again.
     pub fn is_congested(&self) -> bool {
         (self.pending.len() >= MAX_PENDING && self.request.length == 0)
+            || self.outstanding.awaits_begin
             || (self.awaits_replies && !self.is_copying_in && self.has_open_request())
     }
 

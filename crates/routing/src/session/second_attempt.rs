@@ -5,7 +5,7 @@ use pg_ha_router_api::outcome::ServerRun;
 
 use super::recovery::in_doubt;
 use super::statements::text_of;
-use super::{Crashes, IDLE, IN_BLOCK, Link, Reply, Session, Undo, lost_transaction};
+use super::{Crashes, IDLE, IN_BLOCK, Link, Reply, Session, Undo, begin, lost_transaction};
 use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -150,7 +150,7 @@ impl Session {
 
     /// Lets the next backend begin a block in which no statement has run. False if it is not such a block.
     fn keep_block(&mut self) -> bool {
-        if self.outstanding.lost_begin.is_none() {
+        if self.outstanding.unsent_begin.is_none() {
             // Only its own Parse tells what the unnamed statement was then.
             let text = messages(&self.outstanding.begin).find_map(|(tag, body)| match tag {
                 b'Q' => Some(text_of(body)),
@@ -163,9 +163,9 @@ impl Session {
                 _ => None,
             });
             let begin = text.filter(|text| lexer::kind_of_query(text, self.syntax()) == Kind::Begin);
-            self.outstanding.lost_begin = begin.map(Box::from);
+            self.outstanding.unsent_begin = begin.map(Box::from);
         }
-        self.outstanding.lost_begin.is_some()
+        self.outstanding.unsent_begin.is_some()
     }
 
     /// Whether the request that is sent again must not run on this backend. [`Session::advance`] then answers it.
@@ -195,15 +195,17 @@ impl Session {
         Ok(true)
     }
 
-    /// Gives a new backend the block that was kept, and announces a second attempt.
+    /// Gives a new backend the block that it has not begun, and announces a second attempt.
     #[inline]
-    pub(super) fn restore(&mut self, to_server: &mut Vec<u8>) {
+    pub(super) fn restore(&mut self, link: &Link, input: &[u8], to_server: &mut Vec<u8>) {
         if std::mem::replace(&mut self.outstanding.is_restored, true) {
             return;
         }
-        if let Some(text) = &self.outstanding.lost_begin {
-            wire::put(to_server, b'Q', &[text, b"\0"]);
-            self.expect(Reply::Command, false, Undo::Nothing);
+        if let Some(text) = &self.outstanding.unsent_begin {
+            begin::put_marked(text, input, to_server);
+            // The mark came with the same release as that report.
+            self.outstanding.awaits_begin = !link.reports_pins_at_once;
+            self.expect(Reply::Begin, false, Undo::Nothing);
         }
         if self
             .outstanding

@@ -4,9 +4,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::directive::digest;
 
+use super::begin::{self, Form};
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, Registry, Session, lost_transaction};
+use super::{FAILED, IDLE, IN_BLOCK, Registry, Reply, Session, lost_transaction};
 use crate::lexer::{self, Kind, Statement, uses};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -76,9 +77,79 @@ impl Session {
         Ok((input.len() - rest.len(), need))
     }
 
+    /// Answers a request that only [begins a block](begin), if it is all of `input`. Returns whether it has. The session has no
+    /// backend, and its next one is on a primary.
+    pub fn defer_begin(&mut self, input: &[u8], to_client: &mut Vec<u8>) -> bool {
+        let may_defer = input.len() <= begin::MAX_REQUEST
+            && self.is_idle()
+            && self.is_checked()
+            && self.refusal.is_none()
+            && self.outstanding.second_attempt.is_none();
+        if !may_defer {
+            return false;
+        }
+        let Some(form) = Form::read(input) else {
+            return false;
+        };
+        let text = match form {
+            Form::Query(text) => Some(text),
+            Form::Extended {
+                definition: Some(definition),
+                ..
+            } => begin::plain_text(definition),
+            Form::Extended { name, .. } => self
+                .names
+                .get(name)
+                .and_then(|named| begin::plain_text(&named.statement.definition)),
+        };
+        let Some((text, tag)) = text.and_then(|text| Some((text, begin::completion(text)?))) else {
+            return false;
+        };
+        let text: Box<[u8]> = text.into();
+        if self.listens() || self.prepares_as_it_goes(&form) {
+            return false;
+        }
+        match form {
+            Form::Query(_) => self.unnamed.clear(),
+            Form::Extended { definition: None, .. } => {}
+            Form::Extended {
+                definition: Some(definition),
+                ..
+            } => {
+                self.unnamed.clear();
+                self.unnamed.statement = Statement::of(Kind::Begin);
+                self.unnamed.definition.extend_from_slice(definition);
+            }
+        }
+        form.put_answer(tag, to_client);
+        self.status = IN_BLOCK;
+        self.outstanding.begin.clear();
+        wire::put(&mut self.outstanding.begin, b'Q', &[&text, b"\0"]);
+        self.outstanding.unsent_begin = Some(text);
+        self.progress.queries += 1;
+        true
+    }
+
+    /// Whether a prepared `BEGIN` follows a new statement. pgbench then prepares the block's other statements, and blocks
+    /// its thread meanwhile. If that needed a backend, it could wait for its own other connections.
+    fn prepares_as_it_goes(&mut self, form: &Form<'_>) -> bool {
+        matches!(form, Form::Extended { definition: None, .. })
+            && std::mem::replace(&mut self.parsed_before_begin, self.parsed_at) != self.parsed_at
+    }
+
+    /// Whether its next backend would get a `BEGIN`, even without a request.
+    pub fn has_unsent_begin(&self) -> bool {
+        self.outstanding.unsent_begin.is_some() && self.refusal.is_none()
+    }
+
+    /// Whether the backend owes only the answer to that `BEGIN`, so that the client has nothing to cancel.
+    pub fn only_begins(&self) -> bool {
+        self.pending.back().is_some_and(|last| last.reply == Reply::Begin) && self.is_between_requests()
+    }
+
     /// Answers a message with the error of [`Session::refuse`]. A block that no backend has begun yet is lost then.
     fn answer_refused(&mut self, request: &Request<'_>, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        self.is_block_lost |= self.outstanding.lost_begin.is_some();
+        self.is_block_lost |= self.outstanding.unsent_begin.is_some();
         self.outstanding.end(FAILED);
         let kind = match request.tag {
             b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),

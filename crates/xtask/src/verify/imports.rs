@@ -268,7 +268,7 @@ const PROXY_LAYERS: &[&str] = &[
     // What runs in an event loop.
     "context client::checkout client::phase client::subscription client::connected client::hold client::queue \
      client::loss client::outcome client::attachment client::cancellation client::welcome client::notifications \
-     client::recheck client::eviction client::report client",
+     client::recheck client::eviction client::deferral client::report client",
     "console login acceptor event_loop",
 ];
 

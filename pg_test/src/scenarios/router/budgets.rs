@@ -4,6 +4,7 @@
 //! The counts do not depend on the machine's load. Raising a budget takes a commit that says why. Those for instructions need
 //! a release build, and are in `crates/benchmarks/src/budgets.rs`.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -46,6 +47,7 @@ const ROUTED_WAL: Budget = ("WAL bytes of an insert through the router", 64);
 const UPDATE_WAL: Budget = ("WAL bytes of an update with a peer", 0);
 const DELETE_WAL: Budget = ("WAL bytes of a delete with a peer", 184);
 const SYSTEM_CALLS: Budget = ("the router's system calls for a query", 6);
+const ROUND_TRIPS: Budget = ("round trips from the router for BEGIN, a statement and COMMIT", 2);
 const IDLE_MESSAGES: Budget = ("messages a second in an idle group of three", 35);
 const IDLE_STATEMENTS: Budget = ("other statements a second in that group", 5);
 
@@ -56,6 +58,7 @@ const DELETE: &str = "DELETE FROM t WHERE id = :n";
 
 const COMMITS: usize = 21;
 const QUERIES: i64 = 500;
+const TRANSACTIONS: i64 = 100;
 const IDLE_TIME: Duration = Duration::from_secs(2);
 
 type Counts = Vec<(Budget, i64)>;
@@ -72,7 +75,7 @@ fn describe(counts: &Counts) -> String {
 }
 
 fn within_budgets(stage: &Stage) -> Result<()> {
-    let (group, mut counts) = count_work(stage, "", "SELECT 1")?;
+    let (group, mut counts) = count_work(stage, "", "SELECT 1", "1s")?;
     // A loaded machine lets leases lapse, and the members then have more to say.
     counts.extend(wait::until(
         "an idle group keeps to its budgets",
@@ -91,14 +94,14 @@ fn within_budgets(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Each commit writes an empty message more, each answer comes in two parts, the members talk twice as often, and a session
+/// Each commit writes an empty message more, each answer comes in two parts, BEGIN is not deferred, the members talk twice as often, and a session
 /// polls.
 fn exceeded(stage: &Stage) -> Result<()> {
     let message = "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql \
                      AS $$ BEGIN PERFORM pg_logical_emit_message(true, '', ''); RETURN NULL; END $$; \
                    CREATE TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON t EXECUTE FUNCTION note()";
     let in_two_parts = "DO $$ BEGIN RAISE NOTICE ''; PERFORM pg_sleep(0.01); END $$";
-    let (group, mut counts) = count_work(stage, message, in_two_parts)?;
+    let (group, mut counts) = count_work(stage, message, in_two_parts, "0")?;
     let primary = group.node(1)?;
     primary.exec("SELECT ha.config_set('heartbeat_interval', '100ms')")?;
     let mut poller = Wire::connect(primary.port, "postgres", &group.database, &[])?;
@@ -125,9 +128,14 @@ fn exceeded(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Counts the WAL of commits, after `slowdown` has run on pg_ha's servers, and the system calls of a query. Returns the
-/// group, which still runs.
-fn count_work(stage: &Stage, slowdown: &str, query: &str) -> Result<(Arc<Cluster>, Counts)> {
+/// Counts the WAL of commits, after `slowdown` has run on pg_ha's servers, the system calls of a query, and the round
+/// trips of a transaction. Returns the group, which still runs.
+fn count_work(
+    stage: &Stage,
+    slowdown: &str,
+    query: &str,
+    defer_begin: &str,
+) -> Result<(Arc<Cluster>, Counts)> {
     let direct = |node: &Node| Wire::connect(node.port, "postgres", &node.database, &[]);
     let each_kind = |node: &Node| -> Result<Vec<i64>> {
         let mut client = direct(node)?;
@@ -154,6 +162,7 @@ fn count_work(stage: &Stage, slowdown: &str, query: &str) -> Result<(Arc<Cluster
     let group = trio(stage, |plan| {
         plan.with("shared_preload_libraries", "pg_stat_statements, pg_ha")
             .with("pg_stat_statements.track", "all")
+            .with("ha.router_defer_begin", defer_begin)
     })?;
     let primary = group.node(1)?;
     primary.exec(&format!("CREATE EXTENSION pg_stat_statements; {schema}"))?;
@@ -166,6 +175,7 @@ fn count_work(stage: &Stage, slowdown: &str, query: &str) -> Result<(Arc<Cluster
         (UPDATE_WAL, with_peer[1] - plain[1]),
         (DELETE_WAL, with_peer[2] - plain[2]),
         (SYSTEM_CALLS, system_calls(primary, &mut client, query)?),
+        (ROUND_TRIPS, round_trips(primary, &mut client)?),
     ];
     Ok((group, counts))
 }
@@ -191,34 +201,51 @@ fn system_calls(node: &Node, client: &mut Wire, query: &str) -> Result<i64> {
         .into_iter()
         .flat_map(|(_, keeper)| process::children(keeper))
         .next();
+    let router = router.context("no router runs")?;
+    let calls = trace(node, router, || {
+        (0..QUERIES).try_for_each(|_| client.run(query).map(drop))
+    })?;
+    let for_each_query: i64 = calls.values().map(|calls| (calls + QUERIES / 10) / QUERIES).sum();
+    ensure!(for_each_query >= 4, "strace has missed the queries: {calls:?}");
+    Ok(for_each_query)
+}
+
+/// The answers that a backend sends to the router for each transaction of three requests.
+fn round_trips(node: &Node, client: &mut Wire) -> Result<i64> {
+    let backend = client.run("SELECT pg_backend_pid()")?.parse()?;
+    let requests = ["BEGIN", "SELECT 1", "COMMIT"].repeat(TRANSACTIONS as usize);
+    let calls = trace(node, backend, || {
+        requests
+            .iter()
+            .try_for_each(|request| client.run(request).map(drop))
+    })?;
+    let sends = calls.get("sendto").context("strace has missed the answers")?;
+    Ok((sends + TRANSACTIONS / 2) / TRANSACTIONS)
+}
+
+/// How often a process makes each system call during `work`.
+fn trace(node: &Node, pid: u32, work: impl FnOnce() -> Result<()>) -> Result<BTreeMap<String, i64>> {
     let summary = node.directory.join("strace.txt");
     let mut strace = Command::new("strace")
-        .args([
-            "-f",
-            "-c",
-            "-U",
-            "calls,name",
-            "-p",
-            &router.context("no router runs")?.to_string(),
-            "-o",
-        ])
+        .args(["-f", "-c", "-U", "calls,name", "-p", &pid.to_string(), "-o"])
         .arg(&summary)
         .stderr(Stdio::piped())
         .spawn()?;
     let mut messages = BufReader::new(strace.stderr.take().context("strace has no output")?);
     let mut first = String::new();
     messages.read_line(&mut first)?;
-    let ran = (0..QUERIES).try_for_each(|_| client.run(query).map(drop));
+    let ran = work();
     process::signal(strace.id(), Signal::SIGINT);
     strace.wait()?;
     ran?;
     ensure!(first.contains("attached"), "{first}");
     let summary = std::fs::read_to_string(summary)?;
     let kinds = summary.lines().filter(|line| !line.ends_with("total"));
-    let calls = kinds.filter_map(|line| line.split_whitespace().next()?.parse::<i64>().ok());
-    let for_each_query: i64 = calls.map(|calls| (calls + QUERIES / 10) / QUERIES).sum();
-    ensure!(for_each_query >= 4, "strace has missed the queries:\n{summary}");
-    Ok(for_each_query)
+    let calls = kinds.filter_map(|line| {
+        let (count, name) = line.trim().split_once(' ')?;
+        Some((name.trim().to_owned(), count.parse().ok()?))
+    });
+    Ok(calls.collect())
 }
 
 /// What all members run in a second. A message between controllers is a call of `ha.control()`.

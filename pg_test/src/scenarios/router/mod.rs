@@ -1,6 +1,7 @@
 //! The router: logins, pooled sessions, changes of primary, and reads on standbys.
 
 mod budgets;
+mod deferred_begin;
 mod differential;
 mod directory;
 mod driver_outcomes;
@@ -59,6 +60,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     lost_host::SCENARIOS,
     login_memory::SCENARIOS,
     budgets::SCENARIOS,
+    deferred_begin::SCENARIOS,
     pooling::SCENARIOS,
     listeners::SCENARIOS,
     fresh_reads::SCENARIOS,

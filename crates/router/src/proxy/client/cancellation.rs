@@ -21,17 +21,15 @@ pub(super) fn on_cancel(client: &mut Client, requester: Connection, context: &mu
         Some(Stage::Granted | Stage::Checking | Stage::Probing(_) | Stage::Ready) => true,
         _ => client.state.wait().is_some(),
     };
-    if is_unsent && !client.phase.is_login() && !client.only_moves_channels() {
+    if is_unsent && !client.phase.is_login() && !client.has_no_request() {
         queue::stop_waiting(client, context);
         return client
             .session
             .refuse(SqlError::new("57014", "canceling statement due to user request"));
     }
-    let Some(checkout) = client
-        .state
-        .checkout_mut()
-        .filter(|checkout| checkout.cancels < MAX_CANCELS && !client.session.is_quiet())
-    else {
+    let Some(checkout) = client.state.checkout_mut().filter(|checkout| {
+        checkout.cancels < MAX_CANCELS && !(client.session.is_quiet() || client.session.only_begins())
+    }) else {
         return;
     };
     if client.session.runs_command() {

@@ -59,6 +59,8 @@ pub(in crate::proxy) struct Client {
     pub(super) cancel_pid: u32,
     pub(super) admission: Box<Admission>,
     pub(super) recheck: Option<Recheck>,
+    /// When the `BEGIN` that the router has answered is sent by itself.
+    pub(in crate::proxy) begin_due: Option<u64>,
     /// When bytes last moved between it and the router.
     pub(super) active_at: u64,
 }
@@ -92,5 +94,11 @@ impl Client {
     /// Whether it wants a backend for its channels, and has no request.
     pub(super) fn only_moves_channels(&self) -> bool {
         self.must_move_channels && self.connection.input.is_empty()
+    }
+
+    /// Whether it wants a backend for its channels or its `BEGIN`, and has no request that could time out or be canceled.
+    pub(super) fn has_no_request(&self) -> bool {
+        let begins = self.begin_due.is_some() && self.session.has_unsent_begin();
+        (self.must_move_channels || begins) && self.connection.input.is_empty()
     }
 }

@@ -181,7 +181,7 @@ pub(super) fn check_wait(client: &mut Client, is_rerouted: bool, context: &mut C
         return Err(login::cut_off().into());
     }
     let limit = context.config.wait_timeout_ms * 1000;
-    if limit > 0 && !client.only_moves_channels() && context.now >= wait.since + limit {
+    if limit > 0 && !client.has_no_request() && context.now >= wait.since + limit {
         let error = wait_timeout(client, wait, context);
         stop_waiting(client, context);
         if client.phase.is_login() || client.is_in_doubt() {

@@ -1,0 +1,37 @@
+//! Deferral: the router answers a `BEGIN` itself, and sends it with the block's first request. That saves a round trip.
+
+use pg_ha_routing::client::{Stage, State};
+
+use super::connected::Client;
+use crate::proxy::context::Context;
+
+/// Answers the input if it is such a `BEGIN`, and sets the time at which that is sent by itself. Returns whether it has.
+pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Context) -> bool {
+    let delay = context.config.defer_begin_ms * 1000;
+    let may_defer = delay > 0
+        && matches!(client.state, State::Idle)
+        && !(client.is_session_mode || client.peer.is_read_only);
+    if !may_defer
+        || !has_primary(client, context)
+        || !client.session.defer_begin(input, &mut context.to_client)
+    {
+        return false;
+    }
+    let due = context.now + delay;
+    client.begin_due = Some(due);
+    context.deferred_begins.push_back((due, client.peer.address.fd));
+    true
+}
+
+fn has_primary(client: &Client, context: &Context) -> bool {
+    let topology = context.topology.serving(&client.pool.database);
+    topology.primary.is_some() && !topology.is_cut_off
+}
+
+/// Whether its `BEGIN` needs a backend now, even without a request.
+#[inline]
+pub(super) fn is_due(client: &Client, now: u64) -> bool {
+    client.begin_due.is_some_and(|due| now >= due)
+        && client.session.has_unsent_begin()
+        && !client.state.is_at(Stage::Running)
+}
