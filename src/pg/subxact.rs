@@ -79,8 +79,13 @@ impl Subtransaction {
 /// Runs queries in a subtransaction that is rolled back, which releases their locks. Those that the sequence functions
 /// take belong to the whole transaction, and stay.
 pub(crate) fn run_and_unlock<T>(work: impl FnOnce() -> T) -> T {
-    let Err(result) = or_raise(run(|| Err::<std::convert::Infallible, T>(work())).map_err(Report::from));
-    result
+    or_raise(run_and_roll_back(work).map_err(Report::from))
+}
+
+/// Runs work in a subtransaction that is always rolled back, and catches its error.
+pub(crate) fn run_and_roll_back<T>(work: impl FnOnce() -> T) -> Result<T, Caught> {
+    let Err(result) = run(|| Err::<std::convert::Infallible, T>(work()))?;
+    Ok(result)
 }
 
 // Declared here to be called without the guard that pgrx puts around each call.

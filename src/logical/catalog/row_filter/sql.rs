@@ -35,30 +35,42 @@ pub(crate) fn function() -> Option<Oid> {
 /// A stored filter as a condition that raises no error, for the table or any other with its columns. A filter that is not
 /// valid is returned as it is, so that the statement fails.
 pub(crate) fn condition(table: Oid, filter: &str) -> String {
-    let columns_if_unsafe = || {
-        examine(table, filter, |relation, source| {
-            // SAFETY: the relation is open, and has the columns that the parser found in it.
-            unsafe {
-                let parsed = with_canonical_settings(|| parse(relation, source));
-                let name = |index: &usize| {
-                    let attribute = compat::attribute((*relation).rd_att, *index);
-                    quote_identifier(&datum::identifier(attribute.attname.data.as_ptr()))
-                };
-                may_raise(parsed.expression, std::ptr::null_mut())
-                    .then(|| Vec::from_iter(parsed.columns.iter().map(name)))
-            }
-        })
-    };
-    // The rollback releases the table's lock.
-    match function().map(|_| subxact::run(|| Err::<(), _>(columns_if_unsafe()))) {
-        Some(Ok(Err(Ok(Some(columns))))) => format!(
-            "ha.filter_accepts('{}'::pg_catalog.oid, {}::pg_catalog.text, ROW({}))",
-            table.to_u32(),
-            quote_literal(filter),
-            columns.join(", ")
-        ),
-        _ => filter.to_owned(),
+    if function().is_none() {
+        return filter.to_owned();
     }
+    // The rollback releases the table's lock.
+    let examined = subxact::run_and_roll_back(|| columns_if_it_may_raise(table, filter));
+    let Some(columns) = examined.ok().flatten() else {
+        return filter.to_owned();
+    };
+    format!(
+        "ha.filter_accepts('{}'::pg_catalog.oid, {}::pg_catalog.text, ROW({}))",
+        table.to_u32(),
+        quote_literal(filter),
+        columns.join(", ")
+    )
+}
+
+/// The quoted names of the columns that a filter reads. None if the filter cannot raise an error, or is not valid.
+fn columns_if_it_may_raise(table: Oid, filter: &str) -> Option<Vec<String>> {
+    let examined = examine(table, filter, |relation, source| {
+        // SAFETY: the relation is open, and has the columns that the parser found in it.
+        unsafe {
+            let parsed = with_canonical_settings(|| parse(relation, source));
+            if !may_raise(parsed.expression, std::ptr::null_mut()) {
+                return None;
+            }
+            let mut names = Vec::new();
+            for index in &parsed.columns {
+                let attribute = compat::attribute((*relation).rd_att, *index);
+                names.push(quote_identifier(&datum::identifier(
+                    attribute.attname.data.as_ptr(),
+                )));
+            }
+            Some(names)
+        }
+    });
+    examined.ok().flatten()
 }
 
 /// Whether a filter may raise an error for some row. A leakproof function does not, as that would reveal its arguments.

@@ -28,6 +28,7 @@ use self::journal::{Journal, Workspace};
 use self::layout::Side;
 use self::members::Members;
 use self::plan::{BackStep, Role, Step};
+use self::preparation::Prepared;
 use super::UpgradeOptions;
 use super::problem::Check;
 use crate::host::programs::Programs;
@@ -62,36 +63,48 @@ pub(super) struct InPlaceOptions {
 pub(crate) fn run(data: &Path, options: &UpgradeOptions) -> Result<bool> {
     options.in_place.user.split()?;
     let (workspace, data) = Workspace::open(&directory::absolute(data)?)?;
-    match (workspace.journal()?, options.back, options.finish) {
-        (None, true, _) => back::without_journal(&data, options),
-        (None, _, true) => {
-            say!("No upgrade is under way in {}.", data.display());
-            Ok(true)
-        }
-        (None, ..) => begin(&workspace, &data, options),
-        (Some(journal), _, true) => finish(&workspace, journal, options),
-        (Some(journal), ..) if journal.position.step == Step::Finish => {
-            Err(Error::new("the old server is partly removed").hint("Run this command with --finish again."))
-        }
-        (Some(mut journal), true, _) => back::run(&workspace, &mut journal, options),
-        (Some(journal), ..) => go_on(&workspace, journal, options),
+    let Some(mut journal) = workspace.journal()? else {
+        return run_without_journal(&workspace, &data, options);
+    };
+    if options.finish {
+        return finish(&workspace, journal, options);
     }
+    if journal.position.step == Step::Finish {
+        return Err(
+            Error::new("the old server is partly removed").hint("Run this command with --finish again.")
+        );
+    }
+    if options.back {
+        return back::run(&workspace, &mut journal, options);
+    }
+    go_on(&workspace, journal, options)
+}
+
+fn run_without_journal(workspace: &Workspace, data: &Path, options: &UpgradeOptions) -> Result<bool> {
+    if options.back {
+        return back::without_journal(data, options);
+    }
+    if options.finish {
+        say!("No upgrade is under way in {}.", data.display());
+        return Ok(true);
+    }
+    begin(workspace, data, options)
 }
 
 fn begin(workspace: &Workspace, data: &Path, options: &UpgradeOptions) -> Result<bool> {
     let mut journal = match preparation::run(workspace, data, options)? {
-        Ok(journal) => journal,
-        Err(passed) => return Ok(passed),
+        Prepared::Ready(journal) => *journal,
+        Prepared::WouldPass => return Ok(true),
+        Prepared::Refused => return Ok(false),
     };
-    let outcome = forward::run(workspace, &mut journal);
-    outcome
-        .map(|()| true)
-        .map_err(|error| after_error(workspace, &mut journal, error))
+    forward::run(workspace, &mut journal).map_err(|error| after_error(workspace, &mut journal, error))?;
+    Ok(true)
 }
 
 /// Continues an earlier run, or begins again if that has changed nothing or was undone.
 fn go_on(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions) -> Result<bool> {
-    let (position, new) = (journal.position, &journal.layout.new);
+    let position = journal.position;
+    let new = &journal.layout.new;
     if position.back.is_some_and(|step| step != BackStep::Done) {
         return Err(Error::new("this host is on its way back").hint("Run this command with --back again."));
     }
@@ -117,13 +130,8 @@ fn go_on(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions) 
         workspace.end(&journal, Side::New)?;
         return begin(workspace, &journal.layout.old.data, options);
     }
-    let given = options
-        .bindir
-        .as_deref()
-        .map(|bindir| Programs::find(Some(bindir), None));
-    if given
-        .transpose()?
-        .is_some_and(|programs| programs.major != new.major)
+    if let Some(bindir) = options.bindir.as_deref()
+        && Programs::find(Some(bindir), None)?.major != new.major
     {
         return Err(
             Error::new(format!("an upgrade to PostgreSQL {} is under way", new.major))
@@ -133,28 +141,27 @@ fn go_on(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions) 
     if position.step == Step::Backups && options.in_place.backup_to.is_some() {
         journal.backup_to.clone_from(&options.in_place.backup_to);
     }
-    let outcome = forward::resume(workspace, &mut journal);
-    outcome
-        .map(|()| true)
-        .map_err(|error| after_error(workspace, &mut journal, error))
+    forward::resume(workspace, &mut journal).map_err(|error| after_error(workspace, &mut journal, error))?;
+    Ok(true)
 }
 
 /// Ends the pause of the writes if that loses nothing, and says where the error has left the group.
 fn after_error(workspace: &Workspace, journal: &mut Journal, error: Error) -> Error {
-    let (position, major) = (journal.position, journal.layout.old.major);
+    let position = journal.position;
+    let major = journal.layout.old.major;
     let advice = error
         .hint
         .as_ref()
         .map_or_else(String::new, |hint| format!(" {hint}"));
     if !position.returns_after_error() {
-        let stands = match position.role == Role::Primary && !position.may_have_served() {
-            true => "The group accepts no writes. ",
-            false => "",
-        };
-        return match error.hint.is_some() && stands.is_empty() {
-            true => error,
-            false => error.hint(format!("{stands}Run this command again, or with --back.{advice}")),
-        };
+        let next_step = format!("Run this command again, or with --back.{advice}");
+        if position.role == Role::Primary && !position.may_have_served() {
+            return error.hint(format!("The group accepts no writes. {next_step}"));
+        }
+        if error.hint.is_some() {
+            return error;
+        }
+        return error.hint(next_step);
     }
     output::warn(&format!(
         "going back to PostgreSQL {major} after: {}",
@@ -172,14 +179,16 @@ fn after_error(workspace: &Workspace, journal: &mut Journal, error: Error) -> Er
 
 /// `--finish`: removes the server that is not in service.
 fn finish(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions) -> Result<bool> {
-    let (position, old) = (journal.position, &journal.layout.old);
+    let position = journal.position;
+    let old = &journal.layout.old;
     if position.back == Some(BackStep::Done) {
-        match options.dry_run {
-            true => say!(
+        if options.dry_run {
+            say!(
                 "would remove {}",
                 Side::New.kept(&journal.layout.new.data).display()
-            ),
-            false => remove_new(workspace, &journal, options.yes)?,
+            );
+        } else {
+            remove_new(workspace, &journal, options.yes)?;
         }
         return Ok(true);
     }
@@ -221,7 +230,9 @@ fn require_complete(journal: &Journal, options: &UpgradeOptions) -> Result<()> {
     let sql = "SELECT FROM ha.status WHERE node_name = $1 AND state IN ('running', 'streaming', 'delayed')";
     let mut missing = Vec::new();
     for member in &journal.description.members {
-        missing.extend((!own.exists(sql, &[&member.name])?).then_some(member.name.as_str()));
+        if !own.exists(sql, &[&member.name])? {
+            missing.push(member.name.as_str());
+        }
     }
     if missing.is_empty() || options.overrides(Check::Members) {
         return Ok(());

@@ -105,13 +105,17 @@ impl OldMember {
     }
 }
 
-/// Returns the journal of a host that is ready for its first change. `Err(passed)` ends the command: after a dry run, or
-/// with problems that it has printed.
-pub(super) fn run(
-    workspace: &Workspace,
-    data: &Path,
-    options: &UpgradeOptions,
-) -> Result<std::result::Result<Journal, bool>> {
+/// How the checks of a host have ended.
+pub(super) enum Prepared {
+    /// The host is ready for its first change.
+    Ready(Box<Journal>),
+    /// A dry run has found nothing.
+    WouldPass,
+    /// The problems have been printed.
+    Refused,
+}
+
+pub(super) fn run(workspace: &Workspace, data: &Path, options: &UpgradeOptions) -> Result<Prepared> {
     let programs = new_programs(options)?;
     let old = OldMember::open(data, options.dry_run)?;
     let journal = plan(&old, &programs, options)?;
@@ -125,11 +129,11 @@ pub(super) fn run(
     let failed = options.failed(&problems).join(",");
     if !failed.is_empty() {
         say!("\nNothing was changed. Put this right and run the command again, or add --force={failed}.");
-        return Ok(Err(false));
+        return Ok(Prepared::Refused);
     }
     workspace.save(&journal)?;
     match try_new_server(workspace, &old, &journal, options) {
-        Ok(()) if !options.dry_run => Ok(Ok(journal)),
+        Ok(()) if !options.dry_run => Ok(Prepared::Ready(Box::new(journal))),
         outcome => {
             journal.layout.stop(Side::New)?;
             workspace.end(&journal, Side::New)?;
@@ -138,7 +142,7 @@ pub(super) fn run(
                 "This member can be upgraded to PostgreSQL {}. Nothing was changed.",
                 programs.major
             );
-            Ok(Err(true))
+            Ok(Prepared::WouldPass)
         }
     }
 }
