@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::host::debian::DebianCluster;
 use crate::host::systemd::split::UserOption;
-use crate::host::{backup_program, directory, machine, programs};
+use crate::host::{backup_program, directory, programs};
 use crate::terminal::error::Result;
 
 #[derive(Debug, clap::Args)]
@@ -78,8 +78,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     if !path.join("PG_VERSION").exists() {
         crate::host::server::forget_file(&path)?;
     }
-    let registered = DebianCluster::find(&path, major)
-        .filter(|found| machine::is_writable(&found.configuration_directory()));
+    let registered = DebianCluster::left_at(&path, major);
     let cluster = registered.or_else(|| DebianCluster::suggested_by(&path, major));
     let cluster = cluster.map(|cluster| format!("{major}/{}", cluster.name));
     command.arg("restore");

@@ -7,7 +7,7 @@ use std::process::Command;
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::{machine, programs};
-use crate::terminal::error::Result;
+use crate::terminal::error::{Context, Result};
 
 const CONFIGURATION: &str = "/etc/postgresql";
 const DATA: &str = "/var/lib/postgresql";
@@ -51,6 +51,24 @@ impl DebianCluster {
             && machine::is_writable(machine::existing_ancestor(&cluster.configuration_directory()))
             && !cluster.configuration_directory().join("postgresql.conf").exists();
         (valid && possible).then_some(cluster)
+    }
+
+    /// The cluster that names a data directory which is gone or empty, if this user can replace its configuration.
+    pub(crate) fn left_at(data_directory: &Path, major: u32) -> Option<DebianCluster> {
+        DebianCluster::find(data_directory, major)
+            .filter(|cluster| machine::is_writable(&cluster.configuration_directory()))
+    }
+
+    /// Adds `.old` to the names of its configuration files, so that it can be registered again.
+    pub(crate) fn set_configuration_aside(&self) -> Result<()> {
+        for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf", "pg_ha.conf"] {
+            let file = self.configuration_directory().join(name);
+            if file.exists() {
+                fs::rename(&file, file.with_extension("conf.old"))
+                    .context(|| format!("could not rename \"{}\"", file.display()))?;
+            }
+        }
+        Ok(())
     }
 
     /// Moves the configuration of a data directory that was just built to /etc/postgresql.

@@ -440,6 +440,8 @@ impl<'a> Local<'a> {
                 },
             );
         }
+        // The new server would start with that cluster's files, and without the settings that it gets here.
+        let earlier = debian::DebianCluster::left_at(path, self.programs.major);
         self.options.step(&format!("{what} in {}", path.display()), || {
             let mut directory = NewDirectory::claim(path)?;
             server::forget_file(path)?;
@@ -459,13 +461,26 @@ impl<'a> Local<'a> {
                 })?;
                 self.configure(&staged, edit_hba)
             })?;
+            if let Some(cluster) = &earlier {
+                cluster.set_configuration_aside()?;
+            }
             directory.commit()
         })?;
-        let Some(cluster) = debian::DebianCluster::suggested_by(path, self.programs.major) else {
+        let again = if earlier.is_some() {
+            " again; the names of its earlier configuration files end in .old"
+        } else {
+            ""
+        };
+        let Some(cluster) =
+            earlier.or_else(|| debian::DebianCluster::suggested_by(path, self.programs.major))
+        else {
             return Ok(());
         };
         self.options.step(
-            &format!("register Debian's cluster {}/{}", cluster.major, cluster.name),
+            &format!(
+                "register Debian's cluster {}/{}{again}",
+                cluster.major, cluster.name
+            ),
             || {
                 // Both places have the file while pg_createcluster moves postgresql.conf, which includes it.
                 let (from, to) = (path.join(settings::FILE), cluster.configuration_directory());
