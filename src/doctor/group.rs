@@ -51,7 +51,7 @@ pub(crate) fn respond(asked: &Value) -> SqlResult<Value> {
     let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         [
             vec![prerequisites::state_directory(), runtime::library()],
-            service::checks(),
+            service::checks()?,
         ]
         .concat()
     } else {

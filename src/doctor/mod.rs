@@ -146,7 +146,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend(tls::certificates());
     checks.extend(container::checks());
     if status::nodes().iter().any(|row| row.is_local) {
-        checks.extend(service::checks());
+        checks.extend(service::checks()?);
     }
     Ok(checks)
 }

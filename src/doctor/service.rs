@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 
 use pg_ha_model::text::shell_word;
 
+use crate::group::trial::Trial;
 use crate::node::prerequisites::Check;
 use crate::node::state_dir;
-use crate::pg::server;
+use crate::pg::error::SqlResult;
+use crate::pg::{server, spi};
 
 const UNITS: &str = "/etc/systemd/system";
 /// Where Debian lists the clusters that have `auto` in their `start.conf`.
@@ -18,13 +20,36 @@ const LOGIN_SERVICES: [&str; 4] = ["ssh.service", "sshd.service", "cron.service"
 /// In the state directory. The hook of `pg_ha service` writes it.
 const SKIPPED_FILE: &str = "upgrade_skipped";
 
-pub(super) fn checks() -> Vec<Check> {
+pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = Vec::from_iter(skipped_upgrade());
+    checks.extend(next_start()?);
     if is_permanent() {
         checks.extend(restart());
         checks.extend(binaries());
     }
-    checks
+    Ok(checks)
+}
+
+/// `None` unless the server would not start with its configuration files.
+fn next_start() -> SqlResult<Option<Check>> {
+    // A valid value that needs a restart has an error too. Only a trial start tells them apart.
+    let unapplied = "SELECT FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL";
+    if spi::read_one(unapplied, &[], |_| Ok(()))?.is_none() {
+        return Ok(None);
+    }
+    let Err(error) = Trial::new(&[]).run() else {
+        return Ok(None);
+    };
+    Ok(Some(Check::new(
+        "service: next start",
+        false,
+        format!(
+            "it would fail: {}",
+            Vec::from_iter(error.split_whitespace()).join(" ")
+        ),
+        "a configuration with which the server starts",
+        "Correct the configuration before the next restart, switchover or reboot. pg_file_settings has the lines.",
+    )))
 }
 
 /// Whether this is neither a container's server, nor a trial on loopback or in a temporary directory.

@@ -20,5 +20,5 @@ pub(crate) mod settings;
 pub(crate) mod sharded;
 pub(crate) mod slot_sync;
 pub(crate) mod tablespace;
-mod trial;
+pub(crate) mod trial;
 pub(crate) mod wal_space;

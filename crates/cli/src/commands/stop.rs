@@ -56,12 +56,16 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
         }
         return Ok(true);
     };
+    let bad_configuration = server.as_ref().ok().and_then(why_it_would_not_start);
     let state_directory = match server {
         Ok(server) => server.state_directory(),
         Err(_) => directory::with_suffix(&directory::absolute(&options.data_directory)?, ".ha"),
     };
     if options.dry_run {
-        return Ok(dry_run(&state_directory));
+        return Ok(dry_run(&state_directory, bad_configuration));
+    }
+    if let Some(why) = bad_configuration {
+        output::warn(&why);
     }
     let default = Duration::from_millis(Turn::DEFAULT_TIMEOUT.0);
     let timeout = options
@@ -84,8 +88,17 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
     Ok(true)
 }
 
-fn dry_run(state_directory: &Path) -> bool {
-    let why = if planned_stop::is_offered(state_directory) {
+fn why_it_would_not_start(server: &Server) -> Option<String> {
+    let error = server.check_configuration().err()?;
+    let detail = error.detail.unwrap_or(error.message);
+    let reason = Vec::from_iter(detail.split_whitespace()).join(" ");
+    Some(format!("the server would not start again: {reason}"))
+}
+
+fn dry_run(state_directory: &Path, bad_configuration: Option<String>) -> bool {
+    let why = if bad_configuration.is_some() {
+        bad_configuration
+    } else if planned_stop::is_offered(state_directory) {
         planned_stop::why_needed(state_directory).unwrap_or_else(|error| Some(error.message))
     } else {
         // That file has the membership.

@@ -3,7 +3,7 @@
 mod restore;
 mod upgrade;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
 
 use super::application::Application;
@@ -35,6 +35,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         install,
     ),
     guide(
+        "hosts_emptied_cluster",
+        "a standby that is made in an emptied cluster of Debian's runs without TLS or archiving, or would not start again",
+        emptied_cluster,
+    ),
+    guide(
         "hosts_restore",
         "a group that is restored on other hosts lacks a database's rows, or does not admit its clients",
         restore::whole_group,
@@ -47,6 +52,38 @@ fn init(hosts: &Hosts, options: &str) -> Result<()> {
         "pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop {options}; pg_ha database add wiki"
     );
     hosts.run(1, POSTGRES, &script).map(drop)
+}
+
+/// db2 keeps the configuration of its default server, as after a restore of the group on the same hosts.
+fn emptied_cluster(stage: &Stage) -> Result<()> {
+    let hosts = Hosts::start(stage, 2)?;
+    let steps = || {
+        init(&hosts, "--set work_mem=5MB")?;
+        hosts.run(
+            2,
+            "root",
+            &format!("pg_createcluster 15 main -- --no-sync; rm -r {DATA}"),
+        )?;
+        let password = hosts.password(POSTGRES).context("no password was saved")?;
+        let standby = format!("pg_ha standby -D {DATA} --name n2 --from db1.example.com");
+        hosts.run(2, POSTGRES, &format!("PGPASSWORD='{password}' {standby}"))?;
+        let settings =
+            "SELECT current_setting('work_mem'), current_setting('config_file') LIKE '/etc/postgresql/%'";
+        let found = hosts.sql(2, "shop", settings)?;
+        ensure!(found == "5MB|t", "the standby has {found}");
+        hosts.run(2, POSTGRES, "test -f /etc/postgresql/15/main/postgresql.conf.old")?;
+
+        let dry_run = format!("pg_ha stop -D {DATA} --planned --dry-run");
+        hosts.run(
+            2,
+            POSTGRES,
+            "echo 'shared_buffers = 12XB' >>/etc/postgresql/15/main/pg_ha.conf",
+        )?;
+        hosts.until(1, "(pg_ha doctor || true) | grep 'shared_buffers.*12XB'")?;
+        hosts.until(2, &format!("({dry_run} || true) | grep 'would not start again'"))?;
+        Ok(())
+    };
+    hosts.with_logs(steps())
 }
 
 fn install(stage: &Stage) -> Result<()> {
