@@ -337,18 +337,17 @@ fn has_caught_up(view: &MemberView, state: &GroupState) -> bool {
     missed.is_some_and(|end| view.server.replayed >= end.lsn) && !view.lags(view.me)
 }
 
-/// Why a planned stop of this member would hold writes up, even after the turn of another. None: it would not.
+/// Why a planned stop of this member could hold writes up. None: it could not.
 pub fn why_needed(view: &MemberView) -> Option<String> {
     let state = view.state.as_ref()?;
     let other_turn =
         turn::current(view, state).filter(|turn| turn.node != view.me && turn::has_turns(view, state));
     if let Some(turn) = other_turn {
+        // That member may never return, as after a bad upgrade.
         let voters = state.voters().map(|member| member.id.node);
-        let (staying, absent): (Vec<NodeId>, Vec<NodeId>) = voters
-            .filter(|node| *node != view.me)
-            .partition(|node| *node == turn.node || view.is_up(*node));
-        return (staying.len() < state.majority() && !absent.is_empty())
-            .then(|| format!("there is no response from {}", member_names(state, &absent)));
+        let staying = voters.filter(|node| ![view.me, turn.node].contains(node) && view.is_up(*node));
+        return (staying.count() < state.majority())
+            .then(|| format!("{} has the group's turn", member_names(state, &[turn.node])));
     }
     if let Err(why) = can_spare(view, view.me, false) {
         return Some(why);

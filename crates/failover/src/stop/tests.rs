@@ -295,7 +295,7 @@ fn a_member_is_needed_while_another_is_dead_or_behind() {
 
         let mut view = view_of(me, |state| give_turn(state, 3));
         view.peers.remove(&node(3));
-        assert_eq!(why_needed(&view), None, "it only has to wait");
+        assert_eq!(why_needed(&view).as_deref(), Some("\"n3\" has the group's turn"));
         pass(&mut view, REQUEST.turn_ms);
         assert!(why_needed(&view).is_some(), "n3 has not returned in its turn");
     }

@@ -202,7 +202,7 @@ fn turns(stage: &Stage) -> Result<()> {
     one.expect("SELECT sync_state FROM ha.status WHERE node_name = 'n3'", "async")?;
     let (has_succeeded, output) = PlannedStop::begin(stage, three, &[])?.await_exit()?;
     ensure!(has_succeeded && output.contains("not running"), "{output}");
-    await_dry_run(stage, two, true, "can be spared")?;
+    await_dry_run(stage, two, false, "has the group's turn")?;
 
     let first = PlannedStop::begin(stage, one, &[])?;
     first.await_output(&waits_for(three))?;
