@@ -84,8 +84,23 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
     }
     output::step("shutting down");
     postmaster.shut_down()?;
+    if is_in_production(&options.data_directory) {
+        output::warn(
+            "the shutdown was not clean, as when commits wait for absent standbys; the last WAL is not archived \
+             until a member is the primary again",
+        );
+    }
     say!("The server has stopped.");
     Ok(true)
+}
+
+/// Whether the control file is that of a primary which has not shut down cleanly.
+fn is_in_production(data_directory: &Path) -> bool {
+    /// The state follows the system identifier and two versions.
+    const STATE: std::ops::Range<usize> = 16..20;
+    const DB_IN_PRODUCTION: u32 = 6;
+    let control = std::fs::read(data_directory.join("global/pg_control")).unwrap_or_default();
+    control.get(STATE) == Some(&DB_IN_PRODUCTION.to_ne_bytes()[..])
 }
 
 fn why_it_would_not_start(server: &Server) -> Option<String> {
