@@ -199,7 +199,8 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
     if !archiver::is_enabled() {
         return Err(not_ready("backups require \"archive_mode\" to be on")
             .detail("Without archived WAL a backup cannot be restored to a point in time.")
-            .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart()."));
+            .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart(). Call this again \
+                 when the restart is done."));
     }
     let old = Registry::load().config.filter(|old| old.repository == repository);
     let (on_standby, repos) = initialize(&repository, old.as_ref())?;

@@ -286,6 +286,10 @@ impl Connection {
             error = error.hint(format!(
                 "To admit this host, run on a member of the cluster: pg_ha allow {address}"
             ));
+        } else if self.user() == "root" && message.contains("\"root\"") {
+            error = error.hint(
+                "Run this as the server's user, as with \"sudo -iu postgres\", or name a role with -U.",
+            );
         }
         error
     }
