@@ -223,6 +223,30 @@ fn check_histories(seeds: Range<u64>, run: Run) -> Summary {
     total
 }
 
+/// The known limits are too rare for the seeds of the next test.
+#[test]
+fn known_limits_keep_their_bounds() {
+    use partial::Limit::{BlockedSuccessor, HungRestart, RestartWithoutStandby};
+    let most = if cfg!(debug_assertions) { 1 } else { usize::MAX };
+    let mut violations = Vec::new();
+    for limit in [RestartWithoutStandby, HungRestart, BlockedSuccessor] {
+        let seeds = (0..5_000).filter(|seed| partial::limit_of(*seed) == Some(limit));
+        let outcomes: Vec<_> = seeds.take(most).map(|seed| (seed, partial::run(seed))).collect();
+        let gaps: Vec<u64> = outcomes.iter().filter_map(|(_, outcome)| outcome.gap).collect();
+        assert!(!outcomes.is_empty(), "no history may meet {limit:?}");
+        println!(
+            "{limit:?}: {} histories; gaps: {}",
+            outcomes.len(),
+            quantiles(gaps)
+        );
+        for (seed, outcome) in outcomes {
+            let found = outcome.violations.iter();
+            violations.extend(found.map(|what| format!("seed {seed}: {:?}\n{what}", outcome.case)));
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
 /// While a fault lasts that leaves a working majority with all commits, writes go on.
 #[test]
 fn groups_go_on_through_partial_faults() {

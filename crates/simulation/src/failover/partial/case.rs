@@ -133,6 +133,20 @@ impl Failure {
     }
 }
 
+/// A known limit of the product, for which a check of progress has another bound.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Limit {
+    /// A controller waits for its disk, so Raft cannot keep a leader if a majority's writes outlast an election. This one
+    /// has no bound.
+    SlowMajority,
+    /// The waits for a new leader and for the standby's return add up.
+    RestartWithoutStandby,
+    /// A primary that hangs in a planned restart is replaced only after two minutes.
+    HungRestart,
+    /// A new primary with a blocked port stays if no other member has all of its commits. Its open sessions must go on.
+    BlockedSuccessor,
+}
+
 impl Case {
     /// Draws a combination that can happen.
     pub fn draw(random: &mut Random) -> Case {
@@ -205,25 +219,19 @@ impl Case {
         indexes.map(super::super::node_id).collect()
     }
 
-    /// The list of exceptions: why this combination cannot meet the checks of progress. The manual names each.
-    pub fn excuse(&self) -> Option<&'static str> {
+    /// The known limit that this combination may meet. The manual names each.
+    pub fn limit(&self) -> Option<Limit> {
         let is_switchover = matches!(self.activity, Activity::Switchover | Activity::AnySwitchover);
         let is_restarting = self.activity == Activity::Restart && self.activity_after < 0;
         let is_on_only_standby = self.settings.data == 2 && self.affected().contains(&self.last_standby());
         match (self.failure, self.place) {
-            (Failure::SlowDisk(_), Place::AllStandbys) => Some(
-                "a controller waits for its disk, so Raft cannot keep a leader if a majority's writes outlast an election",
-            ),
-            (Failure::Link, _) if is_restarting && is_on_only_standby => {
-                Some("the waits for a new leader and for the standby's return add up")
-            }
-            (Failure::FrozenDisk, Place::Primary) if is_restarting => {
-                Some("a primary that hangs in a planned restart is replaced only after two minutes")
-            }
+            (Failure::SlowDisk(_), Place::AllStandbys) => Some(Limit::SlowMajority),
+            (Failure::Link, _) if is_restarting && is_on_only_standby => Some(Limit::RestartWithoutStandby),
+            (Failure::FrozenDisk, Place::Primary) if is_restarting => Some(Limit::HungRestart),
             (Failure::Port | Failure::NewConnections, _)
                 if is_switchover && is_on_only_standby && self.activity_after < super::NOTICED =>
             {
-                Some("a primary with a blocked port stays if no other member has all of its commits")
+                Some(Limit::BlockedSuccessor)
             }
             _ => None,
         }

@@ -15,19 +15,23 @@ mod operator;
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, SyncPolicy};
 
-pub use case::{Activity, Case, Failure, Place};
+pub use case::{Activity, Case, Failure, Limit, Place};
 pub(super) use effects::Fault;
 
 use super::server::Role;
 use super::{Breakage, STEP, World, node_id};
 use crate::random::Random;
 
-/// When the fault begins, and for how long it lasts after it and the activity have both begun.
+/// When the fault begins.
 const FAULT_AT: u64 = 6_000;
-const FAULT_LASTS: u64 = 24_000;
+/// After it and the activity have both begun, it lasts for the longest gap and this much.
+const FAULT_MARGIN: u64 = 4_000;
 /// The longest time without an acknowledged commit.
 const LONGEST_GAP: u64 = 20_000;
-/// The same for a planned operation that begins when the fault is well known.
+/// What a planned restart adds to that if it waits for a standby, and if the primary hangs in it.
+const STANDBY_WAIT: u64 = 10_000;
+const PRIMARY_WAIT: u64 = 120_000;
+/// The longest gap for a planned operation that begins when the fault is well known.
 const LONGEST_PLANNED_GAP: u64 = 6_000;
 /// A fault is known this long after it has begun.
 const NOTICED: i64 = 4_000;
@@ -49,6 +53,11 @@ pub struct Outcome {
     pub gap: Option<u64>,
     /// See [`super::Summary::trace`].
     pub trace: u64,
+}
+
+/// The known limit that the history of a seed may meet.
+pub fn limit_of(seed: u64) -> Option<Limit> {
+    Case::draw(&mut Random::new(seed)).limit()
 }
 
 /// Runs the history of a seed.
@@ -85,6 +94,28 @@ impl History {
         FAULT_AT.saturating_add_signed(self.outcome.case.activity_after)
     }
 
+    fn allowed_gap(&self) -> u64 {
+        match self.outcome.case.limit() {
+            Some(Limit::RestartWithoutStandby) => LONGEST_GAP + STANDBY_WAIT,
+            Some(Limit::HungRestart) => LONGEST_GAP + PRIMARY_WAIT,
+            _ => LONGEST_GAP,
+        }
+    }
+
+    /// Whether the history has met [`Limit::BlockedSuccessor`]: the blocked member is the primary, and the old one lacks
+    /// some of its commits.
+    fn has_blocked_successor(&self) -> bool {
+        let end = |index| {
+            let server = self.world.nodes.get(&node_id(index))?.server.as_ref();
+            server.map(|server| server.end().lsn)
+        };
+        self.outcome.case.limit() == Some(Limit::BlockedSuccessor)
+            && self
+                .state()
+                .is_ok_and(|state| state.confirmed() == Some(node_id(1)))
+            && end(0) < end(1)
+    }
+
     fn state(&self) -> Result<&GroupState, String> {
         let global = self.world.checks.global.as_ref();
         global
@@ -99,8 +130,8 @@ impl History {
         self.run_until(FAULT_AT)?;
         self.outcome.allows_writes = self.outcome.case.allows_writes(self.state()?);
         self.begin_fault();
-        self.run_until(FAULT_AT.max(self.activity_at()) + FAULT_LASTS)?;
-        if self.outcome.case.excuse().is_none() {
+        self.run_until(FAULT_AT.max(self.activity_at()) + self.allowed_gap() + FAULT_MARGIN)?;
+        if self.outcome.case.limit() != Some(Limit::SlowMajority) {
             self.check_writes();
             self.check_primary()?;
         }
@@ -186,9 +217,10 @@ impl History {
                 .get(&id)
                 .is_some_and(|node| !node.fails(&blocked))
         };
-        self.world
-            .checks
-            .longest_gap(from, self.world.now, |ack| is_reachable(ack.node))
+        let counts_open_sessions = self.has_blocked_successor();
+        self.world.checks.longest_gap(from, self.world.now, |ack| {
+            counts_open_sessions || is_reachable(ack.node)
+        })
     }
 
     fn check_writes(&mut self) {
@@ -202,7 +234,7 @@ impl History {
         // A primary that cannot serve is being replaced at that time, and a slow disk delays every step.
         let is_settled = (case.place != Place::Primary || case.failure.serves())
             && !matches!(case.failure, Failure::SlowDisk(_));
-        if gap > LONGEST_GAP {
+        if gap > self.allowed_gap() {
             self.violated(format!("writes stopped: for {gap} ms"));
         } else if is_known && is_settled && planned_gap > LONGEST_PLANNED_GAP {
             self.violated(format!("a planned operation paused writes: for {planned_gap} ms"));
