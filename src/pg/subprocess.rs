@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::conninfo::{self, Conninfo};
+use pg_ha_watchdog::Watchdog;
 
 /// Prepares a client program of PostgreSQL's and its connection parameters: pins the session's settings and hides the
 /// secrets. Every such program is started through this.
@@ -136,22 +137,29 @@ static GROUP: AtomicI32 = AtomicI32::new(0);
 
 /// A command and the processes that it starts, which are killed when this process exits. Nothing here blocks. There is one
 /// at a time.
-pub(crate) struct ProcessGroup(Child);
+pub(crate) struct ProcessGroup {
+    child: Child,
+    _watchdog: Watchdog,
+}
 
 impl ProcessGroup {
     pub(crate) fn spawn(command: &mut Command) -> io::Result<ProcessGroup> {
         static REGISTERED: AtomicBool = AtomicBool::new(false);
         kill_on_parent_exit(command);
-        let child = command.process_group(0).spawn()?;
-        GROUP.store(child.id().cast_signed(), Ordering::Release);
+        let watchdog = Watchdog::over(command)?;
+        let child = command.spawn()?;
+        GROUP.store(watchdog.group(), Ordering::Release);
         if !REGISTERED.swap(true, Ordering::AcqRel) {
             super::bgworker::at_exit(|_| ProcessGroup::kill(), 0);
         }
-        Ok(ProcessGroup(child))
+        Ok(ProcessGroup {
+            child,
+            _watchdog: watchdog,
+        })
     }
 
     pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
-        let ended = self.0.try_wait();
+        let ended = self.child.try_wait();
         if !matches!(ended, Ok(None)) {
             GROUP.store(0, Ordering::Release);
         }

@@ -11,6 +11,7 @@ use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
 use pg_ha_backup_policy::time;
+use pg_ha_watchdog::Watchdog;
 
 use crate::error::{Context, Error, Result};
 
@@ -80,17 +81,23 @@ pub(crate) fn require_major_version(wanted: u32) -> Result<()> {
     }
 }
 
-/// A child that is ended with a signal, and waited for, when this value is dropped.
+/// A child that is ended with a signal, and waited for, when this value is dropped. It is killed if this process dies.
 pub(crate) struct Guard {
     child: Child,
     signal: Signal,
+    watchdog: Watchdog,
 }
 
 impl Guard {
     pub(crate) fn spawn(command: &mut Command, signal: Signal) -> Result<Guard> {
+        let watchdog = Watchdog::over(command).context(|| "could not run /bin/sh".to_owned())?;
         let child = command.stdin(Stdio::null()).spawn();
         let child = child.context(|| format!("could not run \"{}\"", command.get_program().display()))?;
-        Ok(Guard { child, signal })
+        Ok(Guard {
+            child,
+            signal,
+            watchdog,
+        })
     }
 
     pub(crate) fn send(&mut self, signal: Signal) {
@@ -118,7 +125,10 @@ impl Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         self.send(self.signal);
-        let _reaped = self.child.wait();
+        if !self.child.wait().is_ok_and(|status| status.success()) {
+            // A script that a signal has ended leaves its children.
+            self.watchdog.fire();
+        }
     }
 }
 

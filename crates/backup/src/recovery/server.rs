@@ -248,6 +248,7 @@ impl Server {
             "SELECT 'name=' || encode(rolname::text::bytea, 'hex') FROM pg_authid WHERE oid = 10\n",
         )?;
         let mut single = self.postgres(&["--single"]);
+        let _watchdog = pg_ha_watchdog::Watchdog::over(&mut single)?;
         let output = single
             .arg("template1")
             .stdin(fs::File::open(script)?.into_parts().0)

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -178,40 +178,23 @@ fn major_of(version: &str) -> Option<u32> {
     number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// A shell that kills a program and its children when this process dies, by whatever signal.
-///
-/// It leads their process group, and reads a pipe that only this process has open. The kernel's own signal on a parent's
-/// death would miss a child's children, such as the WAL streamer of `pg_basebackup`. A server that `pg_ctl` starts
-/// leaves the group.
-pub(crate) struct Watchdog(Child);
+/// Ends a program and its children when this process dies or is interrupted.
+pub(crate) struct Watchdog(pg_ha_watchdog::Watchdog);
 
 impl Watchdog {
     /// Watches over `command`, which must be started and waited for before the result is dropped.
     pub(crate) fn over(command: &mut Command) -> Result<Watchdog> {
-        let mut shell = Command::new("/bin/sh");
-        shell
-            .args(["-c", "read -r line; kill -s KILL 0"])
-            .env_clear()
-            .current_dir("/")
-            .process_group(0);
-        let shell = shell
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        let shell = shell.context(|| "could not run /bin/sh".to_owned())?;
-        let group = shell.id().cast_signed();
-        command.process_group(group).stdin(Stdio::null());
+        let watchdog = pg_ha_watchdog::Watchdog::over(command.stdin(Stdio::null()));
+        let watchdog = watchdog.context(|| "could not run /bin/sh".to_owned())?;
         // Ctrl-C ends the group more gently, so that a program can clean up.
-        interrupt::CHILD.store(group, SeqCst);
-        Ok(Watchdog(shell))
+        interrupt::CHILD.store(watchdog.group(), SeqCst);
+        Ok(Watchdog(watchdog))
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
         interrupt::CHILD.store(0, SeqCst);
-        let _gone = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
@@ -233,7 +216,7 @@ pub(crate) fn run_unless_silent(
     mut progress: impl FnMut(&str) -> bool,
 ) -> Result<Option<String>> {
     let watchdog = Watchdog::over(command)?;
-    let group = Pid::from_raw(watchdog.0.id().cast_signed());
+    let group = Pid::from_raw(watchdog.0.group());
     let (spoke, lines) = mpsc::channel();
     let timer = std::thread::spawn(move || {
         loop {

@@ -167,7 +167,7 @@ fn is_pure(name: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next());
     folder.is_some_and(|folder| {
-        !["simulation", "tls"].contains(&folder)
+        !["simulation", "tls", "watchdog"].contains(&folder)
             && !devkit::programs::TOOLS.contains(&folder)
             && !devkit::programs::is_program(&devkit::layout::repository(), folder)
     })

@@ -120,7 +120,9 @@ impl Probe {
                 if path.exists() {
                     fs::remove_file(&path).ok()?;
                 }
-                let status = archiver::shell(&command::expand(text, &name, RESTORED))
+                let mut shell = archiver::shell(&command::expand(text, &name, RESTORED));
+                let _watchdog = pg_ha_watchdog::Watchdog::over(&mut shell).ok()?;
+                let status = shell
                     .current_dir(&self.data)
                     .stdin(Stdio::null())
                     .stdout(Stdio::null())
