@@ -115,10 +115,9 @@ pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
     if let Some(message) = super::further_database::recover()? {
         return Ok(message);
     }
-    text(request::call_controller(
-        &Request::Rejoin { node_name },
-        PRIMARY_CHANGE_TIMEOUT,
-    )?)
+    let answer = request::call_controller(&Request::Rejoin { node_name }, PRIMARY_CHANGE_TIMEOUT)?;
+    crate::pg::injection::point!("rejoin_answered");
+    text(answer)
 }
 
 /// Changes a setting of the group.

@@ -465,6 +465,10 @@ impl Controller {
         else {
             return;
         };
+        // Such as the session whose `ha.rejoin()` has caused this restart. A standby's restart keeps no writer waiting.
+        if server::in_recovery() && self.sessions.is_delivering() {
+            return;
+        }
         let command = guc::restart_command().filter(|_| !self.stays_down);
         if command.is_none() && !self.stays_down && late < NOTIFY_TIMEOUT && !systemd::silence() {
             return;

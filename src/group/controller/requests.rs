@@ -22,13 +22,15 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(50);
 /// The time a session gets to send the response to a request that was answered before the shutdown was decided, such as
 /// `ha.rejoin`. It can be longer, because a switchover waits only until the response is sent.
 const ANSWERED_GRACE: Duration = Duration::from_millis(500);
+/// The longest time that a shutdown which keeps no client waiting is put off for a session that has not sent its response.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sessions that wait for the group, and those that were just answered.
 #[derive(Default)]
 pub(super) struct Sessions {
     requests: Requests,
     last_answered: Option<Instant>,
-    /// The sessions that were answered within [`ANSWERED_GRACE`], and when.
+    /// The sessions that were answered within [`DELIVERY_TIMEOUT`], and when.
     answered: Vec<(i32, Instant)>,
 }
 
@@ -57,11 +59,14 @@ impl Sessions {
 
     /// Whether every session has sent its response, so that the rest of [`Self::response_grace`] is not needed.
     pub(super) fn are_delivered(&self) -> bool {
-        self.requests.is_empty()
-            && self
-                .answered
-                .iter()
-                .all(|(pid, _)| pg::server::is_idle_or_gone(*pid))
+        self.requests.is_empty() && !self.is_delivering()
+    }
+
+    /// Whether a session that was just answered may not have sent its response yet.
+    pub(super) fn is_delivering(&self) -> bool {
+        self.answered
+            .iter()
+            .any(|(pid, at)| at.elapsed() < DELIVERY_TIMEOUT && !pg::server::is_idle_or_gone(*pid))
     }
 
     /// Whether a request is pending, so that the controller should poll often.
@@ -72,7 +77,7 @@ impl Sessions {
     /// Answers a session that has waited.
     fn finish(&mut self, id: RequestId, outcome: Result<Reply, RequestError>) {
         self.last_answered = Some(Instant::now());
-        self.answered.retain(|(_, at)| at.elapsed() < ANSWERED_GRACE);
+        self.answered.retain(|(_, at)| at.elapsed() < DELIVERY_TIMEOUT);
         self.answered
             .extend(mailbox::sender(Taken(id.0)).map(|pid| (pid, Instant::now())));
         reply(Taken(id.0), &outcome.map(value_of));

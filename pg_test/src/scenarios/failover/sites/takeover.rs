@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::{EAST, Layout, Sites, WEST};
+use crate::harness::injection::Points;
 use crate::harness::install::run;
 use crate::harness::node::{Node, Stop, free_port};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -45,7 +46,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two members are promoted by force at once, or the first site cannot take over again",
         two_operators,
     )
-    .needs(ROOT)
+    .needs(&[Need::Root, Need::InjectionPoints])
     .full_only(),
     Scenario::new(
         "sites_lost_commits_guide",
@@ -353,8 +354,11 @@ fn held_neighbour(stage: &Stage) -> Result<()> {
 }
 
 fn two_operators(stage: &Stage) -> Result<()> {
+    let points = Points::new(stage, "all")?;
     let sites = Sites::start_with(stage, layout(1, 2), |plan| {
-        plan.with("ha.router", "transaction")
+        (1..=3)
+            .fold(plan, |plan, number| points.attach(plan, number))
+            .with("ha.router", "transaction")
             .with("ha.router_refuse_after", "2s")
     })?;
     let (old, west) = (sites.node("e1")?, sites.site(WEST));
@@ -402,7 +406,15 @@ fn two_operators(stage: &Stage) -> Result<()> {
     );
     // A router that has outlived a restart as a standby reaches the east, although its controller does not.
     expect_steady_router(keeper)?;
-    keeper.exec("SELECT ha.rejoin()")?;
+    // The restart waits for a session that is slow to send the answer.
+    let pause = points.pause("rejoin_answered")?;
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| keeper.exec("SELECT ha.rejoin()"));
+        pause.wait_reached()?;
+        wait::let_run(Duration::from_millis(1500))?;
+        pause.release();
+        call.join().ok().context("the session panicked")?
+    })?;
     sites.wait_steady()?;
     for node in sites.with_data() {
         node.eventually("SELECT id FROM acknowledged ORDER BY id", "-4\n-2\n-1")?;
