@@ -262,13 +262,11 @@ fn race(stage: &Stage) -> Result<()> {
 }
 
 fn holder_cut_off(stage: &Stage) -> Result<()> {
-    let plan = Plan::nodes(3)
-        .in_namespaces()
-        .with("ha.ddl_lock_timeout", "3s")
-        .with("ha.connect_timeout", "1s");
-    let cluster = three(stage, plan, SCHEMA)?;
+    let cluster = three(stage, Plan::nodes(3).in_namespaces(), SCHEMA)?;
     let mut holder = cluster.node(1)?.session()?;
-    holder.exec("BEGIN; ALTER TABLE t ALTER v SET NOT NULL")?;
+    // Short timeouts only where they must expire: on a busy machine, a working link can be as slow.
+    holder.exec("BEGIN; SET LOCAL ha.ddl_lock_timeout = '6s'; ALTER TABLE t ALTER v SET NOT NULL")?;
+    holder.exec("SET LOCAL ha.connect_timeout = '1s'")?;
     cluster.network()?.isolate(1)?;
     run(&cluster, 2, "INSERT INTO t VALUES (3, NULL)")?;
     let state = holder

@@ -2,9 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::support::{Running, all_equal, run, three};
+use super::support::{Running, all_equal, open_transaction, run, three};
 use crate::harness::cluster::Plan;
-use crate::harness::injection::Points;
+use crate::harness::injection::{Armed, Points};
+use crate::harness::node::Node;
 use crate::harness::sql;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -20,6 +21,18 @@ const POINT: &str = "freeze_writers_stopped";
 const CONVERT: &str = "ALTER TABLE t ALTER v TYPE int USING v * 10";
 const VALUES: &str = "SELECT string_agg(v::text, ' ' ORDER BY id) FROM t";
 
+/// On a busy machine the other group may seem distant. A reader keeps the origin from the optimistic freeze, which has
+/// other steps.
+const READ: &str = "LOCK t IN ACCESS SHARE MODE";
+
+fn pause_freeze(origin: &Node, points: &Points) -> Result<(Armed, Running)> {
+    let pause = points.pause(POINT)?;
+    let _reader = open_transaction(origin, READ)?;
+    let statement = Running::start(origin, &[CONVERT])?;
+    pause.wait_reached()?;
+    Ok((pause, statement))
+}
+
 fn between_steps(stage: &Stage) -> Result<()> {
     let points = Points::new(stage, "n1")?;
     let schema = "CREATE TABLE t (id int PRIMARY KEY, v int)";
@@ -27,9 +40,7 @@ fn between_steps(stage: &Stage) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
 
     // The origin's row comes before the statement in both groups, and the other group's row after it.
-    let pause = points.pause(POINT)?;
-    let statement = Running::start(one, &[CONVERT])?;
-    pause.wait_reached()?;
+    let (pause, statement) = pause_freeze(one, &points)?;
     let writer = Running::start(two, &["INSERT INTO t VALUES (2, 2)"])?;
     two.eventually(
         "SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass AND NOT granted",
@@ -45,9 +56,7 @@ fn between_steps(stage: &Stage) -> Result<()> {
 
     // The other group loses its locks, and writes.
     one.exec("DELETE FROM t")?;
-    let pause = points.pause(POINT)?;
-    let statement = Running::start(one, &[CONVERT])?;
-    pause.wait_reached()?;
+    let (pause, statement) = pause_freeze(one, &points)?;
     two.exec("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'pg_ha applier'")?;
     two.exec("INSERT INTO t VALUES (3, 3)")?;
     pause.release();
@@ -62,7 +71,9 @@ fn between_steps(stage: &Stage) -> Result<()> {
     // An error leaves no table frozen, and the session without the DDL lock.
     let _failure = points.fail(POINT)?;
     let mut session = one.session()?;
+    let reader = open_transaction(one, READ)?;
     let error = session.exec(CONVERT).err().context("the statement has run")?;
+    drop(reader);
     ensure!(
         sql::server_error(&error).is_some_and(|it| it.sqlstate == "XX000"),
         "{error:#}"
