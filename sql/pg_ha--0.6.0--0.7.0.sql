@@ -45,6 +45,16 @@ BEGIN
 END
 $suspend$;
 
+-- Clocks ------------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.clock_floor() RETURNS bigint
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'clock_floor_wrapper';
+COMMENT ON FUNCTION ha.clock_floor() IS
+    'internal, called by other nodes that copy tables: the newest commit time here, in microseconds since 2000';
+REVOKE ALL ON FUNCTION ha.clock_floor() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.clock_floor() TO ha_replication;
+
 -- Imports -----------------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.import_subscriptions(OUT database name, OUT running boolean, OUT errors bigint, OUT retained_bytes bigint)

@@ -176,6 +176,13 @@ CREATE OR REPLACE FUNCTION ha.check_merge_rules(relation regclass)
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$check_merge_rules_wrapper$function$;
 
+CREATE OR REPLACE FUNCTION ha.clock_floor()
+ RETURNS bigint
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$clock_floor_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.clock_floor() TO ha_replication;
+
 CREATE OR REPLACE FUNCTION ha.compare_pace(place tid)
  RETURNS boolean
  LANGUAGE c

@@ -156,6 +156,11 @@ fn asked_row(
 }
 
 #[pg_extern(sql = false)]
+fn clock_floor() -> i64 {
+    crate::logical::clock::built_floor()
+}
+
+#[pg_extern(sql = false)]
 fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), name!(lsn, i64))> {
     let found = or_raise(origin_progress::all(start.cast_unsigned()));
     TableIterator::new(

@@ -3,6 +3,7 @@
 
 mod archive;
 mod backup;
+mod clock;
 mod compare;
 mod consistency;
 mod container;
@@ -36,7 +37,7 @@ pub(crate) mod takeover;
 mod tls;
 mod tokens;
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::origin::forwarding;
@@ -44,7 +45,6 @@ use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{dormancy, origins, tombstones};
-use crate::logical::clock;
 use crate::logical::compare::foreign_keys;
 use crate::logical::conflict_rules as rules;
 use crate::node::catalog::{self, Node};
@@ -193,7 +193,8 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     checks.extend(tables.run(|| Ok([run_and_unlock(divergence::delete_triggers)?]))?);
     checks.extend(divergence::checks()?);
     checks.extend((scope >= Scope::Server).then(|| own_dsn(&local)));
-    checks.extend((!is_further).then(own_clock));
+    checks.extend((!is_further).then(clock::own));
+    checks.extend(clock::waiting_streams());
     let known = catalog::all()?;
     pg::injection::point!("doctor_read_nodes");
     if !is_further {
@@ -402,34 +403,6 @@ fn tombstone_checks() -> SqlResult<Vec<Check>> {
     Ok(checks)
 }
 
-/// Whether commits have to wait for this server's clock.
-fn own_clock() -> Check {
-    let limit = guc::max_clock_skew();
-    let behind = Duration::from_micros(u64::try_from(clock::floor() - crate::pg::now()).unwrap_or(0));
-    let effect = match guc::clock_skew_refuses() {
-        true => "Commits are rejected",
-        false => "Commits succeed with a warning, and can lose conflicts against older changes,",
-    };
-    Check::new(
-        "local node: clock",
-        behind <= limit || clock::is_alone(),
-        match behind.as_millis() {
-            0 => "ahead of all commits on this node".to_owned(),
-            behind if clock::is_alone() => {
-                format!(
-                    "{behind} ms behind the newest commit on this node, which is harmless without other groups"
-                )
-            }
-            behind => format!("{behind} ms behind the newest commit on this node"),
-        },
-        format!("at most {} ms behind (ha.max_clock_skew)", limit.as_millis()),
-        format!(
-            "{effect} until the clock catches up (ha.clock_skew_action). Correct the clock here or on the node that is \
-             ahead; clock_skew in ha.status shows which."
-        ),
-    )
-}
-
 fn own_dsn(local: &Node) -> Check {
     const NAME: &str = "local node: dsn";
     const WANTED: &str = "a connection string that points to this database";
@@ -498,33 +471,8 @@ fn peer_checks(node: &Node, known: &[Node]) -> Vec<Check> {
         &format!("node \"{}\"", node.node_name),
         name("merge rules and resolvers"),
     ));
-    checks.extend(clock(&mut peer, name("clock")));
+    checks.extend(clock::of_peer(&mut peer, name("clock")));
     checks
-}
-
-/// Checks a peer's clock skew, assuming that its clock was read halfway through the round trip.
-fn clock(peer: &mut Peer, name: String) -> Option<Check> {
-    let sent = Instant::now();
-    let rows = peer
-        .query(
-            "SELECT (EXTRACT(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint::text",
-            &[],
-        )
-        .ok()?;
-    let round_trip = i64::try_from(sent.elapsed().as_millis()).ok()?;
-    let theirs: i64 = rows.value()?.parse().ok()?;
-    let ours = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
-    let skew = theirs - (ours - round_trip / 2);
-    let limit = i64::try_from(guc::max_clock_skew().as_millis()).ok()?;
-    Some(Check::new(
-        name,
-        skew.abs() <= limit + round_trip / 2,
-        format!("{skew} ms off, measured over a round trip of {round_trip} ms"),
-        format!("within {limit} ms"),
-        "Run a time service (NTP, chrony) on both servers. Conflicts are resolved by commit timestamp, and a \
-         node rejects commits while its clock is more than ha.max_clock_skew behind the changes that it has \
-         received.",
-    ))
 }
 
 /// Checks that a subscription's slot exists on the provider.

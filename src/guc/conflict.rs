@@ -25,9 +25,10 @@ static CLOCK_SKEW_ACTION: GucSetting<ClockSkewAction> =
 /// The values of `ha.clock_skew_action`.
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
 #[allow(non_camel_case_types, reason = "as users write them")]
-enum ClockSkewAction {
+pub(crate) enum ClockSkewAction {
     refuse,
     warn,
+    advance,
 }
 
 /// The values of `ha.conflict_resolution`.
@@ -162,7 +163,7 @@ pub(super) fn define() {
     GucRegistry::define_enum_guc(
         c"ha.clock_skew_action",
         c"Sets the action for a commit that would wait longer than ha.max_clock_skew.",
-        c"With refuse, the commit fails. With warn, it proceeds with a warning, and nodes may diverge.",
+        c"With refuse, the commit fails. With warn, it proceeds with a warning, and nodes may diverge. With advance, it gets a timestamp just after the newest one.",
         &CLOCK_SKEW_ACTION,
         GucContext::Suset,
         GucFlags::default(),
@@ -231,7 +232,7 @@ pub(crate) fn max_clock_skew() -> Duration {
     milliseconds(&MAX_CLOCK_SKEW)
 }
 
-/// Whether `ha.clock_skew_action` is to refuse.
-pub(crate) fn clock_skew_refuses() -> bool {
-    CLOCK_SKEW_ACTION.get() == ClockSkewAction::refuse
+/// `ha.clock_skew_action`.
+pub(crate) fn clock_skew_action() -> ClockSkewAction {
+    CLOCK_SKEW_ACTION.get()
 }

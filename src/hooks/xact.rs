@@ -4,12 +4,14 @@ use std::ffi::c_void;
 
 use pgrx::pg_sys::XactEvent::{
     Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
+    XACT_EVENT_PREPARE,
 };
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::fence;
 use crate::logical::apply::parallel::turn;
 use crate::logical::capture::insert_recheck;
+use crate::logical::clock::advance;
 use crate::logical::conflict::{delete_buffer, parked_rows};
 use crate::logical::consistency::advisory::{self, proxies};
 use crate::logical::consistency::{admission, commit, writer};
@@ -23,9 +25,13 @@ use crate::router::session::{self, second_attempt, tags};
 /// guard, and perhaps twice: they must not raise or panic.
 ///
 /// The order is behaviour: the fence refuses a commit before anything else is done for it, and the clock floor is checked
-/// last. Only the tag follows, which must come after every write.
+/// last. Only the tag follows, which must come after every write, and the origin of an advanced commit, which no
+/// write may have.
 #[inline(always)]
 fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
+    if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) && advance::is_active() {
+        run(|_| advance::end());
+    }
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && second_attempt::has_failed() {
         run(|_| second_attempt::fail());
     }
@@ -95,6 +101,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     }
     if event == XACT_EVENT_PRE_COMMIT && tags::is_due() {
         run(|_| tags::write(commit::will_wait()));
+    }
+    if event == XACT_EVENT_PRE_COMMIT && advance::is_requested() {
+        run(|_| advance::begin());
     }
 }
 

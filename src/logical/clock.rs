@@ -4,8 +4,13 @@
 //! own time. An applied transaction raises it before its rows become visible. The floor is in shared memory. The first
 //! commit after a start rebuilds it from the state directory and from the commit times of the newest transactions,
 //! which standbys have too.
+//!
+//! Versions from a clock that is far ahead are [kept out](admission), so that they do not block this node. If the floor is
+//! far ahead all the same, commits fail, or [take their timestamps from it](advance).
 #![allow(unsafe_code)]
 
+pub(crate) mod admission;
+pub(crate) mod advance;
 pub(crate) mod file;
 
 use std::cell::Cell;
@@ -14,13 +19,14 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::PgTimestamp;
-use pg_ha_replication::conflict::clock_floor::{FloorCheck, check};
+use pg_ha_replication::conflict::clock_floor::{FloorCheck, check, lead};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
-use crate::guc;
+use crate::guc::{self, ClockSkewAction};
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::origin::of_commit;
 use crate::pg::{compat, latch, now, server, time_text, xact};
 use crate::shmem::{self, layout};
 
@@ -64,6 +70,17 @@ pub(crate) fn floor() -> i64 {
     shmem::area().map_or(0, |area| area.clock_floor.load(Acquire))
 }
 
+/// Like [`floor`], but rebuilds it first if no commit has done that since the start.
+pub(crate) fn built_floor() -> i64 {
+    if let Some(area) = shmem::area()
+        && area.clock_built.load(Acquire) == NOT_BUILT
+        && !server::in_recovery()
+    {
+        build(area);
+    }
+    floor()
+}
+
 /// Raises the floor to a time that this node has seen or announced.
 pub(crate) fn raise(time: i64) {
     // It only grows; mostly it was raised before, and reading costs others less than writing.
@@ -96,7 +113,7 @@ pub(crate) fn need_not_wait() -> bool {
         return true;
     }
     let (origin, time) = (compat::origin::id(), compat::origin::time());
-    let applied = origin != 0 && u32::from(origin) != pg_sys::DoNotReplicateId && time != 0;
+    let applied = of_commit(origin) != 0 && u32::from(origin) != pg_sys::DoNotReplicateId && time != 0;
     if applied {
         // Raise the floor before the rows become visible.
         raise(time);
@@ -113,6 +130,8 @@ pub(crate) fn before_commit() {
     if need_not_wait() {
         return;
     }
+    // A COMMIT PREPARED may have been parsed and not run.
+    advance::end();
     if let Err(report) = wait_for_floor() {
         report.raise();
     }
@@ -150,6 +169,11 @@ fn wait_for_floor() -> SqlResult<()> {
         }
         last = time;
         let max_wait = guc::max_clock_skew();
+        let advances = guc::clock_skew_action() == ClockSkewAction::advance;
+        if advances && lead(PgTimestamp(self::floor()), PgTimestamp(time)) > max_wait {
+            // Other commits are being advanced, and this one must not follow them with a far earlier time.
+            floor = self::floor();
+        }
         let verdict = match check(PgTimestamp(time), PgTimestamp(floor), max_wait) {
             // A clock that stands still, or a floor that runs ahead of it.
             FloorCheck::Wait(left)
@@ -175,9 +199,13 @@ fn wait_for_floor() -> SqlResult<()> {
                 unsafe { pg_sys::pg_usleep(i64::try_from(left.as_micros()).unwrap_or(1)) };
             }
             FloorCheck::Wait(left) => latch::pause(left.min(POLL_INTERVAL)),
+            FloorCheck::TooFarBehind(_) if advances && advance::is_possible() => {
+                advance::request();
+                return Ok(());
+            }
             FloorCheck::TooFarBehind(behind) => {
                 let report = clock_behind_error(floor, behind, max_wait);
-                if guc::clock_skew_refuses() {
+                if guc::clock_skew_action() != ClockSkewAction::warn {
                     return Err(report);
                 }
                 report.warn();
@@ -199,11 +227,15 @@ fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Repor
         behind.as_millis(),
         max_wait.as_millis()
     ))
-    .hint(
-        "Synchronize the clocks with a time service such as NTP or chrony; clock_skew in ha.status shows which node is \
-         ahead. Alternatively, try again once the clock has passed that time.",
-    )
+    .hint(format!(
+        "If this server's clock is wrong, correct it; clock_skew in ha.status compares the clocks. If a clock was ahead \
+         earlier, wait until that time. {WAY_OUT}"
+    ))
 }
+
+/// The advice for a node that cannot wait for the clock.
+pub(crate) const WAY_OUT: &str = "To go on at once, run \"SELECT ha.parameter_set('ha.clock_skew_action', 'advance')\" in \
+                                  every group; see \"Clocks\" in the manual's guide to conflicts.";
 
 /// Values of `clock_built`.
 const NOT_BUILT: u32 = 0;
@@ -234,7 +266,7 @@ fn build(area: &layout::Area) {
 
 /// The newest commit time among the newest transactions; 0: none is known.
 fn newest_commit_time() -> i64 {
-    // SAFETY: in a transaction of a server that is not recovering; look-ups that answer for any number.
+    // SAFETY: in a server that is not recovering; look-ups that answer for any number.
     unsafe {
         if !pg_sys::track_commit_timestamp {
             return 0;
@@ -277,8 +309,17 @@ unsafe extern "C-unwind" fn post_parse_analyze(
 
 #[pg_guard]
 extern "C-unwind" fn before_commit_prepared() {
+    // SAFETY: reads the transaction's state.
+    if unsafe { pg_sys::IsSubTransaction() } {
+        // The server is about to reject it.
+        return;
+    }
+    advance::end();
     if let Err(report) = wait_for_floor() {
         report.raise();
+    }
+    if advance::is_requested() {
+        advance::begin();
     }
     FINISHING.store(true, Relaxed);
 }

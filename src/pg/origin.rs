@@ -172,6 +172,35 @@ impl Origin {
 /// never reaches this one.
 const SIGNATURE: u16 = 0xFFFE;
 
+/// The origin id of local commits whose timestamp is not the clock's. PostgreSQL takes a given timestamp only together with
+/// an origin. Like [`SIGNATURE`] it has no name, so that decoding knows it without the catalogs.
+pub(crate) const ADVANCED: u16 = 0xFFFD;
+
+/// The origin of a commit, with 0 for every local one.
+pub(crate) fn of_commit(origin: u16) -> u16 {
+    if origin == ADVANCED { 0 } else { origin }
+}
+
+/// Gives the open transaction's commit this timestamp. The session must have no origin, other processes must be kept from
+/// doing the same, and [`end_advanced`] must follow when the transaction ends. Raises if the server has no room for the
+/// origin.
+pub(crate) fn begin_advanced(timestamp: i64) {
+    // SAFETY: raises if an origin is set up; the commit or abort then finds the origin that it carries set up.
+    unsafe {
+        compat::origin_session_setup(ADVANCED);
+        compat::origin::set(ADVANCED, 0, timestamp);
+    }
+}
+
+/// Ends what [`begin_advanced`] has begun, if anything.
+pub(crate) fn end_advanced() {
+    if compat::origin::id() == ADVANCED {
+        Origin::clear_session_origin();
+        // SAFETY: that origin is set up.
+        unsafe { pg_sys::replorigin_session_reset() };
+    }
+}
+
 /// Overrides the session's origin until it is dropped. An error restores it too: it may abort only a subtransaction,
 /// and later changes must have their origin.
 struct SessionOriginGuard {
@@ -197,7 +226,7 @@ impl Drop for SessionOriginGuard {
 /// Runs `work` so that the output plugin accepts its messages as pg_ha's own. It must do nothing else, and must not
 /// process interrupts.
 pub(super) fn signed<R>(work: impl FnOnce() -> R) -> R {
-    let is_own = compat::origin::id() == 0;
+    let is_own = of_commit(compat::origin::id()) == 0;
     // Else it belongs to what is being applied.
     let _until_done = is_own.then(|| SessionOriginGuard::begin(SIGNATURE));
     work()
@@ -218,7 +247,7 @@ pub(crate) fn is_signature(origin: u16) -> bool {
 /// The origin of this process's current writes; None if they are local or not replicated.
 pub(crate) fn of_changes() -> Option<Origin> {
     let origin = compat::origin::id();
-    (origin != 0 && origin != pg_sys::DoNotReplicateId as u16).then_some(Origin(origin))
+    (of_commit(origin) != 0 && origin != pg_sys::DoNotReplicateId as u16).then_some(Origin(origin))
 }
 
 /// Runs `work` with its writes marked as local, in a transaction that applies another node's changes.
@@ -280,7 +309,7 @@ pub(crate) fn oldest_commit_time() -> i64 {
         // SAFETY: answers for any number.
         if unsafe { pg_sys::TransactionIdGetCommitTsData(xid.into(), &mut found, &mut origin) } {
             time = time.max(found);
-            if origin == 0 {
+            if of_commit(origin) == 0 {
                 break;
             }
         }

@@ -322,7 +322,7 @@ pub(crate) fn has_local_rows(table: Oid, except: u32) -> bool {
                 let header = (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data;
                 let writer = (*header).t_choice.t_heap.t_xmin;
                 pg_sys::TransactionIdGetCommitTsData(writer, &raw mut time, &raw mut origin);
-                found = origin == 0 && writer.into_inner() != except;
+                found = super::origin::of_commit(origin) == 0 && writer.into_inner() != except;
             }
             !found
         });

@@ -34,6 +34,8 @@ pub(crate) struct Area {
     /// [`crate::logical::clock`].
     pub(crate) clock_floor: AtomicI64,
     pub(crate) clock_built: AtomicU32,
+    /// When the advanced commit in progress began, which is before its timestamp; 0: there is none.
+    pub(crate) advancing_since: AtomicI64,
     /// The clock floor that is in the state directory.
     pub(crate) saved_clock_floor: AtomicI64,
     /// The end of the WAL after the last watermark message of any database, and when something else was last found there.
@@ -440,6 +442,8 @@ pub(crate) struct Subscription {
     /// How far the provider's clock is ahead of this server's, in microseconds, and 1 once that was measured.
     pub(crate) clock_skew: AtomicI64,
     pub(crate) clock_measured: AtomicU32,
+    /// The commit time of the transaction with which the applier waits for this server's clock; 0: none.
+    pub(crate) premature_commit: AtomicI64,
     /// TimestampTz of the last message from the provider, and of the commit last applied; 0 = none.
     pub(crate) last_message: AtomicI64,
     pub(crate) applied_commit: AtomicI64,

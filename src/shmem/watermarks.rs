@@ -59,6 +59,13 @@ pub(crate) fn applied_watermark_of(origin: NodeId) -> PgTimestamp {
     floor.max(PgTimestamp(reached.0.saturating_sub(COMMIT_ORDER_MARGIN)))
 }
 
+/// Like [`applied_watermark_of`], but counts quarantined transactions as applied.
+pub(crate) fn received_watermark_of(origin: NodeId) -> PgTimestamp {
+    let reached = read(of_node(|database| &database.reached, origin));
+    let floor = read(of_node(|database| &database.floors, origin));
+    floor.max(PgTimestamp(reached.0.saturating_sub(COMMIT_ORDER_MARGIN)))
+}
+
 /// Whether a commit of an origin is certainly applied. An origin has sent all its commits up to the watermark that it
 /// reported, and that watermark is known even if the origin has been silent since the server started.
 pub(crate) fn has_applied(origin: NodeId, time: PgTimestamp) -> bool {

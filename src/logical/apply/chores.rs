@@ -64,6 +64,7 @@ impl Chores {
         apply.refresh_paths()?;
         apply.refresh_quarantine()?;
         apply.begin_index()?;
+        apply.disconnect_if_idle();
         crate::logical::ddl::trial::supervise()?;
         if sequence::has_deferred() {
             bgworker::in_transaction(sequence::pass_deferred)?;

@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::apply::skip::SkipAction;
+use pg_ha_replication::conflict::clock_floor::lead;
 use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::{Begin, Commit, Decoder, Logical, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
@@ -35,6 +36,7 @@ use super::resolve::OriginNodes;
 use super::skip::{SkipRequest, SkippedTransaction};
 use super::stats::Counts;
 use super::toast_fetch::ToastFetcher;
+use crate::guc;
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::catalog::messages::SYNCHRONOUS_MESSAGE;
 use crate::logical::catalog::messages::{self, WatermarkMessage};
@@ -49,9 +51,9 @@ use crate::logical::catalog::{
 use crate::logical::clock;
 use crate::logical::sequence;
 use crate::node::peer::handshake;
-use crate::pg::bgworker;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
+use crate::pg::{self, bgworker};
 use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
 pub(super) use dedup::row_change;
 pub(super) use parallel::needs_order;
@@ -121,6 +123,9 @@ impl Dispatcher {
             confirmations: consistency::Confirmations::default(),
             // A watermark reported to an earlier applier precedes everything that this one will receive.
             provider_watermark: watermarks::reported_watermark(provider),
+            future_floor: None,
+            knows_gap_end: false,
+            provider_received: PgTimestamp::BEGIN,
         };
         Dispatcher {
             stream,
@@ -349,7 +354,15 @@ impl Dispatcher {
         let Ok(message) = serde_json::from_slice::<WatermarkMessage>(content) else {
             return;
         };
-        watermarks::set_reported_floor(self.stream.provider, PgTimestamp(message.floor));
+        self.accept_floor(PgTimestamp(message.floor));
+        watermarks::set_reported_gap(self.stream.provider, PgTimestamp(message.gap_end.unwrap_or(0)));
+        self.stream.knows_gap_end = message.gap_end.is_some();
+        let here = self.stream.origins.here().get();
+        self.stream.provider_received = PgTimestamp(message.received.get(&here).copied().unwrap_or(0));
+        // The provider relies on this, and an earlier primary with a faster clock may have promised it.
+        if let Some(Some(promised)) = message.applied.get(&here) {
+            clock::raise(*promised);
+        }
         watermarks::set_reported_watermark(self.stream.provider, PgTimestamp(message.settled));
         // A provider that has just started reports a lower watermark, but the earlier one still holds.
         let newer = PgTimestamp(message.settled) > self.stream.provider_watermark;
@@ -379,6 +392,19 @@ impl Dispatcher {
         // the tombstones were force-pruned.
         if newer && (tombstone_hints::any_tombstone() || watermarks::force_pruned() > PgTimestamp::BEGIN) {
             self.save_seen();
+        }
+    }
+
+    /// Records the provider's promise not to commit before `floor`. One from the future counts only when its time has
+    /// come: if the provider's clock is wrong, its group's next primary will not keep it.
+    fn accept_floor(&mut self, floor: PgTimestamp) {
+        let now = PgTimestamp(pg::now());
+        for floor in self.stream.future_floor.take().into_iter().chain([floor]) {
+            if lead(floor, now) <= guc::max_clock_skew() {
+                watermarks::set_reported_floor(self.stream.provider, floor);
+            } else if self.stream.future_floor.is_none_or(|kept| floor < kept) {
+                self.stream.future_floor = Some(floor);
+            }
         }
     }
 
@@ -573,7 +599,6 @@ impl Dispatcher {
             progress.received(commit.end_lsn.0);
             return Ok(());
         }
-        self.toast_fetcher.disconnect();
         let own = open.path_id == 0;
         let stamp = open.path.origin;
         let position = match self.stream.retry {
@@ -644,6 +669,11 @@ impl Dispatcher {
             bgworker::with_latest_snapshot(|| applied_changes::record(open.id(), arrival.applied()))?;
         }
         Ok(())
+    }
+
+    /// See [`ToastFetcher::disconnect_if_idle`].
+    pub(super) fn disconnect_if_idle(&mut self) {
+        self.toast_fetcher.disconnect_if_idle();
     }
 
     /// See [`OverlappingSubscriptions::refresh`].

@@ -218,6 +218,7 @@ impl From<&ToastFetchError> for Report {
         let report = Report::new(code(of_fetch(error)), error.to_string());
         match error {
             ToastFetchError::Row(error) => error.into(),
+            ToastFetchError::Premature(report) => report.clone(),
             ToastFetchError::Peer { .. } => report
                 .detail("The provider did not send the value because it is an unchanged TOAST value.")
                 .hint("With REPLICA IDENTITY FULL on the provider, such values are always sent."),

@@ -397,6 +397,8 @@ impl QuarantineState {
             floor: 0,
             settled: head.watermark.0,
             applied: BTreeMap::new(),
+            gap_end: None,
+            received: BTreeMap::new(),
         };
         let watermark = serde_json::to_vec(&watermark).map_err(ApplierError::Message)?;
         frame.logical(&Logical {

@@ -99,8 +99,11 @@ pub(crate) enum CausalContext<'w> {
         forwarder: Option<NodeId>,
         /// Whether everything that it had seen is applied here. Computed on first use.
         complete: &'w OnceCell<bool>,
-        /// Its node has quarantined changes, so it may lack some that it reports as seen.
-        gaps: bool,
+        /// Its node has quarantined changes, none of them newer than this. Its version vector may then include them,
+        /// or stop before them although it has later changes.
+        gap_end: Option<PgTimestamp>,
+        /// Up to when its node had then applied or quarantined the local node's changes.
+        received: PgTimestamp,
         /// Its node has fetched rows that are newer than what is applied here from the other providers.
         ahead: bool,
         /// It was quarantined here or upstream, so later changes of its origin may have been applied before it.
@@ -262,6 +265,12 @@ impl<'j> StreamResolver<'j> {
         }
     }
 
+    /// Whether the writer had certainly seen a change of the local node that is newer than all in its quarantine.
+    fn saw_beyond_gap(&self, version: Version) -> bool {
+        matches!(self.context, CausalContext::Stream { forwarder: None, gap_end: Some(end), received, .. }
+            if version.origin == self.origins.here && end < version.timestamp && version.timestamp <= received)
+    }
+
     /// Whether the writer of this local version had seen the change.
     fn was_seen_by(&self, version: Version) -> bool {
         if version.origin == self.own.origin {
@@ -277,20 +286,27 @@ impl<'j> StreamResolver<'j> {
             )
     }
 
-    /// All that the writer had seen is applied here.
-    fn complete(&self) -> bool {
+    /// All that the writer had seen is applied here, and a quarantine there cannot have kept it from the local row.
+    fn complete(&self, row: Option<RowVersion>) -> bool {
         match &self.context {
             CausalContext::Copy { complete } => *complete,
             CausalContext::Stream {
                 seen,
                 forwarder,
                 complete,
-                gaps,
+                gap_end,
                 ahead,
+                watermark,
                 ..
             } => {
                 forwarder.is_none()
-                    && !gaps
+                    && gap_end.is_none_or(|end| {
+                        // An entry that stops at the gap hides changes of a third node which may not be here yet.
+                        is_outside_gap(row, self.own.origin, *watermark, end)
+                            && seen
+                                .iter()
+                                .all(|(origin, time)| origin == self.origins.here || time > end)
+                    })
                     && !ahead
                     && *complete.get_or_init(|| {
                         seen.iter().all(|(origin, timestamp)| {
@@ -309,7 +325,9 @@ impl<'j> StreamResolver<'j> {
         let saw = match row {
             // The changes of its own node arrive in order.
             Some(RowVersion::Known(version)) => {
-                version.origin == self.own.origin || seen.surely_covers(version)
+                version.origin == self.own.origin
+                    || seen.surely_covers(version)
+                    || self.saw_beyond_gap(version)
             }
             _ => true,
         };
@@ -322,7 +340,10 @@ impl<'j> StreamResolver<'j> {
         let (saw_row, row_saw) = match local_state.row {
             Some(RowVersion::Known(version)) => {
                 let older = version > self.own;
-                (self.saw(version), older && self.was_seen_by(version))
+                (
+                    self.saw(version) || self.saw_beyond_gap(version),
+                    older && self.was_seen_by(version),
+                )
             }
             Some(RowVersion::NotAfter(bound)) => {
                 let version = Version {
@@ -334,7 +355,7 @@ impl<'j> StreamResolver<'j> {
             None => (false, false),
         };
         let tombstone = local_state.tombstone.map(|tombstone| tombstone.version);
-        let complete = wants_complete && self.complete();
+        let complete = wants_complete && self.complete(local_state.row);
         CausalKnowledge {
             saw_row,
             saw_tombstone: tombstone.is_some_and(|tombstone| self.saw(tombstone)),
@@ -671,6 +692,18 @@ impl ConflictResolver for StreamResolver<'_> {
                 _ => self.here,
             },
         });
+    }
+}
+
+/// Whether the local row's last change is certainly not in the quarantine of `writer`, whose changes are newer than
+/// `watermark` and no newer than `end`. A missing row may have been deleted by one of them.
+fn is_outside_gap(row: Option<RowVersion>, writer: NodeId, watermark: PgTimestamp, end: PgTimestamp) -> bool {
+    match row {
+        Some(RowVersion::Known(version)) => {
+            version.origin == writer || version.timestamp <= watermark || version.timestamp > end
+        }
+        Some(RowVersion::NotAfter(bound)) => bound <= watermark,
+        None => false,
     }
 }
 

@@ -31,6 +31,7 @@ use crate::logical::apply::exec::row_key;
 use crate::logical::catalog::messages;
 use crate::logical::clock;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
+use crate::pg::error::Report;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, datum, latch, now, origin, spi};
 use crate::shmem::{tombstone_hints, watermarks};
@@ -58,10 +59,16 @@ pub(crate) enum ToastFetchError {
         xid: u32,
         waited: Duration,
     },
+    /// The fetched row is from a clock that is ahead.
+    #[error("{0}")]
+    Premature(Report),
 }
 
 /// The pause between fetches while the change's transaction is not visible on the provider.
 const UNFINISHED_PAUSE: Duration = Duration::from_millis(20);
+
+/// How long the connection is kept for further fetches.
+const MAX_IDLE: Duration = Duration::from_secs(30);
 
 /// The columns of a row as text.
 type Values = Vec<Option<Vec<u8>>>;
@@ -86,7 +93,8 @@ pub(crate) struct ToastFetcher {
     xid: u32,
     /// The newest commit time that the open transaction has fetched, if that is newer than the transaction.
     newest_fetched: Option<PgTimestamp>,
-    connection: Option<Peer>,
+    /// The connection to the provider, and when it was last used.
+    connection: Option<(Peer, Instant)>,
 }
 
 impl ToastFetcher {
@@ -105,9 +113,10 @@ impl ToastFetcher {
         self.xid = xid;
     }
 
-    /// Closes the connection at the end of a transaction.
-    pub(crate) fn disconnect(&mut self) {
-        self.connection = None;
+    /// Closes the connection if no row was fetched for a while.
+    pub(crate) fn disconnect_if_idle(&mut self) {
+        self.connection
+            .take_if(|(_, used_at)| used_at.elapsed() >= MAX_IDLE);
     }
 
     /// Records that the open transaction has rows of this time, ahead of the streams.
@@ -176,6 +185,7 @@ impl ToastFetcher {
             };
             let own = RowVersion::Known(resolver.own_version());
             if let Some(version) = version.filter(|version| *version != own) {
+                clock::admission::wait_briefly(version.timestamp()).map_err(ToastFetchError::Premature)?;
                 self.record_fetched(version.timestamp());
             }
             resolver.set_fetched(FetchResult::Row(version.unwrap_or(own)));
@@ -302,12 +312,16 @@ impl ToastFetcher {
     }
 
     fn ask(&mut self, query: &str) -> Result<Vec<Vec<Option<String>>>, PeerError> {
-        let mut connection = match self.connection.take() {
-            Some(connection) => connection,
-            None => Peer::connect(&self.dsn, Purpose::Sql, InterruptMode::Interruptible)?,
-        };
+        // The provider may have ended an idle session. A new connection shows whether an error lasts.
+        if let Some((mut connection, _)) = self.connection.take()
+            && let Ok(rows) = connection.simple(query)
+        {
+            self.connection = Some((connection, Instant::now()));
+            return Ok(rows);
+        }
+        let mut connection = Peer::connect(&self.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
         let rows = connection.simple(query)?;
-        self.connection = Some(connection);
+        self.connection = Some((connection, Instant::now()));
         Ok(rows)
     }
 }

@@ -17,7 +17,7 @@ use pg_ha_replication::protocol::codec::is_streamed;
 use pgrx::prelude::*;
 
 use super::chores::Chores;
-use super::delay::Delay;
+use super::delay::{self, Delay};
 use super::dispatch::Dispatcher;
 use super::exec::table::InsertMode;
 use super::feedback::Positions;
@@ -106,6 +106,7 @@ pub(crate) fn clear_shared_state(index: usize) {
     if let Some(database) = shmem::database() {
         let shared = &database.subscriptions[index];
         shared.sync_state_generation.store(0, Release);
+        shared.premature_commit.store(0, Relaxed);
         for use_of_spool in [
             &shared.spool_memory,
             &shared.spool_disk,
@@ -136,6 +137,7 @@ fn await_turn(
     message: &[u8],
     apply: &mut Dispatcher,
     delay: &mut Delay,
+    freezer: &mut Freezer,
     positions: &mut Positions,
     sync_states: &mut SyncStates,
 ) -> Result<bool, Report> {
@@ -147,14 +149,15 @@ fn await_turn(
         }
         sync_states.refresh(positions, apply.tables()).map(|_| true)
     };
-    if let Some(due) = due(delay, message) {
-        while let Some(left) = delay.left(due) {
-            latch::wait(left.min(positions.publish(true)?));
+    if let Some(committed) = frame(message).and_then(delay::commit_time) {
+        while let Some(pause) = delay.pause_for(committed) {
+            latch::wait(pause.min(freezer.interval()).min(positions.publish(true)?));
             if !goes_on(apply, positions)? {
                 return Ok(false);
             }
+            // A freeze that its origin gives up must end.
+            freezer.maintain(false, false)?;
         }
-        delay.over();
     }
     // The holder of the origin lock may wait for a tablesync worker that waits for this process.
     if let Some(frame) = frame(message) {
@@ -245,6 +248,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
         }
         spool.advance_early(&apply)?;
         if !spool.is_spooling_unstreamed()
+            && !delay.is_provider_ahead()
             && let Some(bytes) = leader.run(&mut queue, &mut apply, &mut positions)
         {
             leader.record(bytes, chores.after_work(&mut apply, &mut positions, false)?);
@@ -253,7 +257,14 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
         match queue.take(&mut apply) {
             ReceiveResult::Message(message) => {
                 if !apply.in_transaction()
-                    && !await_turn(message, &mut apply, &mut delay, &mut positions, &mut sync_states)?
+                    && !await_turn(
+                        message,
+                        &mut apply,
+                        &mut delay,
+                        &mut freezer,
+                        &mut positions,
+                        &mut sync_states,
+                    )?
                 {
                     return Ok(());
                 }
@@ -273,11 +284,6 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
             }
         }
     }
-}
-
-/// When a message of the queue may be applied; None if at once.
-fn due(delay: &Delay, message: &[u8]) -> Option<i64> {
-    delay.due(frame(message)?)
 }
 
 /// The frame in a queue message, if it has one.

@@ -235,6 +235,16 @@ pub(crate) fn oldest_pending() -> Result<Vec<(i32, i64)>, Error> {
     )
 }
 
+/// The commit time of the newest pending transaction, if there is any.
+pub(crate) fn newest_pending() -> Result<Option<i64>, Error> {
+    let newest = read(
+        "SELECT remote_commit_ts FROM ha.exception_transactions WHERE state = 'pending' ORDER BY 1 DESC LIMIT 1",
+        &[],
+        |row| Ok(i64::from(row.get::<TimestampWithTimeZone>(1)?)),
+    )?;
+    Ok(newest.first().copied())
+}
+
 /// The name of a table whose definition changed after the last attempt at its quarantined changes, if there is one.
 ///
 /// The commit timestamps of its catalog rows give the time. VACUUM and ANALYZE update those in place and do not count;

@@ -8,6 +8,7 @@ use pg_ha_replication::conflict::types::Version;
 use pgrx::pg_sys::Oid;
 
 use super::membership::extension_has_column;
+use crate::pg::origin::ADVANCED;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 use crate::shmem::{tombstone_hints, watermarks};
@@ -207,7 +208,7 @@ pub(crate) fn purge(
              RETURNING CASE WHEN {AT} > {watermark_text} THEN {} END, \
                        CASE WHEN {AT} > {watermark_text} AND d.origin IS NOT NULL THEN d.origin \
                             WHEN {AT} > {watermark_text} THEN ( \
-                                SELECT CASE written.roident WHEN 0 THEN {here} \
+                                SELECT CASE WHEN written.roident IN (0, {ADVANCED}) THEN {here} \
                                             ELSE (SELECT node_id FROM ha.origin_ids i WHERE i.roident = written.roident) END \
                                   FROM pg_catalog.pg_xact_commit_timestamp_origin(d.xmin) written) END",
             micros(AT)

@@ -10,6 +10,7 @@ use super::pace;
 use crate::logical::catalog::residency;
 use crate::logical::catalog::schema_mode;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::origin::ADVANCED;
 
 /// Rows are summed into this many buckets by the hash of their key.
 const BUCKETS: u32 = 8192;
@@ -361,7 +362,7 @@ impl Shape {
         format!(
             "SELECT r[1], r[2], r[3], r[4], r[5], r[6], \
                     (extract(epoch FROM coalesce(v.committed_at, c.timestamp)) * 1000000)::bigint - 946684800000000, \
-                    CASE WHEN v.committed_at IS NOT NULL THEN v.origin WHEN c.roident = 0 THEN {origin} \
+                    CASE WHEN v.committed_at IS NOT NULL THEN v.origin WHEN c.roident IN (0, {ADVANCED}) THEN {origin} \
                          ELSE (SELECT o.node_id FROM ha.origin_ids o WHERE o.roident = c.roident) END \
                FROM {call} \
               CROSS JOIN LATERAL pg_xact_commit_timestamp_origin(r[2]::xid) c \

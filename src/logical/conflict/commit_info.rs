@@ -47,7 +47,7 @@ pub(crate) fn commit_info_of(xid: pg_sys::TransactionId) -> CommitInfo {
         let known = pg_sys::TransactionIdGetCommitTsData(xid, &mut timestamp, &mut origin);
         CommitInfo::Transaction {
             timestamp: known.then_some(timestamp),
-            origin,
+            origin: crate::pg::origin::of_commit(origin),
         }
     }
 }

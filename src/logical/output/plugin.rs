@@ -157,7 +157,7 @@ unsafe fn transaction(txn: *mut pg_sys::ReorderBufferTXN) -> Transaction {
             commit_lsn: (*txn).final_lsn,
             end_lsn: (*txn).end_lsn,
             commit_ts: compat::commit_time(txn),
-            origin: (*txn).origin_id,
+            origin: origin::of_commit((*txn).origin_id),
             origin_lsn: (*txn).origin_lsn,
         }
     }
@@ -438,7 +438,7 @@ unsafe extern "C-unwind" fn filter_by_origin(ctx: *mut pg_sys::LogicalDecodingCo
             Some((prefix, content)) if origin::is_signature(origin) => origin_of_message(prefix, content),
             // Forged; also what users' triggers write while changes of others are applied.
             Some((prefix, _)) if prefix.to_bytes().starts_with(MESSAGE_PREFIX.as_bytes()) => return true,
-            _ => origin,
+            _ => origin::of_commit(origin),
         };
         if origin == 0 {
             return false;

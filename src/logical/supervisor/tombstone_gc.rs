@@ -1,6 +1,7 @@
 //! Tombstone garbage collection: computes the watermarks, sends them to subscribers, and prunes the tombstones that no
 //! change can need any more.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,10 @@ use pgrx::prelude::*;
 
 use crate::guc;
 use crate::logical::catalog::messages::{self, WatermarkMessage};
-use crate::logical::catalog::seen_origins;
 use crate::logical::catalog::tombstones::{self, Purged};
 use crate::logical::catalog::worker_config::{KnownNode, PlannedSubscription};
-use crate::logical::clock::{self, file};
+use crate::logical::catalog::{exceptions, seen_origins};
+use crate::logical::clock::{self, advance, file};
 use crate::logical::conflict::recent_tombstones;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
@@ -102,9 +103,10 @@ impl TombstoneGc {
         let next = match self.next_send_in() {
             Duration::ZERO => {
                 // If slow commits keep a new floor from being found, the last one is still true.
-                let floor = server::finished_commits();
+                let floor = advance::finished_by(server::finished_commits());
                 self.last_floor = self.last_floor.max(floor);
-                let message = self.update_watermarks(here, subscriptions, self.last_floor);
+                let mut message = self.update_watermarks(here, subscriptions, self.last_floor);
+                describe_gap(&mut message);
                 self.send_watermark(&message);
                 guc::watermark_interval()
             }
@@ -133,7 +135,7 @@ impl TombstoneGc {
         subscriptions: &[PlannedSubscription],
         floor: i64,
     ) -> WatermarkMessage {
-        let mut applied = std::collections::BTreeMap::new();
+        let mut applied = BTreeMap::new();
         let (mut applied_watermark, mut cluster_watermark) = (PgTimestamp(floor), PgTimestamp(floor));
         for subscription in subscriptions {
             let Ok(provider) = NodeId::new(subscription.provider_node.cast_unsigned()) else {
@@ -180,6 +182,8 @@ impl TombstoneGc {
             floor,
             settled: applied_watermark.0.max(0),
             applied,
+            gap_end: Some(0),
+            received: BTreeMap::new(),
         }
     }
 
@@ -200,7 +204,7 @@ impl TombstoneGc {
         self.sent = Some(Instant::now());
         // No later commit may fall below the announced floor, whatever the clock does, even after a restart.
         clock::raise(message.floor);
-        if let Err(error) = file::save(clock::floor()) {
+        if let Err(error) = file::save(clock::built_floor()) {
             self.last_logged
                 .log("pg_ha could not save the clock floor", error.into());
             return;
@@ -333,6 +337,21 @@ impl TombstoneGc {
             serde_json::json!({ "up_to": pg::time_text(at) }),
         );
     }
+}
+
+/// Adds what subscribers need to tell which of their rows this node's quarantine can concern.
+fn describe_gap(message: &mut WatermarkMessage) {
+    if watermarks::any_held().is_none() {
+        return;
+    }
+    // First, so that the query sees every quarantined transaction that these times cover.
+    message.received = watermarks::all_reached()
+        .map(|(origin, _)| (origin.get(), watermarks::received_watermark_of(origin).0))
+        .collect();
+    let newest = bgworker::with_setting(c"lock_timeout", c"100ms", || {
+        bgworker::read(exceptions::newest_pending)
+    });
+    message.gap_end = newest.ok().flatten();
 }
 
 /// A value that changes when WAL is written, except for watermark messages: the databases must not keep each other busy.

@@ -255,6 +255,7 @@ impl<'w> CatchUp<'w> {
                 )));
             }
             Message::Begin(begin) => {
+                clock::admission::wait_briefly(begin.commit_ts).map_err(Failure::Premature)?;
                 clock::raise(begin.commit_ts.0);
                 self.toast_fetcher.begin(begin.xid);
                 if self.others {
@@ -277,7 +278,6 @@ impl<'w> CatchUp<'w> {
             Message::Commit(commit) => {
                 self.open = None;
                 self.truncated.clear();
-                self.toast_fetcher.disconnect();
                 self.last = commit.end_lsn.0;
                 self.position = self.position.max(self.last);
             }

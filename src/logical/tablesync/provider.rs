@@ -50,7 +50,7 @@ pub(super) struct SnapshotInfo {
     pub(super) others: bool,
     /// The provider received rows by a table sync within the conflict horizon.
     pub(super) copied: bool,
-    /// The provider's clock (TimestampTz). All rows are older.
+    /// The provider's clock, or its clock floor if that is later (TimestampTz). All rows are older.
     pub(super) now: i64,
     /// The times up to which it has pruned tombstones although older changes may still arrive.
     pub(super) pruned: Vec<ForcePruned>,
@@ -90,12 +90,20 @@ pub(super) fn open_snapshot(
                 EXISTS (SELECT FROM ha.row_versions), \
                 (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
                 EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending'), \
-                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init')",
+                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init'), \
+                pg_catalog.to_regproc('ha.clock_floor') IS NOT NULL",
         horizon.as_micros(),
         micros("up_to"),
         micros("pg_catalog.clock_timestamp()")
     );
-    let row = one(connection.query(&query, 7).map_err(Failure::Refused)?)?;
+    let row = one(connection.query(&query, 8).map_err(Failure::Refused)?)?;
+    let mut now = number(&row, 4)?;
+    if text(&row, 7)? == "t" {
+        let floor = one(connection
+            .query("SELECT ha.clock_floor()", 1)
+            .map_err(Failure::Refused)?)?;
+        now = i64::max(now, number(&floor, 0)?);
+    }
     Ok(SnapshotInfo {
         start,
         horizon: number(&row, 0)?,
@@ -105,7 +113,7 @@ pub(super) fn open_snapshot(
             Some(Some(_)) => pruned(text(&row, 3)?)?,
             _ => Vec::new(),
         },
-        now: number(&row, 4)?,
+        now,
         quarantine: text(&row, 5)? == "t",
         copying: text(&row, 6)? == "t",
     })

@@ -104,6 +104,9 @@ pub(crate) enum Failure {
     NeedsQuarantine,
     #[error("table was renamed or dropped on the provider during the copy")]
     Renamed,
+    /// The provider has rows from a clock that is ahead.
+    #[error("{0}")]
+    Premature(Report),
     #[error("{0}")]
     Raised(Report),
     #[error("{0}")]
@@ -132,7 +135,7 @@ impl Failure {
                 return error.into();
             }
             Failure::Complete(error) => return error.into(),
-            Failure::Raised(report) => return report.clone(),
+            Failure::Raised(report) | Failure::Premature(report) => return report.clone(),
             Failure::Catalog(report) => return report.clone().prefixed("could not read the catalogs"),
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
             Failure::Lost(report) => {
@@ -165,6 +168,8 @@ impl Failure {
                 | Failure::Behind { .. }
                 | Failure::ProviderCopyPending { .. }
                 | Failure::BlocksApplier
+                | Failure::Premature(_)
+                | Failure::Complete(ToastFetchError::Premature(_))
                 | Failure::Rewritten
                 | Failure::PartlyTruncated(_)
                 | Failure::NeedsQuarantine
@@ -402,6 +407,7 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
         work.here,
         work.provider,
     )?;
+    clock::admission::wait_briefly(pg_ha_model::PgTimestamp(snapshot.now)).map_err(Failure::Premature)?;
     snapshot.others |= work.others;
     let start = snapshot.start;
     let mut progress =

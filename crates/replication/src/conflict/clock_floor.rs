@@ -2,6 +2,7 @@
 //!
 //! A writer's version must be greater than every version that its node has seen, in local and in applied commits. The
 //! newest of these is the floor. Until the clock has passed it, a commit waits, or fails if the wait would be too long.
+//! So a node must not see a version from a clock that is far ahead, until its own clock has reached that time.
 
 use std::time::Duration;
 
@@ -31,6 +32,24 @@ pub fn check(now: PgTimestamp, floor: PgTimestamp, max_wait: Duration) -> FloorC
     } else {
         FloorCheck::Wait(wait)
     }
+}
+
+/// Whether a remote version must wait for the local clock, because it is more than `tolerance` ahead of it.
+///
+/// It need not if commits fail anyway. The local clock is then the suspect, and other nodes may wait for this one.
+pub fn is_premature(
+    version: PgTimestamp,
+    now: PgTimestamp,
+    floor: PgTimestamp,
+    max_wait: Duration,
+    tolerance: Duration,
+) -> bool {
+    lead(version, now) > tolerance && lead(floor, now) <= max_wait
+}
+
+/// How far `time` is ahead of `now`.
+pub fn lead(time: PgTimestamp, now: PgTimestamp) -> Duration {
+    Duration::from_micros(u64::try_from(time.0.saturating_sub(now.0)).unwrap_or(0))
 }
 
 /// Estimates how far a remote clock is ahead of the local one, from the send times in its messages.
@@ -133,6 +152,28 @@ mod tests {
             check(PgTimestamp(5), PgTimestamp(5), Duration::ZERO),
             FloorCheck::TooFarBehind(Duration::from_micros(1))
         );
+    }
+
+    #[test]
+    fn a_version_waits_unless_commits_fail_anyway() {
+        let waits = |version, floor, tolerance| {
+            is_premature(
+                PgTimestamp(version),
+                PgTimestamp(0),
+                PgTimestamp(floor),
+                HALF,
+                tolerance,
+            )
+        };
+        assert!(!waits(500_000, -5, HALF));
+        assert!(waits(500_001, -5, HALF));
+        assert!(
+            waits(i64::MAX, 500_000, HALF),
+            "a tolerated version admits no later one"
+        );
+        assert!(!waits(i64::MAX, 500_001, HALF));
+        assert!(waits(1, 400_000, Duration::ZERO));
+        assert!(!waits(0, -5, Duration::ZERO));
     }
 
     #[test]

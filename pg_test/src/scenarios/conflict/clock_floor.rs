@@ -55,6 +55,17 @@ fn refuses(node: &Node, statement: &str) -> Result<()> {
     .map(drop)
 }
 
+/// Has a node apply changes from the future, which would otherwise wait for its clock.
+fn admit(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
+    let node = cluster.node(to)?;
+    node.exec("ALTER SYSTEM SET ha.clock_skew_action = 'warn'")?;
+    node.exec("SELECT pg_reload_conf()")?;
+    cluster.sync(from, to)?;
+    node.exec("ALTER SYSTEM RESET ha.clock_skew_action")?;
+    node.exec("SELECT pg_reload_conf()")?;
+    node.eventually("SHOW ha.clock_skew_action", "refuse")
+}
+
 fn behind(stage: &Stage) -> Result<()> {
     let clock = Clock::off_by(&stage.install, 20.0)?;
     let ahead = clock.environment();
@@ -73,8 +84,8 @@ fn behind(stage: &Stage) -> Result<()> {
         Ok(Probe::when(seen == "n1 | 0\nn2 | 20\nn3 | 0", seen))
     })?;
     two.exec("UPDATE t SET v = 'n2' WHERE id < 5")?;
-    cluster.sync(2, 1)?;
-    cluster.sync(2, 3)?;
+    admit(&cluster, 2, 1)?;
+    admit(&cluster, 2, 3)?;
     // Reads continue, and every kind of write fails.
     one.exec("SELECT count(*) FROM t; CREATE TEMP TABLE gone (id int) ON COMMIT DROP; ROLLBACK")?;
     refuses(one, "UPDATE t SET v = 'lost' WHERE id = 1")?;
@@ -90,7 +101,7 @@ fn behind(stage: &Stage) -> Result<()> {
         found == "f | t | at most 500 ms behind (ha.max_clock_skew)",
         "ha.doctor() says {found}"
     );
-    // An applied change has its own commit time and does not wait.
+    // While commits fail anyway, an applied change does not wait.
     two.exec("UPDATE t SET v = 'again' WHERE id = 4")?;
     cluster.sync(2, 1)?;
     // A commit that waits for the clock is newer.
@@ -109,7 +120,7 @@ fn behind(stage: &Stage) -> Result<()> {
     one.exec("COMMIT PREPARED 'p'")?;
     // With `warn` a commit may go below the floor, and gets a warning.
     two.exec("UPDATE t SET v = 'n2' WHERE id = 2")?;
-    cluster.sync(2, 3)?;
+    admit(&cluster, 2, 3)?;
     three.exec(
         "SET ha.clock_skew_action = 'warn'; SET client_min_messages = 'warning'; INSERT INTO t VALUES (70, 'below')",
     )?;
@@ -188,7 +199,7 @@ fn clock_regression(stage: &Stage) -> Result<()> {
     // Applied changes from a node that is ahead raise the floor like local ones, also after a crash.
     clock.set(60.0)?;
     one.exec("INSERT INTO t VALUES (3, 'ahead')")?;
-    cluster.sync(1, 2)?;
+    admit(&cluster, 1, 2)?;
     refuses(two, "UPDATE t SET v = 'lost' WHERE id = 3")?;
     two.kill_server()?;
     two.start()?;

@@ -1,10 +1,12 @@
 //! Conflict resolution and convergence.
 
 pub(crate) mod bulk_deletes;
+pub(crate) mod clock_ahead;
 pub(crate) mod clock_floor;
 pub(crate) mod convergence;
 pub(crate) mod equal_keys;
 pub(crate) mod false_missing;
+pub(crate) mod fetches;
 pub(crate) mod history;
 pub(crate) mod last_write_wins;
 pub(crate) mod local_changes;
@@ -54,5 +56,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     merge_tpcb::SCENARIOS,
     false_missing::SCENARIOS,
     wrong_clock::SCENARIOS,
+    clock_ahead::SCENARIOS,
     clock_floor::SCENARIOS,
+    fetches::SCENARIOS,
 ];

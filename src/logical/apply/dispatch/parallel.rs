@@ -161,6 +161,9 @@ impl Dispatcher {
         if self.stream.overlapping.share(begin.origin) {
             return refuse("another subscription can deliver it too");
         }
+        if clock::admission::is_premature(begin.commit_ts) {
+            return refuse("its commit time is in the future");
+        }
         // The planner has checked its position.
         self.stream.check.begin_prepared(begin)?;
         clock::raise(begin.commit_ts.0);

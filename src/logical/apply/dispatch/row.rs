@@ -157,12 +157,19 @@ impl StreamState {
         is_forwarded: bool,
         pre_image: Option<Prior<'_>>,
     ) -> CausalContext<'a> {
+        let gap = watermarks::reported_gap(self.provider);
+        let gap_end = if self.knows_gap_end {
+            gap
+        } else {
+            PgTimestamp(i64::MAX)
+        };
         CausalContext::Stream {
             seen,
             forwarder: is_forwarded.then_some(self.provider),
             complete: &open.complete,
             // While the provider has quarantined changes, its version vector overstates what it has.
-            gaps: self.provider_watermark < watermarks::reported_gap(self.provider),
+            gap_end: (self.provider_watermark < gap).then_some(gap_end),
+            received: self.provider_received,
             ahead: match watermarks::reported_ahead(self.provider) {
                 PgTimestamp::BEGIN => false,
                 ahead => ahead > self.overlapping.others_reached(),

@@ -47,6 +47,12 @@ pub(super) struct StreamState {
     pub(super) confirmations: super::consistency::Confirmations,
     /// The provider's applied watermark, as last reported.
     pub(super) provider_watermark: PgTimestamp,
+    /// No transaction in the provider's quarantine is newer than its reported gap.
+    pub(super) knows_gap_end: bool,
+    /// Up to when the provider has applied or quarantined this node's transactions, while it has a gap.
+    pub(super) provider_received: PgTimestamp,
+    /// The earliest floor that the provider has reported whose time has not come here.
+    pub(super) future_floor: Option<PgTimestamp>,
 }
 
 /// State of the current remote transaction. An abort resets all of it.

@@ -101,7 +101,10 @@ unsafe extern "C-unwind" fn stream_change(
 ) {
     // SAFETY: a live context; a change knows the subtransaction that made it.
     unsafe {
-        let (subtransaction, origin) = ((*(*what).txn).xid, (*what).origin_id);
+        let (subtransaction, origin) = (
+            (*(*what).txn).xid,
+            crate::pg::origin::of_commit((*what).origin_id),
+        );
         plugin(ctx)
             .session
             .in_subtransaction(subtransaction.into(), origin, |origin| Origin(origin).name());
@@ -119,7 +122,10 @@ unsafe extern "C-unwind" fn stream_truncate(
 ) {
     // SAFETY: as in `stream_change`.
     unsafe {
-        let (subtransaction, origin) = ((*(*what).txn).xid, (*what).origin_id);
+        let (subtransaction, origin) = (
+            (*(*what).txn).xid,
+            crate::pg::origin::of_commit((*what).origin_id),
+        );
         plugin(ctx)
             .session
             .in_subtransaction(subtransaction.into(), origin, |origin| Origin(origin).name());

@@ -65,7 +65,8 @@ unsafe fn is_sent(session: &Session, txn: *mut pg_sys::ReorderBufferTXN) -> bool
     unsafe {
         // Before 18, the server skips the PREPARE of a transaction without changes (only row locks, say), but not its
         // end.
-        !(*txn).base_snapshot.is_null() && session.sends_prepared((*txn).origin_id)
+        !(*txn).base_snapshot.is_null()
+            && session.sends_prepared(crate::pg::origin::of_commit((*txn).origin_id))
     }
 }
 

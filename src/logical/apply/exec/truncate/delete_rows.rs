@@ -7,6 +7,7 @@ use crate::logical::apply::exec::row_key::KeyExpression;
 use crate::logical::catalog::subscription_tables::{holds_rows, oid_of, rows_of};
 use crate::logical::catalog::tombstones::{LaterGenerations, time as sql_time};
 use crate::pg::bgworker::with_latest_snapshot;
+use crate::pg::origin::ADVANCED;
 use crate::pg::relation::with_partitions;
 use crate::pg::run_as::{self, Operation};
 use crate::pg::server;
@@ -146,8 +147,10 @@ pub(crate) fn recorded_versions(
     )?;
     let here = shmem::database().map_or(0, |database| database.local.read(|local| local.origin_id));
     let winners = read(
-        "SELECT roident::bigint FROM ha.origin_ids WHERE node_id > $1 AND ordinal >= 0 \
-         UNION ALL SELECT 0 WHERE $2 > $1",
+        &format!(
+            "SELECT roident::bigint FROM ha.origin_ids WHERE node_id > $1 AND ordinal >= 0 \
+             UNION ALL SELECT pg_catalog.unnest(ARRAY[0, {ADVANCED}]) WHERE $2 > $1"
+        ),
         &[i32::from(version.origin.get()).into(), here.cast_signed().into()],
         |row| row.get(1),
     )?;
