@@ -467,6 +467,8 @@ impl Controller {
         };
         // Such as the session whose `ha.rejoin()` has caused this restart. A standby's restart keeps no writer waiting.
         if server::in_recovery() && self.sessions.is_delivering() {
+            // Some drivers drop an answer if the shutdown's error arrives before they have read it.
+            self.stop_at = Some(Instant::now() + super::requests::ANSWERED_GRACE);
             return;
         }
         let command = guc::restart_command().filter(|_| !self.stays_down);

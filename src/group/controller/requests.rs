@@ -21,7 +21,7 @@ use crate::shmem::mailbox::{self, Taken};
 const RESPONSE_GRACE: Duration = Duration::from_millis(50);
 /// The time a session gets to send the response to a request that was answered before the shutdown was decided, such as
 /// `ha.rejoin`. It can be longer, because a switchover waits only until the response is sent.
-const ANSWERED_GRACE: Duration = Duration::from_millis(500);
+pub(super) const ANSWERED_GRACE: Duration = Duration::from_millis(500);
 /// The longest time that a shutdown which keeps no client waiting is put off for a session that has not sent its response.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
