@@ -164,7 +164,7 @@ pub(crate) fn check_start(
         SwitchoverStart::Later
     } else {
         SwitchoverStart::NoSlotCopies(format!(
-            "{} lacks copies of the primary's logical slots, so their consumers could not continue",
+            "the primary's logical slots lack complete copies on {}, so their consumers could not continue",
             member_names(failover.state, &present)
         ))
     }

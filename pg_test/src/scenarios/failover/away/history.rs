@@ -179,6 +179,9 @@ impl History {
                 wait::holds("the group waits for its primary", Duration::from_secs(6), || {
                     member.expect("SELECT pg_is_in_recovery()", "t")
                 })?;
+                let says_so =
+                    "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%The group waits%'";
+                member.eventually(says_so, "1")?;
                 old.start()?;
                 provider.await_primary(old)?;
             }
