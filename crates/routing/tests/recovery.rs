@@ -1,6 +1,6 @@
 //! The loss of a backend at every byte of an answer. A client gets what a server would have sent, or an error that is true.
 
-use pg_ha_router_api::backend::{BackendReport, REPORT};
+use pg_ha_router_api::backend::{BEGIN_WITH_REQUEST, BackendReport, REPORT};
 use pg_ha_router_api::outcome::{Answer, Bookmark, Completion, Evidence, ServerRun, Tag};
 use pg_ha_routing::session::{Crashes, Link, Loss, Need, Recovery, Registry, Session};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
@@ -244,7 +244,8 @@ fn a_block_without_a_statement_begins_again_and_a_rollback_succeeds() {
     assert_eq!(client.lose(), Ok(Recovery::Done));
     client.attach(Some(BOOKMARK));
     let rollback = messages(&[(b'Q', "rollback\0")]);
-    assert_eq!(client.send(&rollback), [begin, rollback].concat());
+    let marked = query(&format!("begin read only{BEGIN_WITH_REQUEST}"));
+    assert_eq!(client.send(&rollback), [marked, rollback].concat());
     assert_eq!(client.lose(), Ok(Recovery::Done));
     assert_eq!(client.got, messages(&[(b'C', "ROLLBACK\0"), (b'Z', "I")]));
     assert!(client.session.is_idle());
@@ -371,8 +372,27 @@ fn a_rollback_ends_a_lost_block() {
         let mut client = Client::in_lost_block();
         assert_eq!(client.ask_router(&query(&text)), "...");
         client.attach(Some(BOOKMARK));
-        assert!(client.send(&query(&text)) == [query("BEGIN"), query(&text)].concat());
+        let begin = query(&format!("BEGIN{BEGIN_WITH_REQUEST}"));
+        assert!(client.send(&query(&text)) == [begin, query(&text)].concat());
     }
+}
+
+#[test]
+fn a_backend_of_an_earlier_release_gets_a_request_only_after_its_begin() {
+    let mut client = Client::new(Some(BOOKMARK));
+    client.session.inherit_check(0, 1);
+    assert!(client.session.defer_begin(&query("BEGIN"), &mut client.got));
+    assert_eq!(client.take_answer(), "BEGIN T");
+    client.attach(Some(BOOKMARK));
+    let earlier_release = format!("{REPORT}\x000 600 0  1 0 0  0 0\0");
+    assert!(client.link.note_parameter(earlier_release.as_bytes()).is_ok());
+
+    let insert = query("insert");
+    let used = (client.session).requests(&mut client.link, &client.registry, &insert, 1, &mut Vec::new());
+    assert_eq!(used, Ok(0));
+    client.receive(&messages(&[(b'C', "BEGIN\0"), (b'Z', "T")]));
+    assert_eq!(client.send(&insert), insert);
+    assert!(client.got.is_empty());
 }
 
 #[test]
