@@ -10,7 +10,7 @@ use crate::group::trial::Trial;
 use crate::node::prerequisites::Check;
 use crate::node::state_dir;
 use crate::pg::error::SqlResult;
-use crate::pg::{server, spi};
+use crate::pg::{config, server, spi};
 
 const UNITS: &str = "/etc/systemd/system";
 /// Where Debian lists the clusters that have `auto` in their `start.conf`.
@@ -30,11 +30,11 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     Ok(checks)
 }
 
-/// `None` unless the server would not start with its configuration files.
+/// `None` unless the server would not start with its configuration files. Errors of syntax have a check of their own.
 fn next_start() -> SqlResult<Option<Check>> {
     // A valid value that needs a restart has an error too. Only a trial start tells them apart.
     let unapplied = "SELECT FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL";
-    if spi::read_one(unapplied, &[], |_| Ok(()))?.is_none() {
+    if spi::read_one(unapplied, &[], |_| Ok(()))?.is_none() || !config::read_files().errors.is_empty() {
         return Ok(None);
     }
     let Err(error) = Trial::new(&[]).run() else {
