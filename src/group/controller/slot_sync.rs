@@ -85,6 +85,9 @@ struct WalListing {
 pub(super) struct SlotSync {
     /// When the slots were last checked, and in which role. None until the server has loaded them.
     checked: Option<(Instant, ServerRole)>,
+    /// The next check must not wait for its time.
+    is_urgent: bool,
+    is_switching: bool,
     /// This server's logical slots.
     local: Vec<LogicalSlot>,
     /// On a primary: the slots it offers; None before the first check. Standbys drop copies that are not offered.
@@ -327,8 +330,35 @@ impl SlotSync {
             shortfall: self.shortfall.clone(),
             lacks_wal: self.lacks_wal,
             wants,
+            known: self.known_slots_to_share(view),
         };
         (offer, Some(report), piece)
+    }
+
+    /// The primary's slots, while that is absent and this standby has heard of them since its start.
+    fn known_slots_to_share(&self, view: &View) -> Vec<KnownSlot> {
+        let primary = view.state().and_then(GroupState::confirmed);
+        if self.names.is_none() || primary.is_some_and(|node| view.is_responsive(node)) {
+            return Vec::new();
+        }
+        self.primary_slots.clone().unwrap_or_default()
+    }
+
+    /// Adds the slots that were created while this standby was down, so that its promotion marks them as lost.
+    fn learn_slots(&mut self, view: &View, known: &[KnownSlot]) {
+        let is_standby = matches!(view.status.role, ServerRole::Standby | ServerRole::Recovering);
+        if known.is_empty() || !is_standby || self.names.is_some() {
+            return;
+        }
+        let Some(mut slots) = self.primary_slots.clone() else {
+            return;
+        };
+        for slot in known {
+            if slots.len() < MAX_SLOTS && !slots.iter().any(|own| own.name == slot.name) {
+                slots.push(slot.clone());
+            }
+        }
+        self.set_primary_slots(Some(slots));
     }
 
     /// Handles a member's slot reports.
@@ -341,6 +371,7 @@ impl SlotSync {
         }
         if let Some(report) = &packet.copies {
             self.members.insert(from, report.clone());
+            self.learn_slots(view, &report.known);
         }
         if let Some(piece) = &packet.piece {
             self.receive_chunk(piece);
@@ -381,6 +412,8 @@ impl SlotSync {
         self.waiting.retain(|name, _| names.contains(name));
         self.logged_errors.retain(|name, _| names.contains(name));
         self.refusals.retain(|name, _| names.contains(name));
+        // A copy of a dropped slot must be gone before a promotion.
+        self.is_urgent |= self.names.as_ref() != Some(&names);
         self.names = Some(names);
         for slot in offer.slots.iter().filter(|slot| !native_has(slot)) {
             let here = self.is_here(&slot.name);
@@ -446,8 +479,16 @@ impl SlotSync {
         if !is_replaying && !matches!(role, ServerRole::Primary | ServerRole::Standby) {
             return self.fetcher.stop();
         }
+        // The target of a switchover must hear of a slot that was created or dropped just before it.
+        let is_switching = view.state().is_some_and(|state| state.switchover.is_some());
+        if is_switching && !self.is_switching {
+            self.is_urgent = true;
+            self.reported_at.clear();
+        }
+        self.is_switching = is_switching;
+        let is_urgent = std::mem::take(&mut self.is_urgent);
         match self.checked {
-            Some((at, before)) if before == role && at.elapsed() < PAUSE => return,
+            Some((at, before)) if before == role && at.elapsed() < PAUSE && !is_urgent => return,
             Some(_) => {}
             None => self.primary_slots = state::primary_slots(),
         }
@@ -494,11 +535,19 @@ impl SlotSync {
         self.refusals.clear();
         self.shortfall = None;
         self.lacks_wal = false;
-        match self.primary_slots.as_deref().map(lost::mark) {
-            Some(Ok(())) => self.set_primary_slots(None),
-            Some(Err(error)) => log_once(format!("could not mark a logical slot as lost: {error}")),
-            None => {}
+        let Some(former) = &self.primary_slots else { return };
+        // Only those are tried again: any other that is missing later has been dropped.
+        let mut unmarked = Vec::new();
+        for (slot, error) in lost::mark(former) {
+            log_once(format!("could not mark a logical slot as lost: {error}"));
+            let cause = Cause::Failed(format!(
+                "lost in a failover, and not yet marked so: {}",
+                error.message()
+            ));
+            self.shortfall = Some(cause.describe(""));
+            unmarked.push(slot);
         }
+        self.set_primary_slots(Some(unmarked).filter(|slots| !slots.is_empty()));
     }
 
     /// Lists `pg_wal` again if that is due.

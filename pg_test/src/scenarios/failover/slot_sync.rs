@@ -55,6 +55,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "group_slots_unheard",
+        "a slot that was dropped just before a switchover is back, or one that a standby has missed vanishes with \
+         its promotion",
+        unheard,
+    )
+    .full_only(),
+    Scenario::new(
         "group_slots_older",
         "a new slot needs older catalog rows than the copies that a standby has, and is never copied to \
          it",
@@ -444,6 +451,32 @@ fn vacuum(stage: &Stage) -> Result<()> {
     )?;
     three.start()?;
     group::wait_complete(&group)
+}
+
+fn unheard(stage: &Stage) -> Result<()> {
+    const SLOTS: &str = "SELECT coalesce(string_agg(slot_name || ' ' || wal_status, ','), '') \
+                         FROM pg_replication_slots WHERE slot_type = 'logical'";
+    const COPIES: &str = "SELECT copied_to FROM ha.status_slots WHERE slot_name = 'feed'";
+    const CREATE: &str = "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')";
+    let cluster = group::start(stage, group::plan(3))?;
+    let first = cluster.node(1)?;
+    let second = cluster.node(2)?;
+    let third = cluster.node(3)?;
+    first.exec(CREATE)?;
+    first.eventually(COPIES, "{n2,n3}")?;
+    first.exec("SELECT pg_drop_replication_slot('feed')")?;
+    group::switch_over(first, second)?;
+    second.expect(SLOTS, "")?;
+    group::wait_complete(&cluster)?;
+
+    second.exec("SELECT ha.node_set('n1', 'priority', '0')")?;
+    third.stop(Stop::Fast)?;
+    second.exec(CREATE)?;
+    second.eventually(COPIES, "{n1}")?;
+    second.kill_server()?;
+    third.start()?;
+    third.eventually("SELECT pg_is_in_recovery()", "f")?;
+    third.eventually(SLOTS, "feed lost")
 }
 
 fn orphaned_slots(stage: &Stage) -> Result<()> {

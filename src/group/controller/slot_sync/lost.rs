@@ -8,12 +8,12 @@ use crate::group::slot_sync::state::KnownSlot;
 use crate::group::slot_sync::wal as slot_wal;
 use crate::node::events::{self, Severity};
 use crate::node::lost_slot;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::Report;
 use crate::pg::slot::{self, logical};
 use crate::pg::wal;
 
-/// Invalidates or creates those of the `former` primary's slots that are lost. Can be repeated.
-pub(super) fn mark(former: &[KnownSlot]) -> SqlResult<()> {
+/// Invalidates or creates those of the `former` primary's slots that are lost. Returns the failures.
+pub(super) fn mark(former: &[KnownSlot]) -> Vec<(KnownSlot, Report)> {
     let local_wal = slot_wal::read();
     let lacks_wal = |restart: Lsn| {
         local_wal
@@ -21,7 +21,7 @@ pub(super) fn mark(former: &[KnownSlot]) -> SqlResult<()> {
             .is_some_and(|wal| wal.missing_bytes(restart) > 0)
     };
     let copies = logical::logical_slots();
-    let mut outcome = Ok(());
+    let mut failures = Vec::new();
     for known in former {
         let marked = match copies.iter().find(|copy| copy.name == known.name) {
             Some(copy) if copy.valid && lacks_wal(copy.position.restart) => slot::invalidate(&known.name),
@@ -35,11 +35,11 @@ pub(super) fn mark(former: &[KnownSlot]) -> SqlResult<()> {
             Ok(()) => report(&known.name),
             Err(error) => {
                 wal::release_after_error();
-                outcome = Err(error);
+                failures.push((known.clone(), error));
             }
         }
     }
-    outcome
+    failures
 }
 
 fn report(name: &str) {

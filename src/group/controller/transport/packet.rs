@@ -278,6 +278,9 @@ pub(crate) struct SlotCopies {
     pub(crate) shortfall: Option<SlotShortfall>,
     /// The snapshot that the member needs, and how many bytes of it were received.
     pub(crate) wants: Option<(u64, u64)>,
+    /// While the primary is absent: its slots as this standby knows them. Releases before 0.7.0 neither send nor read it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) known: Vec<KnownSlot>,
 }
 
 /// A piece of a snapshot.
