@@ -47,6 +47,22 @@ pub(super) fn own() -> Check {
     )
 }
 
+/// A finding if commits would still be advanced although the clock has caught up.
+pub(super) fn needless_advance() -> Option<Check> {
+    let behind = lead(PgTimestamp(clock::built_floor()), PgTimestamp(pg::now()));
+    let is_needless = guc::clock_skew_action() == ClockSkewAction::advance && behind <= guc::max_clock_skew();
+    is_needless.then(|| {
+        Check::new(
+            "ha.clock_skew_action",
+            false,
+            "advance, although this node has no commit from the future",
+            "refuse, which keeps a wrong clock from moving the time of all groups",
+            "When no group reports \"local node: clock\", run in each: SELECT ha.parameter_set('ha.clock_skew_action', \
+             'refuse')",
+        )
+    })
+}
+
 /// A finding for each subscription whose applier waits for the clock.
 pub(super) fn waiting_streams() -> Vec<Check> {
     let entries = shmem::database()

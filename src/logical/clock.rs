@@ -235,7 +235,8 @@ fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Repor
 
 /// The advice for a node that cannot wait for the clock.
 pub(crate) const WAY_OUT: &str = "To go on at once, run \"SELECT ha.parameter_set('ha.clock_skew_action', 'advance')\" in \
-                                  every group; see \"Clocks\" in the manual's guide to conflicts.";
+                                  every group. But if a clock was ahead by months, stop that group and remove it. See \
+                                  \"Clocks\" in the manual's guide to conflicts.";
 
 /// Values of `clock_built`.
 const NOT_BUILT: u32 = 0;

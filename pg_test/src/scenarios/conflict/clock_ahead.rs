@@ -67,6 +67,15 @@ fn briefly(stage: &Stage) -> Result<()> {
     one.exec("INSERT INTO t SELECT g, 'first' FROM generate_series(1, 9) g")?;
     cluster.sync_all()?;
 
+    let mut forgetful = one.session()?;
+    forgetful.exec("SET ha.clock_skew_action = advance")?;
+    let reminder = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'ha.clock_skew_action' AND NOT ok";
+    ensure!(
+        forgetful.number(reminder)? == 1,
+        "the doctor accepts a needless advance"
+    );
+    drop(forgetful);
+
     // Its heartbeats alone hold up nothing.
     clock.set(TWO_HOURS)?;
     wait::holds("n1 commits", Duration::from_secs(1), || {
