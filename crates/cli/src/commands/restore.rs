@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::host::debian::DebianCluster;
 use crate::host::systemd::split::UserOption;
-use crate::host::{backup_program, directory, programs};
+use crate::host::{backup_location, backup_program, directory, programs};
 use crate::terminal::error::Result;
 
 #[derive(Debug, clap::Args)]
@@ -70,6 +70,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         say!("\"{}\" holds a server already.", path.display());
         return Ok(());
     }
+    backup_location::warn_of_later_one(&options.from);
     let (mut command, major) = backup_program::find(
         &options.from,
         options.bindir.as_deref(),

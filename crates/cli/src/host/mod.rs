@@ -1,5 +1,6 @@
 //! This machine: PostgreSQL's programs, directories, configuration files, passwords and servers. Nothing here connects.
 
+pub(crate) mod backup_location;
 pub(crate) mod backup_program;
 pub(crate) mod container;
 pub(crate) mod debian;

@@ -155,6 +155,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "container",
             "programs",
             "debian",
+            "backup_location",
             "backup_program",
             "password",
             "settings",

@@ -126,35 +126,9 @@ pub(super) fn is_directory(Repository { driver, location, .. }: &Repository) -> 
     *driver == Driver::Directory || *driver == Driver::Pgbackrest && location.starts_with('/') && !is_file
 }
 
-/// The default place for the new group's backups. It is within the old one, since only that is known to be shared by all
-/// members, unless an earlier upgrade has chosen the old one in this way.
-pub(super) fn backup_directory(old: &str, major: u32, exists: impl Fn(&str) -> bool) -> String {
-    let old = old.trim_end_matches('/');
-    let is_ours = |name: &str| {
-        let numbers = name.strip_prefix("postgresql_").unwrap_or("x");
-        numbers.chars().all(|c| c.is_ascii_digit() || c == '_')
-    };
-    let base = old.rsplit_once('/').filter(|(_, name)| is_ours(name));
-    let first = format!("{}/postgresql_{major}", base.map_or(old, |(base, _)| base));
-    let mut candidates =
-        std::iter::once(first.clone()).chain((2..).map(|number| format!("{first}_{number}")));
-    candidates.find(|path| !exists(path)).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_upgrade_gets_a_new_directory_on_the_same_storage() {
-        let taken = |path: &str| path == "/b/shop/postgresql_18";
-        assert_eq!(backup_directory("/b/shop/", 17, taken), "/b/shop/postgresql_17");
-        assert_eq!(backup_directory("/b/shop", 18, taken), "/b/shop/postgresql_18_2");
-        assert_eq!(
-            backup_directory("/b/shop/postgresql_18_2", 19, taken),
-            "/b/shop/postgresql_19"
-        );
-    }
 
     #[test]
     fn a_stanza_and_a_program_are_no_directories() {

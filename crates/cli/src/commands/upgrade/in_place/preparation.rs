@@ -24,7 +24,7 @@ use crate::cluster::superuser;
 use crate::host::last_start::LastStart;
 use crate::host::programs::Programs;
 use crate::host::server::Server;
-use crate::host::settings;
+use crate::host::{backup_location, settings};
 use crate::setup::{backups, destination};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -228,7 +228,7 @@ fn backup_location(old: &OldMember, major: u32, given: Option<&str>) -> Result<O
     repository.location = match given {
         Some(given) if Path::new(given) != Path::new(&repository.location) => given.to_owned(),
         None if description::is_directory(&repository) => {
-            description::backup_directory(&repository.location, major, |path| Path::new(path).exists())
+            backup_location::after_upgrade(&repository.location, major, |path| Path::new(path).exists())
         }
         _ => {
             return Err(Error::new("the new version's backups need a location of their own")
