@@ -251,6 +251,8 @@ pub(crate) enum Tier {
     Full,
     /// `--containers`: the image, and what runs it. No other tier needs a container engine.
     Containers,
+    /// No run has it, unless `--only` names it.
+    Named,
 }
 
 impl Tier {
@@ -267,6 +269,7 @@ impl std::fmt::Display for Tier {
             Tier::Default => "default",
             Tier::Full => "full",
             Tier::Containers => "containers",
+            Tier::Named => "named",
         })
     }
 }
@@ -334,6 +337,14 @@ impl Scenario {
     pub(crate) const fn full_only(self) -> Self {
         Self {
             tier: Tier::Full,
+            ..self
+        }
+    }
+
+    /// Runs only when `--only` names it.
+    pub(crate) const fn named_only(self) -> Self {
+        Self {
+            tier: Tier::Named,
             ..self
         }
     }

@@ -49,13 +49,14 @@ impl Selection<'_> {
         let known: Vec<String> = all.iter().map(|scenario| scenario.name.clone()).collect();
         all.retain(|scenario| {
             let tier = scenario.tier.as_str();
+            let is_in_full = ["smoke", "default", "full"].contains(&tier);
             match self {
                 Selection::Smoke => tier == "smoke",
                 Selection::Default => ["smoke", "default"].contains(&tier),
                 Selection::FirstOfEachFamily => scenario.brief,
-                Selection::All => tier != "containers",
+                Selection::All => is_in_full,
                 Selection::Repeatable => {
-                    tier != "containers" && scenario.needs.iter().all(|need| needs::is_basic(need))
+                    is_in_full && scenario.needs.iter().all(|need| needs::is_basic(need))
                 }
                 Selection::Containers => tier == "containers",
                 Selection::Emulated => {
@@ -353,6 +354,7 @@ mod tests {
             scenario("types_all", "default", "Root"),
             scenario("wagtail", "full", "Python"),
             scenario("image", "containers", "Image"),
+            scenario("drawn", "named", "Root"),
         ];
         let names: Vec<String> = selection
             .apply(all)
@@ -376,5 +378,6 @@ mod tests {
         assert_eq!(selected(Selection::Named("typ")), "types types_all");
         assert_eq!(selected(Selection::Named("types")), "types");
         assert_eq!(selected(Selection::Named("types,ima")), "types image");
+        assert_eq!(selected(Selection::Named("drawn")), "drawn");
     }
 }
