@@ -88,6 +88,12 @@ impl BootedHost {
             .push(format!("--bind-ro={}:{}", ours.display(), inside.display()));
     }
 
+    /// Like [`Self::share`], for storage that several hosts write to.
+    pub fn share_writable(&mut self, ours: &Path, inside: &Path) {
+        self.binds
+            .push(format!("--bind={}:{}", ours.display(), inside.display()));
+    }
+
     fn power(&self) -> MutexGuard<'_, Option<Child>> {
         self.power.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,7 +3,7 @@
 //! They are named db1, db2 and so on.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use testkit::network::Switch;
 
 use super::machines::Machines;
 use crate::harness::wait::{self, Probe};
-use crate::runner::scenario::Stage;
+use crate::runner::scenario::{Stage, server_17};
 
 /// A condition may need several hosts to boot one after the other. It is less than a member's turn may last.
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -44,6 +44,10 @@ pub(super) struct PackageHosts {
     home: &'static str,
     /// What xtask has prepared.
     material: PathBuf,
+    /// Has a directory for each host.
+    directory: PathBuf,
+    /// The text of `/etc/hosts`.
+    names: String,
     /// Dropped before the network.
     hosts: Vec<BootedHost>,
     pub(super) switch: Switch,
@@ -64,22 +68,34 @@ impl PackageHosts {
         addresses: &[&str],
         prepare: impl Fn(&mut BootedHost) -> Result<()>,
     ) -> Result<Self> {
+        let mut all = Self::unbooted(stage, system, addresses)?;
+        for host in &mut all.hosts {
+            prepare(host)?;
+            host.power_on()?;
+        }
+        all.hosts.iter().try_for_each(|host| host.await_boot(None))?;
+        Ok(all)
+    }
+
+    /// Like [`Self::boot`], but all hosts are off.
+    pub(super) fn unbooted(stage: &Stage, system: System, addresses: &[&str]) -> Result<Self> {
         let material = std::env::var_os(system.variable);
+        let names = (1..).zip(addresses).map(|(number, address)| {
+            format!("{address} db{number}.example.com db{number}\n{address} shop.example.com\n")
+        });
         let mut all = Self {
             material: material
                 .with_context(|| format!("{} is not set", system.variable))?
                 .into(),
             home: system.home,
+            directory: stage.install.base.join(stage.name),
+            names: format!("127.0.0.1 localhost\n{}", names.collect::<String>()),
             hosts: Vec::new(),
             switch: Switch::create(
                 &format!("ha{}{}", std::process::id(), stage.name),
                 addresses.len(),
             )?,
         };
-        let names = (1..).zip(addresses).map(|(number, address)| {
-            format!("{address} db{number}.example.com db{number}\n{address} shop.example.com\n")
-        });
-        let names = format!("127.0.0.1 localhost\n{}", names.collect::<String>());
         for (number, address) in (1..).zip(addresses) {
             let namespace = all.switch.namespace(number)?;
             // Each address is in a /24, and the other networks are on the same link.
@@ -87,21 +103,31 @@ impl PackageHosts {
                 "ip addr flush dev eth0; ip addr add {address}/24 dev eth0; ip route add 10.0.0.0/8 dev eth0"
             );
             run(Command::new("ip").args(["netns", "exec", namespace, "sh", "-ec", &script]))?;
-            let root = stage.install.base.join(format!("{}/db{number}", stage.name));
-            let mut host = BootedHost::create(&all.material.join("root"), &root, namespace)?;
-            fs::write(host.path("/etc/hostname"), format!("db{number}\n"))?;
-            fs::write(host.path("/etc/hosts"), &names)?;
-            fs::write(host.path("/etc/resolv.conf"), "")?;
-            fs::write(
-                host.path("/etc/apt/apt.conf.d/90yes"),
-                "APT::Get::Assume-Yes true;\n",
-            )?;
-            prepare(&mut host)?;
-            host.power_on()?;
-            all.hosts.push(host);
+            all.hosts.push(all.create(number)?);
         }
-        all.hosts.iter().try_for_each(|host| host.await_boot(None))?;
         Ok(all)
+    }
+
+    fn create(&self, number: usize) -> Result<BootedHost> {
+        let root = self.directory.join(format!("db{number}/root"));
+        let host = BootedHost::create(&self.material.join("root"), &root, self.switch.namespace(number)?)?;
+        fs::write(host.path("/etc/hostname"), format!("db{number}\n"))?;
+        fs::write(host.path("/etc/hosts"), &self.names)?;
+        fs::write(host.path("/etc/resolv.conf"), "")?;
+        fs::write(
+            host.path("/etc/apt/apt.conf.d/90yes"),
+            "APT::Get::Assume-Yes true;\n",
+        )?;
+        Ok(host)
+    }
+
+    /// Replaces a host by a clean one with the same name and address, which is off.
+    pub(super) fn renew(&mut self, number: usize) -> Result<&mut BootedHost> {
+        self.host(number)?;
+        drop(self.hosts.remove(number - 1));
+        fs::remove_dir_all(self.directory.join(format!("db{number}")))?;
+        self.hosts.insert(number - 1, self.create(number)?);
+        Ok(&mut self.hosts[number - 1])
     }
 
     pub(super) fn host(&self, number: usize) -> Result<&BootedHost> {
@@ -191,6 +217,22 @@ impl PackageHosts {
             anyhow!("{error:#}{}", logs.collect::<String>())
         })
     }
+}
+
+/// Debian has no package of PostgreSQL 17 for this release. The run's copy takes its place.
+pub(super) fn share_17(host: &mut BootedHost) -> Result<()> {
+    let bin = server_17()?.canonicalize()?;
+    let prefix = bin
+        .ancestors()
+        .nth(4)
+        .context("PostgreSQL 17 is not in Debian's layout")?;
+    for directory in ["lib/postgresql/17", "share/postgresql/17"] {
+        host.share(&prefix.join(directory), &Path::new("/usr").join(directory));
+    }
+    // Its libraries.
+    let servers = testkit::cache_directory().join("servers");
+    host.share(&servers, &servers);
+    Ok(())
 }
 
 /// A shutdown would kill the shell that asks for it. So a unit asks, once that shell has ended.

@@ -1,33 +1,14 @@
 //! The guide to upgrades in place, on hosts with systemd.
 
-use std::path::Path;
-
 use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
-use testkit::booted_host::BootedHost;
 
 use super::super::guides::{SUBNET, kill_postmaster};
 use super::super::machines::{DATA, Machines};
-use super::super::package_hosts::{DEBIAN, PackageHosts};
+use super::super::package_hosts::{DEBIAN, PackageHosts, share_17};
 use super::super::page::Page;
 use super::group::{APPLICATION, Group, MEMBERS};
-use crate::runner::scenario::{Stage, server_17};
-
-/// Debian has no package of PostgreSQL 17 for this release. The run's copy takes its place.
-fn share_17(host: &mut BootedHost) -> Result<()> {
-    let bin = server_17()?.canonicalize()?;
-    let prefix = bin
-        .ancestors()
-        .nth(4)
-        .context("PostgreSQL 17 is not in Debian's layout")?;
-    for directory in ["lib/postgresql/17", "share/postgresql/17"] {
-        host.share(&prefix.join(directory), &Path::new("/usr").join(directory));
-    }
-    // Its libraries.
-    let servers = testkit::cache_directory().join("servers");
-    host.share(&servers, &servers);
-    Ok(())
-}
+use crate::runner::scenario::Stage;
 
 /// Here db4 is the application's host, and no witness.
 fn guide() -> Result<Page> {
