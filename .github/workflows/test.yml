@@ -1,4 +1,5 @@
-# `cargo verify` and the lints on PostgreSQL 18 for each change, and `cargo verify --full` once a week.
+# `cargo verify` and the lints on PostgreSQL 18 for each change, and once a week `cargo verify --full` and a
+# drawn journey.
 name: Test
 
 on:
@@ -58,4 +59,29 @@ jobs:
         uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.runner }}
+          path: target/logs
+
+  journey:
+    if: github.event_name == 'schedule' || inputs.full == true
+    strategy:
+      fail-fast: false
+      matrix:
+        variant: [plain, witness, peer, german]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size=14g
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Prepare the container
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: cargo verify --pg 15 --only journey_drawn_${{ matrix.variant }} --seed "$GITHUB_RUN_NUMBER"
+      # A journey that passes at its second attempt has its first one's logs here too.
+      - if: always()
+        uses: actions/upload-artifact@v7
+        with:
+          name: logs-journey-${{ matrix.variant }}
           path: target/logs

@@ -479,7 +479,7 @@ const COMMON: &str = "
 /// Schema and types, with the same names but created differently on each of two nodes.
 fn types(variant: usize) -> String {
     let mut script = String::from(
-        "CREATE SCHEMA every; CREATE ROLE every_role;
+        "CREATE SCHEMA every;
          SET search_path TO public; SET check_function_bodies TO off;",
     );
     if variant == 0 {
@@ -585,7 +585,7 @@ pub(crate) const BY_NUMBER: &str = "every.p_";
 pub(crate) fn create(node: &Node, variant: usize) -> Result<()> {
     let mut script = USUAL.to_owned();
     // New labels of an enum cannot be used before the transaction ends that adds them.
-    node.exec(&types(variant))?;
+    node.exec(&format!("CREATE ROLE every_role; {}", types(variant)))?;
     script.push_str(COMMON);
     for sample in SAMPLES {
         for table in sample.tables() {
@@ -602,6 +602,31 @@ pub(crate) fn create(node: &Node, variant: usize) -> Result<()> {
         }
     }
     node.exec(&script)
+}
+
+/// A script for a database's owner. It fills the table `every.kind`, which has a column for each type that `pg_upgrade`
+/// accepts and that needs no role.
+pub(crate) fn in_one_table() -> String {
+    let is_accepted = |sample: &&Sample| {
+        let is_special = sample.name.starts_with("reg") || sample.name.starts_with("aclitem");
+        !is_special || sample.name.starts_with("regclass") || sample.name == "regtype"
+    };
+    let samples = Vec::from_iter(SAMPLES.iter().filter(is_accepted));
+    let mut script = format!("{USUAL} {} {COMMON}", types(0));
+    script.push_str("CREATE TABLE every.kind (id int PRIMARY KEY");
+    for sample in &samples {
+        let _ = write!(script, ", a_{} {}", sample.name, sample.sql_type);
+    }
+    script.push_str(");");
+    let rows = samples.iter().map(|sample| sample.values.len()).max();
+    for row in 0..rows.unwrap_or_default() {
+        let _ = write!(script, "INSERT INTO every.kind VALUES ({row}");
+        for sample in &samples {
+            let _ = write!(script, ", {}", sample.value(row % sample.values.len()));
+        }
+        script.push_str(");");
+    }
+    script
 }
 
 /// Inserts all values into all tables, numbered from `first` on.

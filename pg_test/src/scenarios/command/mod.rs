@@ -18,6 +18,7 @@ mod host_guides;
 mod hosts;
 mod import;
 mod in_place;
+mod journey;
 mod load;
 mod machines;
 mod members;
@@ -45,6 +46,7 @@ use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    journey::SCENARIOS,
     service::SCENARIOS,
     guides::SCENARIOS,
     red_hat::SCENARIOS,

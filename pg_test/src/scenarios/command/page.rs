@@ -7,11 +7,11 @@ use testkit::command::run;
 
 use super::machines::Machines;
 
-struct Block {
+pub(super) struct Block {
     heading: String,
-    hosts: Vec<usize>,
-    user: String,
-    script: String,
+    pub(super) hosts: Vec<usize>,
+    pub(super) user: String,
+    pub(super) script: String,
 }
 
 pub(super) struct Page(VecDeque<Block>);
@@ -66,6 +66,13 @@ impl Page {
             }
         }
         Ok(())
+    }
+
+    /// The blocks of one section, for a caller that chooses their hosts.
+    pub(super) fn into_blocks(self, heading: &str) -> Result<Vec<Block>> {
+        let blocks = Vec::from_iter(self.0.into_iter().filter(|block| block.heading == heading));
+        ensure!(!blocks.is_empty(), "the page has no steps under {heading:?}");
+        Ok(blocks)
     }
 
     /// Leaves out a section that does not apply.

@@ -10,13 +10,13 @@ pub(crate) enum Outcome {
 
 /// How the client goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(crate) enum Next {
     RollBack,
     Reconnect,
 }
 
 /// Stands for a SQLSTATE where the connection has ended without one.
-pub(super) const BROKEN: &str = "broken connection";
+pub(crate) const BROKEN: &str = "broken connection";
 
 /// The start of a SQLSTATE, and its meaning in answer to `COMMIT` or to a statement outside a block. The first match
 /// counts. After any of them in answer to an earlier statement the client sends no `COMMIT`, so nothing has committed.
@@ -39,7 +39,7 @@ const ERRORS: &[(&str, Outcome, Next)] = &[
 ];
 
 /// None for an error that the manual does not list, and that fails the test.
-pub(super) fn meaning(code: &str, may_commit: bool) -> Option<(Outcome, Next)> {
+pub(crate) fn meaning(code: &str, may_commit: bool) -> Option<(Outcome, Next)> {
     let &(_, outcome, next) = ERRORS.iter().find(|(start, ..)| code.starts_with(start))?;
     Some((
         if may_commit {

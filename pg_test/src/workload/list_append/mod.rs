@@ -3,7 +3,7 @@
 //!
 //! They speak the protocol themselves, because the driver reports a fatal error such as 08007 as a closed connection.
 
-mod errors;
+pub(crate) mod errors;
 mod history;
 
 use std::collections::BTreeMap;
