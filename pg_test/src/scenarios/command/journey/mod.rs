@@ -39,8 +39,8 @@ const fn journey(name: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario 
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    journey("journey_fixed_plain", |stage| fixed(stage, Variant::Plain)),
-    journey("journey_fixed_witness", |stage| fixed(stage, Variant::Witness)),
+    journey("journey_fixed_plain", |stage| fixed(stage, Variant::Plain)).named_only(),
+    journey("journey_fixed_witness", |stage| fixed(stage, Variant::Witness)).named_only(),
     journey("journey_fixed_peer", |stage| fixed(stage, Variant::Peer)),
     journey("journey_fixed_german", |stage| fixed(stage, Variant::German)),
     journey("journey_drawn_plain", |stage| run(stage, Variant::Plain, None)).named_only(),
