@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use pg_ha_model::group::{GroupState, Turn};
 use pg_ha_model::{Millis, NodeId, PgTimestamp};
 
+use crate::candidate::Explanation;
 use crate::candidate::member_names;
 use crate::event::Action;
 use crate::message::ServerRole;
@@ -377,6 +378,21 @@ pub fn why_needed(view: &MemberView) -> Option<String> {
     }
     would_lose_slots(view, state)
         .then(|| "it is the primary, and no standby could continue its logical slots".to_owned())
+}
+
+/// Adds to the row of an absent primary that the group waits for it, if it does so for the sake of its slots.
+pub fn explain_wait(view: &MemberView, rows: &mut [Explanation]) {
+    let Some(state) = &view.state else { return };
+    for row in rows {
+        let is_absent_primary =
+            state.confirmed() == Some(row.node) && row.node != view.me && !view.is_up(row.node);
+        if is_absent_primary && turn::waits_for_slots(view, state, row.node) {
+            row.reason.push_str(
+                ", and has stopped as planned. The group waits until it is back or its turn ends, because no standby \
+                 could continue its logical slots",
+            );
+        }
+    }
 }
 
 /// Whether this member is the primary, and has successors of which none could continue all logical slots.

@@ -510,26 +510,8 @@ impl MemberView {
             impairments.entry(*node).or_insert_with(|| known.clone());
         }
         let impairments = &impairments;
-        let mut rows = self
-            .failover_view()
+        self.failover_view()
             .map(|view| FailoverView { impairments, ..view }.explain())
-            .unwrap_or_default();
-        let awaited = self.awaited_for_slots();
-        if let Some(row) = rows.iter_mut().find(|row| Some(row.node) == awaited) {
-            row.reason.push_str(
-                ", and has stopped as planned. The group waits until it is back or its turn ends, because no standby \
-                 could continue its logical slots",
-            );
-        }
-        rows
-    }
-
-    /// The primary, if it is absent and the group waits for it for the sake of its slots.
-    fn awaited_for_slots(&self) -> Option<NodeId> {
-        let state = self.state.as_ref()?;
-        let primary = state
-            .confirmed()
-            .filter(|node| *node != self.me && !self.is_up(*node))?;
-        crate::turn::waits_for_slots(self, state, primary).then_some(primary)
+            .unwrap_or_default()
     }
 }

@@ -237,10 +237,9 @@ impl Controller {
                 .and_then(|state| state.members.get(&node))
                 .map_or_else(|| node.to_string(), |member| member.name.clone())
         };
-        Ok(local
-            .core
-            .view()
-            .explain_with(impairments.collect())
+        let mut rows = local.core.view().explain_with(impairments.collect());
+        pg_ha_failover::stop::explain_wait(local.core.view(), &mut rows);
+        Ok(rows
             .into_iter()
             .map(|row| {
                 serde_json::json!({
