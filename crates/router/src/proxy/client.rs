@@ -106,6 +106,7 @@ impl Client {
             admission: Box::new(admission),
             recheck: None,
             begin_due: None,
+            begin_answered_at: None,
             active_at: context.now,
         });
         client.serve(Cause::Again, context)

@@ -208,7 +208,7 @@ fn limits(cluster: &Cluster, node: &Node) -> Result<()> {
         Ok(Probe::when(seen.contains("53300"), seen))
     })?;
     wait::until("a backend is free", TIMEOUT, || {
-        a.run("BEGIN").map(|_| Probe::Ready(()))
+        a.run("BEGIN; SELECT").map(|_| Probe::Ready(()))
     })?;
     b.check_batch(
         &[&wire::parse("", "SELECT 1"), &wire::execute("")],

@@ -61,6 +61,8 @@ pub(in crate::proxy) struct Client {
     pub(super) recheck: Option<Recheck>,
     /// When the `BEGIN` that the router has answered is sent by itself.
     pub(in crate::proxy) begin_due: Option<u64>,
+    /// When the router answered the `BEGIN` of its present transaction.
+    pub(super) begin_answered_at: Option<u64>,
     /// When bytes last moved between it and the router.
     pub(super) active_at: u64,
 }

@@ -19,6 +19,7 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
     }
     let due = context.now + delay;
     client.begin_due = Some(due);
+    client.begin_answered_at = Some(context.now);
     context.deferred_begins.push_back((due, client.peer.address.fd));
     true
 }
