@@ -15,7 +15,7 @@ use crate::scenarios::support::{add_everywhere, disable, enable};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "fetches_beside_quarantine",
-        "a quarantined change makes subscribers fetch unrelated rows, and each transaction logs in anew",
+        "a quarantined change makes subscribers fetch unrelated rows, and each transaction logs in again",
         run,
     ),
     Scenario::new(

@@ -88,7 +88,7 @@ pub(super) fn crash(stage: &Stage) -> Result<()> {
     primary.eventually("SHOW restart_after_crash", "off")?;
     // One of these two backends stays free, and reports the crash.
     let mut others = [shop.connect(2, true)?, shop.connect(2, true)?];
-    for sql in ["BEGIN", "ROLLBACK"] {
+    for sql in ["BEGIN; SELECT", "ROLLBACK"] {
         others.iter_mut().try_for_each(|other| other.run(sql).map(drop))?;
     }
     kill_statement(&shop, false)?;
