@@ -294,7 +294,7 @@ mod tests {
         let SwitchoverStart::NoSlotCopies(why) = start(Some(2), &[2], SLOT_COPIES_TIMEOUT.0) else {
             panic!("it would leave subscribers behind");
         };
-        assert!(why.starts_with("\"n2\" "), "{why}");
+        assert!(why.contains(" on \"n2\", "), "{why}");
         let of_a_dead_one = start_under(9, Some(2), &[2], 0);
         assert_eq!(of_a_dead_one, SwitchoverStart::Now, "a failover does not wait");
         let no_target =
