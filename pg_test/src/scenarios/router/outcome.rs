@@ -323,7 +323,7 @@ fn oracle(stage: &Stage, fault: Fault) -> Result<()> {
     old.exec("SELECT ha.config_set('sync_strict', 'on')")?;
     let mut openings = Openings::begin(&shop)?;
     // The pools open all their backends at once.
-    for sql in ["BEGIN", "ROLLBACK"] {
+    for sql in ["BEGIN /* not deferred */", "ROLLBACK"] {
         orders
             .iter_mut()
             .try_for_each(|order| order.wire.send(&[&query(sql)]))?;

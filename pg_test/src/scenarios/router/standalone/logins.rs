@@ -91,7 +91,7 @@ fn compare(node: &Node, router: &StandaloneRouter) -> Result<()> {
     }
     // The pool's own free backends do not count against a client.
     let mut others = [connect(router)?, connect(router)?];
-    for sql in ["BEGIN", "COMMIT"] {
+    for sql in ["BEGIN /* not deferred */", "COMMIT"] {
         others
             .iter_mut()
             .try_for_each(|client| client.run(sql).map(drop))?;
