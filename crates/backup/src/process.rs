@@ -89,8 +89,19 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    pub(crate) fn spawn(command: &mut Command, signal: Signal) -> Result<Guard> {
-        let watchdog = Watchdog::over(command).context(|| "could not run /bin/sh".to_owned())?;
+    fn program(command: &mut Command) -> Result<Guard> {
+        let watchdog = Watchdog::over(command);
+        Guard::spawn(command, Signal::SIGTERM, watchdog)
+    }
+
+    /// A server, which ends by an immediate shutdown.
+    pub(crate) fn postmaster(command: &mut Command) -> Result<Guard> {
+        let watchdog = Watchdog::over_postmaster(command);
+        Guard::spawn(command, Signal::SIGQUIT, watchdog)
+    }
+
+    fn spawn(command: &mut Command, signal: Signal, watchdog: std::io::Result<Watchdog>) -> Result<Guard> {
+        let watchdog = watchdog.context(|| "could not run /bin/sh".to_owned())?;
         let child = command.stdin(Stdio::null()).spawn();
         let child = child.context(|| format!("could not run \"{}\"", command.get_program().display()))?;
         Ok(Guard {
@@ -190,10 +201,7 @@ pub(crate) fn watch(command: &mut Command, mut check: impl FnMut() -> Result<()>
         .unwrap_or_default()
         .display()
         .to_string();
-    let mut guard = Guard::spawn(
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()),
-        Signal::SIGTERM,
-    )?;
+    let mut guard = Guard::program(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
     let (stdout, stderr) = (
         collect(guard.child.stdout.take()),
         collect(guard.child.stderr.take()),

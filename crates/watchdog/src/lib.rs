@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 /// A postmaster that is a container's first process inherits orphans, and takes a killed one for a crashed backend. There
 /// the programs end with the container.
 const SCRIPT: &str =
-    r#"read -r line; read -r first </proc/1/comm; [ "$first" = postgres ] || kill -s KILL 0"#;
+    r#"trap '' QUIT; read -r line; read -r first </proc/1/comm; [ "$first" = postgres ] || kill -s "$0" 0"#;
 
 /// The watchdog of one program. Dropping it ends the watch, and leaves the program alone.
 #[derive(Debug)]
@@ -24,8 +24,21 @@ impl Watchdog {
     /// # Errors
     /// If the shell cannot be started.
     pub fn over(command: &mut Command) -> io::Result<Watchdog> {
+        Watchdog::with_signal(command, "KILL")
+    }
+
+    /// Like [`Watchdog::over`], but asks for an immediate shutdown. A postmaster's children have process groups of their
+    /// own, and one that waits for a `restore_command` would outlive a killed postmaster.
+    ///
+    /// # Errors
+    /// If the shell cannot be started.
+    pub fn over_postmaster(command: &mut Command) -> io::Result<Watchdog> {
+        Watchdog::with_signal(command, "QUIT")
+    }
+
+    fn with_signal(command: &mut Command, signal: &str) -> io::Result<Watchdog> {
         let shell = Command::new("/bin/sh")
-            .args(["-c", SCRIPT])
+            .args(["-c", SCRIPT, signal])
             .env_clear()
             .current_dir("/")
             .process_group(0)

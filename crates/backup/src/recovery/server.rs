@@ -215,9 +215,7 @@ impl Server {
             .open(&self.log)?;
         let mut command = self.postgres(&[]);
         command.stdout(Stdio::null()).stderr(log.into_parts().0);
-        let postmaster = self
-            .postmaster
-            .insert(Guard::spawn(&mut command, Signal::SIGQUIT)?);
+        let postmaster = self.postmaster.insert(Guard::postmaster(&mut command)?);
         let lock_file = self.data.join("postmaster.pid");
         let exited = postmaster.wait_until(|| {
             tick();

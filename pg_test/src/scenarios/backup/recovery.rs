@@ -193,32 +193,31 @@ fn second_attempt(stage: &Stage) -> Result<()> {
         "the server did not start",
     )?;
 
-    // Reading a pipe holds the recovery, so that the kill leaves a running server.
+    // Reading a pipe holds the recovery, so that the kill meets a running server.
     let (segment, hidden) = (test.file(&last)?, test.work.join("hidden"));
     fs::rename(&segment, &hidden)?;
     run(Command::new("mkfifo").args(["-m", "666"]).arg(&segment))?;
     let mut killed = command(&[])?.stderr(Stdio::null()).spawn()?;
     let _processes = cleanup::guard(Resource::ProcessGroup(killed.id()));
-    let orphan = wait::until("the recovery waits for its last segment", TIMEOUT, || {
+    let server = wait::until("the recovery waits for its last segment", TIMEOUT, || {
         let staged = fs::read_dir(data.join("pg_ha_restoring"))?
             .next()
             .context("it is empty")??
             .path();
         let postmaster = testkit::server::postmaster(&staged).context("no server runs")?;
-        let waits = process::child_titled(postmaster, &format!("waiting for {last}"));
-        Ok(waits.map_or(Probe::NotYet("it does not".to_owned()), |_| {
-            Probe::Ready(postmaster)
-        }))
+        let startup = process::child_titled(postmaster, &format!("waiting for {last}"));
+        Ok(
+            startup.map_or(Probe::NotYet("it does not".to_owned()), |startup| {
+                Probe::Ready([postmaster, startup])
+            }),
+        )
     })?;
     fails(&[], "another restore is writing")?;
     killed.kill()?;
     killed.wait()?;
+    process::wait_until_gone(&server).context("the killed restore's server still runs")?;
     fs::rename(&hidden, &segment)?;
     run(&mut command(&["--target-time", &before_space])?)?;
-    ensure!(
-        !process::is_alive(orphan),
-        "the killed restore's server still runs"
-    );
 
     // A server that has run is never replaced. Its state directory does not block a restore once it is removed.
     testkit::server::stop_immediately(&data);
