@@ -38,7 +38,7 @@ impl Stopped {
             Self::INTERVAL,
             || {
                 let found = process::children(postmaster).into_iter().find(|pid| {
-                    let title = process::title(*pid);
+                    let title = without_directories(&process::title(*pid));
                     title.contains(words) && !title.contains("--dry-run")
                 });
                 Ok(found.map_or_else(
@@ -48,6 +48,13 @@ impl Stopped {
             },
         )
     }
+}
+
+/// A new child still has the postmaster's command line, whose data directory is named after the scenario, and thus after
+/// the process that it stops.
+fn without_directories(title: &str) -> String {
+    let words = title.split(' ').filter_map(|word| word.rsplit('/').next());
+    Vec::from_iter(words).join(" ")
 }
 
 impl Drop for Stopped {
