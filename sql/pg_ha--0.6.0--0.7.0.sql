@@ -55,6 +55,11 @@ COMMENT ON FUNCTION ha.clock_floor() IS
 REVOKE ALL ON FUNCTION ha.clock_floor() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.clock_floor() TO ha_replication;
 
+COMMENT ON COLUMN ha.status_subscriptions.status IS
+    'initializing, copying (tables), replicating, waiting (for a third group''s changes, for a walsender that sends '
+    'nothing, or for the clock), disabled, down (the provider is unreachable) or failed. A standby shows each enabled '
+    'subscription as initializing';
+
 -- Imports -----------------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.import_subscriptions(OUT database name, OUT running boolean, OUT errors bigint, OUT retained_bytes bigint)

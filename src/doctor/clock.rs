@@ -1,6 +1,5 @@
 //! The doctor's checks of clocks.
 
-use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use pg_ha_model::PgTimestamp;
@@ -8,10 +7,10 @@ use pg_ha_replication::conflict::clock_floor::lead;
 
 use super::Check;
 use crate::guc::{self, ClockSkewAction};
-use crate::logical::clock::{self, WAY_OUT, admission};
+use crate::logical::clock::{self, WAY_OUT};
 use crate::node::peer::connection::Peer;
+use crate::pg;
 use crate::pg::libpq::FirstValue;
-use crate::{pg, shmem};
 
 /// Whether commits have to wait for this server's clock.
 pub(super) fn own() -> Check {
@@ -61,28 +60,6 @@ pub(super) fn needless_advance() -> Option<Check> {
              'refuse')",
         )
     })
-}
-
-/// A finding for each subscription whose applier waits for the clock.
-pub(super) fn waiting_streams() -> Vec<Check> {
-    let entries = shmem::database()
-        .into_iter()
-        .flat_map(|database| &database.subscriptions);
-    entries
-        .filter(|entry| entry.id.load(Acquire) != 0)
-        .filter_map(|entry| {
-            let committed = Some(entry.premature_commit.load(Relaxed)).filter(|time| *time != 0)?;
-            let name = entry.text.read(|text| text.name.as_str().to_owned());
-            let report = admission::explain(PgTimestamp(committed));
-            Some(Check::new(
-                format!("subscription {name}: clock"),
-                false,
-                format!("{}. {}", report.message(), report.detail_text()?),
-                "no change from the future",
-                report.hint_text()?,
-            ))
-        })
-        .collect()
 }
 
 /// Checks a peer's clock skew, assuming that its clock was read halfway through the round trip.

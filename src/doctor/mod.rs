@@ -195,7 +195,6 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     checks.extend((scope >= Scope::Server).then(|| own_dsn(&local)));
     checks.extend((!is_further).then(clock::own));
     checks.extend(clock::needless_advance().filter(|_| !is_further));
-    checks.extend(clock::waiting_streams());
     let known = catalog::all()?;
     pg::injection::point!("doctor_read_nodes");
     if !is_further {

@@ -50,8 +50,8 @@ fn status(name: &str, status: &str, error: Option<String>) -> Check {
                 "The provider retains WAL for it meanwhile. Enable it: SELECT ha.sub_enable({})",
                 quote_literal(name)
             ),
-            // Some errors, such as a lost slot, are cured by no retry.
-            "failed" if has_hint => {
+            // No retry cures a lost slot or a wrong clock.
+            "failed" | "waiting" if has_hint => {
                 "Follow the HINT in the error. See ha.status_subscriptions and the server log.".to_owned()
             }
             _ => "Fix the cause of the error; the subscription retries by itself. See ha.status_subscriptions and the \

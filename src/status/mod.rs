@@ -6,9 +6,13 @@ pub(crate) mod regions;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
+use pg_ha_model::PgTimestamp;
+use pg_ha_replication::conflict::clock_floor::lead;
 use pgrx::PgSqlErrorCode as Code;
 
 use crate::group::slot_sync::state;
+use crate::guc;
+use crate::logical::clock::admission;
 use crate::pg::error::Report;
 use crate::pg::slot::logical;
 use crate::pg::{self, server, wal};
@@ -395,11 +399,13 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
             };
             let [receiver_pid, applier_pid] = [&entry.receiver_pid, &entry.applier_pid]
                 .map(|pid| Some(pid.load(Acquire)).filter(|pid| *pid != 0));
+            let clock_wait = clock_wait_text(entry);
             SubscriptionRow {
                 id: entry.id.load(Acquire),
                 status: match entry.status() {
                     Status::Replicating if entry.peer.awaits_move.load(Acquire) => "waiting",
                     Status::Replicating if entry.stream_pause().is_some() => "waiting",
+                    Status::Replicating if clock_wait.is_some() => "waiting",
                     status => status.as_str(),
                 },
                 received_lsn: position(&entry.received_lsn),
@@ -428,10 +434,18 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
                 applier_pid,
                 action: text.action.to_option(),
                 last_error: silence_text(entry, text.provider.as_str())
+                    .or(clock_wait)
                     .or_else(|| text.last_error.to_option()),
             }
         })
         .collect()
+}
+
+/// Why the applier waits for the clock, if it does for longer than `ha.max_clock_skew`.
+fn clock_wait_text(entry: &layout::Subscription) -> Option<String> {
+    let committed = PgTimestamp(entry.premature_commit.load(Relaxed));
+    let is_long = lead(committed, PgTimestamp(pg::now())) > guc::max_clock_skew();
+    (is_long && entry.status() == Status::Replicating).then(|| admission::explain(committed).to_string())
 }
 
 /// Why a running stream brings nothing.

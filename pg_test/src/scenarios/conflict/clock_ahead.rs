@@ -43,7 +43,7 @@ const WAY_OUT: &str = "SELECT ha.parameter_set('ha.clock_skew_action', 'advance'
 
 /// The doctor's findings about streams that wait for the clock, if they name the way out.
 const WAITING: &str = "SELECT count(*) FROM ha.doctor() \
-    WHERE NOT ok AND check_name LIKE 'subscription %: clock' AND hint LIKE '%''advance''%'";
+    WHERE NOT ok AND check_name LIKE 'subscription %: status' AND found LIKE 'waiting: %from the future%''advance''%'";
 
 fn refuses(node: &Node, statement: &str) -> Result<()> {
     node.rejects(statement, &["55000"], &[WAY_OUT]).map(drop)
