@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a message that a trigger writes while changes are applied is forwarded as if it were their \
          writer's",
         forwarded,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "forged_catalogs",
         "a provider writes the subscriber's system catalogs, and is a superuser there",

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a clock that was two hours ahead stops the other groups, or its own without a way out",
         briefly,
     )
-    .needs(&[Need::Compiler]),
+    .needs(&[Need::Compiler])
+    .full_only(),
     Scenario::new(
         "clock_ahead_fetched",
         "a row from the future gets in through a fetch or a table copy",

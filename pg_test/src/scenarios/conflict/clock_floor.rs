@@ -35,7 +35,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "clock_floor_at_start",
         "a commit stops waiting for the clock when the supervisor starts",
         at_start,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";

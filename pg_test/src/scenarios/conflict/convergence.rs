@@ -79,7 +79,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_c14_partial_arrival",
         "a node dies when its change has reached one other node, and the nodes end up different",
         partial_arrival,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_in_turn",
         "three nodes that change rows alternately, each having seen the others' changes, report false \

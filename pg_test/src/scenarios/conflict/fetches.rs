@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "fetches_beside_quarantine",
         "a quarantined change makes subscribers fetch unrelated rows, and each transaction logs in again",
         run,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "fetches_behind_quarantine",
         "a quarantined change hides that the writer had a third node's later one, whose large value is lost",

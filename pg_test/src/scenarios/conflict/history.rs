@@ -24,7 +24,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "conflict_history_values",
         "a value that is hard to show as JSON stops the stream or is missing from the history",
         values,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "conflict_history_transactions",
         "a conflict of a repeated, streamed or prepared transaction is written twice, or not at all",

@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_order_gone",
         "a row that is asked for has been deleted, and the next row with its key is taken for as dead",
         gone,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_order_left_out",
         "a row that was gone when it was asked for is reported as missing by the changes that follow",

@@ -38,7 +38,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "merge_refused",
         "two nodes sell the last item at once, and they disagree for ever, or nothing is reported",
         refused,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_two_ways",
         "a counter comes from its writer and forwarded by another node, and counts twice",

@@ -23,7 +23,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_remote, keep_local or skip go by the times after all, spare deletes, or merge what they \
          should not",
         by_side,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "merge_default_resolver",
         "ha.conflict_resolution is set, and conflicts of tables without a resolver are decided otherwise",

@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "conflicts on rows written thousands of transactions ago are resolved by the commit times of \
      neighbouring transactions",
     run,
-)];
+)
+.full_only()];
 
 const MUCH_LATER: &str = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$";
 

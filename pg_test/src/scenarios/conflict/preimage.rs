@@ -16,17 +16,20 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "converges_told_after_crash",
         "what is counted right after a crash is counted on this node only",
         after_crash,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_told_while_deleted",
         "a row that is inserted while its delete is being applied stays on this node only",
         while_deleted,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_told_same_statement",
         "a statement that frees a key and takes it again never ends, or fails",
         same_statement,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_told_comes_again",
         "a restarted stream brings back a row that was deleted before it arrived",

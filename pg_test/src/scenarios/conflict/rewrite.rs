@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "rewrite_errors",
         "a rewrite drops row versions that it cannot keep, or a failed one damages its transaction",
         errors,
-    ),
+    )
+    .full_only(),
 ];
 
 const COLUMNS: &str = "(id int PRIMARY KEY, v text, n int DEFAULT 0)";

@@ -29,7 +29,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "of changes that commit at the very same time another one wins on each node",
         equal_times,
         &[Need::Compiler],
-    ),
+    )
+    .full_only(),
     scenario(
         "converges_c13_prepared",
         "conflicts with a prepared transaction are resolved by its prepare time on some nodes, and by its \

@@ -14,7 +14,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "table_repair_races",
         "a repair undoes a write or a delete that commits while it runs, on the source or on the repaired node",
         races,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "table_repair_unique",
         "a repair fails with 23505 or 23P01, because rows have exchanged their values",

@@ -48,13 +48,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node that sent its changes begins to get others', and a row that it was deleting at that \
          moment comes back",
         second_direction,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_emptied",
         "a TRUNCATE empties tables that were never sent, or silently removes rows that its writer had not \
          seen",
         truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "converges_emptied_twice",
         "two nodes empty a table of counters at once, and what one of them counts afterwards is gone \

@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "frozen_rows_after_wraparound",
     "a frozen row takes the commit time of the transaction that reuses its xmin, and beats a newer change",
     wraparound,
-)];
+)
+.full_only()];
 
 /// The transaction that writes the rows, in the first epoch.
 const WRITER: u32 = 3000;

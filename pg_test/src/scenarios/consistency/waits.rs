@@ -24,12 +24,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "strict_open_transaction",
         "one open transaction stalls its own group, or others without a reason",
         open_transaction,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_ended_waits",
         "a session waits for a write set that is gone, or for a long delay between reconnections",
         ended_waits,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "strict_migrations",
         "migrations fail or lose writes while two groups write strict tables",

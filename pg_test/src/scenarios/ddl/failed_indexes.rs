@@ -17,7 +17,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "ddl_failed_indexes",
         "after a concurrent index statement has failed, a retry or a rebuild stops a stream, or the groups differ",
         retries,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "ddl_failed_indexes_races",
         "a statement that has waited for a failing build, or a build of the same name, makes the groups differ",

@@ -35,7 +35,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "keyless_changes",
         "a change of a table without a key leaves the nodes with different rows",
         changes,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Runs a statement on n1, then one on n2, before either node has seen the other's.

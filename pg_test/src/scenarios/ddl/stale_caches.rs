@@ -23,7 +23,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "DDL right after another group's REVOKE of a role still has its rights, and then fails on that group",
         after_revoke,
     )
-    .needs(&[Need::InjectionPoints]),
+    .needs(&[Need::InjectionPoints])
+    .full_only(),
 ];
 
 /// Through `staff`, each statement of `deployer` makes the other node look at its memberships.

@@ -28,7 +28,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new("encoding_sql_ascii", STORY, |stage| {
         replication(stage, "SQL_ASCII", "größe", "f6df")
-    }),
+    })
+    .full_only(),
     Scenario::new(
         "encoding_failover",
         "LATIN1 text in a configuration file prevents a failover, or is changed by one",

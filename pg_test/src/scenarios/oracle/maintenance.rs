@@ -44,7 +44,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             let site = Site::start(stage, Plan::nodes(2), Mode::Automatic, Some("0.4.0"))?;
             site.run_all(&[Job::Sql(REINDEX), Job::Sql(UPDATE)], &Hold::Disable)
         },
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "maintenance_stuck_release",
         "a stream that REINDEX or a row filter has stopped under 0.4.0 stays stopped with the new library",

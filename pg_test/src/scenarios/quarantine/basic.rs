@@ -51,7 +51,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_order_whole_rows",
         "under REPLICA IDENTITY FULL, a change overtakes a quarantined one of the same key",
         order_of_whole_rows,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_late",
         "what is retried late overwrites what has been changed since",

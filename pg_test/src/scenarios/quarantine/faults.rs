@@ -36,7 +36,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_forwarded",
         "what is retried on a node never comes to those that it forwards to",
         forwarded,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_deleted",
         "a row that was deleted since comes back when what waits for it is retried",

@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_counters",
         "a counter's difference is lost with its quarantine, or counts for another row",
         counters,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_frames",
         "a streamed transaction is quarantined only in part, or stops the stream for ever",

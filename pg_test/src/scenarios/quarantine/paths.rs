@@ -73,13 +73,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "one path has truncated one of two tables, the other path quarantines the TRUNCATE, and its retry \
          truncates both",
         partly_truncated,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_partition_emptied",
         "the TRUNCATE of a partition overtakes rows that wait under the name of its table, and they \
          stay for good",
         partition_truncated,
-    ),
+    )
+    .full_only(),
 ];
 
 /// The changes of n1 come to n3 from there and through n2.

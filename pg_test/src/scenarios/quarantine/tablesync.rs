@@ -13,7 +13,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_two_retries",
         "two people retry at once, one of them finds failures that are none, and the server hangs",
         two_retries,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "quarantine_copy",
         "a retry throws a change away for a copy that never comes, or applies what a copy has brought",

@@ -17,7 +17,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_rule_moves_row",
         "a rule's action moves a row to another partition, and the replicated change of it is lost",
         rule_moves_row,
-    ),
+    )
+    .full_only(),
 ];
 
 const EXCEPTIONS: &str =

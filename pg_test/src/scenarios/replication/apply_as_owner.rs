@@ -37,7 +37,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "deferred constraints and triggers of an ordinary owner stop the stream, are skipped, or run as \
          the worker",
         deferred,
-    ),
+    )
+    .full_only(),
 ];
 
 const NAME: &str = "sub_n2_n1";

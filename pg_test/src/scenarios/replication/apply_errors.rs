@@ -37,7 +37,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_stops_deadlock",
         "an applier that loses a deadlock against a local user drops its transaction",
         deadlock,
-    ),
+    )
+    .full_only(),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int); CREATE TABLE other (id int PRIMARY KEY)";

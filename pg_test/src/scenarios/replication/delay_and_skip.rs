@@ -27,7 +27,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "apply_held_taken_back",
         "a transaction is skipped although the request was cancelled",
         taken_back,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "apply_held_delay",
         "a delayed subscriber applies too early, times out, or cannot be stopped",

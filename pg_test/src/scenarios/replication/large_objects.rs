@@ -34,7 +34,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "large_objects_owners_tools",
         "the extension's tables stop vacuumlo or another tool that the database's owner runs",
         owners_tools,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "large_objects_membership",
         "large objects are lost when replication is switched on, during a join, or when a dead node is parted",

@@ -16,7 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "changing what a subscription receives while it streams loses rows, or sends what is no longer \
          wanted",
         sets,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "mixed_sets_mesh_at_once",
         "nodes that subscribe to one another at the same moment wait for each other for ever",

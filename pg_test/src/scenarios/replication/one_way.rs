@@ -25,12 +25,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "an update of the key, or of a table identified in another way than by a primary key, hits the \
          wrong row",
         keys,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "one_way_names",
         "a name that needs quotes, or a column that sits elsewhere, breaks replication",
         names,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "one_way_no_key",
         "a table without a key is silently not replicated, or stops everything",
@@ -45,7 +47,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "one_way_truncate",
         "TRUNCATE is lost, or takes tables that it should not",
         truncate,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Two nodes with these tables on both, n1 sending to n2.

@@ -20,7 +20,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "parallel_backlog",
         "a backlog stays serial, a session deadlocks with the writers, or the subscription's limit is ignored",
         backlog,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "parallel_failed_commit",
         "a writer that fails or is ended in its turn loses a transaction, or lets a later one commit",

@@ -20,18 +20,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a rule that is enabled for replicas does not act, sees other rows than were written, or has \
          the worker's rights",
         rules,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "replica_deferred_error",
         "a deferred trigger catches one error and raises another, and the transaction that it ended \
          counts as applied",
         deferred_error,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "replica_domain_defaults",
         "a column that the provider does not send stays null although its domain has a default",
         domain_defaults,
-    ),
+    )
+    .full_only(),
 ];
 
 const OURS: &str = "

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "sequences_mended",
         "a sequence that a subscriber lacks is silently skipped, or stops the stream permanently",
         repaired,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "sequences_late",
         "a subscription that copies no rows, or gets a set later, gives numbers again that its provider \

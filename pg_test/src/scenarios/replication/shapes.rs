@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "shapes_partitions_change",
         "partitions come and go while changes stream, and rows are sent that should not be, or lost",
         partitions_change,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "shapes_filters",
         "a row that enters or leaves a filter stays where it should not be, or a column leaks that was \

@@ -19,7 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "toast_entering",
         "a row that has to be inserted comes without a large value that did not change",
         entering,
-    ),
+    )
+    .full_only(),
 ];
 
 /// Tables with TOASTed values: outside the key, in the key, with whole rows as identity, and in partitions.

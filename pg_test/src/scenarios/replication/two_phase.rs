@@ -23,13 +23,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two_phase_conflicts",
         "a conflict with a prepared transaction is resolved by its prepare time, so that nodes diverge",
         conflicts,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_late_rollback",
         "a node that applies ROLLBACK PREPARED late claims to have seen its provider's changes up to then, \
          so conflicts go unreported and large values diverge",
         late_rollback,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_crash",
         "a crash between PREPARE and COMMIT PREPARED, on either side, loses the transaction or applies \
@@ -43,7 +45,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "two-phase is switched on, or a subscription dropped, while transactions are prepared, and those \
          are lost or not reported",
         existing,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "two_phase_values",
         "a row of a prepared transaction that has to be asked for from the provider, where it is not \
@@ -85,7 +88,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a transaction is prepared while its table is copied, and comes twice, or not at all",
         copy,
     )
-    .weight(2),
+    .weight(2)
+    .full_only(),
 ];
 
 const TABLES: &str =

@@ -19,12 +19,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "copies_meet_a_writer",
         "a copy truncates a table that looked empty, and removes the rows of an open transaction",
         concurrent_writer,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_meet_own_changes",
         "a table is resynchronized from a lagging node, and local writes end up only on that node",
         concurrent_local_changes,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_rewritten",
         "the provider alters a table between a copy's snapshot and its rows, and the copy is empty",
@@ -36,7 +38,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "local rows stay next to copied ones, and two of them violate a deferrable constraint, or they \
          cannot be read",
         without_truncate,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "copies_both_ways",
         "two nodes copy from each other, and each waits for ever until the other's copy is through",
