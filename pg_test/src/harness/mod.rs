@@ -18,6 +18,7 @@ pub(crate) mod ports;
 pub(crate) mod region;
 pub(crate) mod sql;
 pub(crate) mod standalone_router;
+pub(crate) mod subcommands;
 pub(crate) mod template;
 pub(crate) mod wait;
 pub(crate) mod wire;

@@ -99,6 +99,7 @@ impl StandaloneRouter {
             _ports: ports,
         };
         router.await_log("for HTTP")?;
+        super::subcommands::record(&router.command);
         Ok(router)
     }
 

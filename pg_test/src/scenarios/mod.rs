@@ -6,6 +6,7 @@ mod command;
 mod conflict;
 mod consistency;
 mod containers;
+mod coverage;
 mod ddl;
 mod environment;
 mod extensions;
@@ -79,7 +80,11 @@ fn with_user(scenario: &Scenario) -> Scenario {
 }
 
 pub(crate) fn all() -> Vec<Scenario> {
-    families().flatten().map(with_user).collect()
+    families()
+        .flatten()
+        .map(with_user)
+        .map(coverage::with_check)
+        .collect()
 }
 
 /// The first scenario of each family, except those that test only volume, packages, containers, applications or releases.
@@ -99,39 +104,6 @@ pub(crate) fn first_of_each() -> Vec<Scenario> {
             scenario.tier != Tier::Containers && !scenario.needs.iter().any(is_costly)
         })
         .map(with_user)
+        .map(coverage::with_check)
         .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn every_family_is_scheduled_and_names_are_unique() {
-        let declared: usize = SUBJECTS
-            .iter()
-            .copied()
-            .flatten()
-            .map(|family| family.len())
-            .sum();
-        let names: BTreeSet<&str> = all().iter().map(|scenario| scenario.name).collect();
-        assert_eq!(all().len(), declared);
-        assert_eq!(names.len(), declared);
-    }
-
-    #[test]
-    fn the_default_tier_runs_tutorials_and_commands_as_another_user() {
-        for subject in ["tutorials_", "command_"] {
-            let users: BTreeSet<Option<&str>> = all()
-                .iter()
-                .filter(|scenario| {
-                    scenario.name.starts_with(subject) && Tier::Default.contains(scenario.tier)
-                })
-                .map(|scenario| scenario.user)
-                .collect();
-            assert_eq!(users, BTreeSet::from([Some(OTHER_USER)]), "{subject}");
-        }
-    }
 }

@@ -7,6 +7,7 @@ pub(crate) mod bad_input_settings;
 pub(crate) mod forged_messages;
 pub(crate) mod injection;
 pub(crate) mod least_privilege_tls;
+pub(crate) mod list_rules;
 pub(crate) mod redaction;
 pub(crate) mod self_check;
 pub(crate) mod tutorials;
@@ -27,4 +28,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     bad_input_names::SCENARIOS,
     bad_input_drop_database::SCENARIOS,
     injection::SCENARIOS,
+    list_rules::SCENARIOS,
 ];

@@ -135,6 +135,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         surroundings::unarchived_wal,
     )
     .full_only(),
+    Scenario::new(
+        "in_place_pair",
+        "a primary and its standby lose rows in an upgrade, no longer replicate, or keep the old servers",
+        surroundings::pair,
+    ),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");

@@ -11,6 +11,7 @@ use testkit::cleanup::{self, Guard, Resource};
 use testkit::command::trimmed_output;
 
 use crate::harness::node::free_port;
+use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
@@ -102,7 +103,7 @@ impl<'a> Operator<'a> {
     }
 
     pub(super) fn add(&self, verb: &str, name: &str, from: &str) -> Result<String> {
-        trimmed_output(&mut self.setup(verb, name, Some(from))?)
+        perform(&mut self.setup(verb, name, Some(from))?)
     }
 
     /// A command that connects to a member.
@@ -113,7 +114,7 @@ impl<'a> Operator<'a> {
     }
 
     pub(super) fn run(&self, name: &str, words: &[&str]) -> Result<String> {
-        trimmed_output(&mut self.on(name, words)?)
+        perform(&mut self.on(name, words)?)
     }
 
     /// Waits until the output has this text, with any run of spaces as one.

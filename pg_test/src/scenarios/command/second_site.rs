@@ -7,18 +7,27 @@ use testkit::wide_link::WideLink;
 
 use super::hosts::Hosts;
 use super::machines::{DATA, Machines};
-use super::operator::refused;
+use super::operator::{Operator, refused};
 use super::page::Page;
+use super::setup::init;
+use crate::harness::subcommands::perform;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "command_second_site",
-    "the guide's way from one site to two, its drill, switch or takeover fails or loses rows",
-    guide,
-)
-.needs(&[Need::Hosts])
-.weight(4)
-.full_only()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_second_site",
+        "the guide's way from one site to two, its drill, switch or takeover fails or loses rows",
+        guide,
+    )
+    .needs(&[Need::Hosts])
+    .weight(4)
+    .full_only(),
+    Scenario::new(
+        "command_small_sites",
+        "a site of one member cannot take over, by plan or by force, or the lost site cannot return",
+        small_sites,
+    ),
+];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/second-site.md");
 /// Each working member, with a star if it votes.
@@ -167,4 +176,39 @@ fn disaster(hosts: &Hosts, link: &WideLink, page: &mut Page) -> Result<()> {
     let rows = hosts.run(1, "postgres", &format!("psql -XAt shop -c \"{ORDERS}\""))?;
     ensure!(rows == "1 2 4", "the rows are {rows}");
     Ok(())
+}
+
+/// One member at each site, on loopback.
+fn small_sites(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &["--region", "east"])?;
+    let east = user.superuser("n1", "shop")?;
+    let west = user.superuser("w1", "shop")?;
+    user.sql(&east, "SELECT ha.config_set('failover_scope', 'region')")?;
+    user.sql(&east, "CREATE TABLE orders AS SELECT 1 AS id")?;
+    perform(
+        user.setup("standby", "w1", Some("n1"))?
+            .args(["--region", "west"]),
+    )?;
+    user.wait_for_value(&east, MEMBERS, "n1* w1")?;
+
+    user.wait_for("w1", &["switchover", "w1", "--dry-run"], "could be done")?;
+    user.run("w1", &["switchover", "w1"])?;
+    user.wait_for_value(&west, MEMBERS, "n1 w1*")?;
+    user.sql(&west, "INSERT INTO orders VALUES (2)")?;
+    user.wait_for_value(&east, ORDERS, "1 2")?;
+
+    // Row 3 never reaches the east.
+    perform(user.program("pg_ha").args(["stop", "-D", "n1"]))?;
+    user.sql(&west, "INSERT INTO orders VALUES (3)")?;
+    user.crash("w1")?;
+    perform(user.program("pg_ha").args(["start", "-D", "n1"]))?;
+    user.wait_for("n1", &["promote", "--force", "--yes"], "\"n1\" is the primary")?;
+    user.sql(&east, "INSERT INTO orders VALUES (4)")?;
+
+    perform(user.program("pg_ha").args(["start", "-D", "w1"]))?;
+    user.wait_for_value(&west, "SELECT count(*) > 0 FROM ha.lost_commits", "t")?;
+    user.wait_for_value(&west, ORDERS, "1 2 3")?;
+    user.run("w1", &["rejoin", "w1", "--yes"])?;
+    user.wait_for_value(&west, ORDERS, "1 2 4")
 }

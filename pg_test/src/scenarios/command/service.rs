@@ -4,6 +4,7 @@ mod group;
 mod in_place;
 mod outages;
 mod restarts;
+mod stand_in;
 mod units;
 
 use super::guides::guide;
@@ -41,4 +42,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         in_place::run,
     )
     .needs(&[Need::Debian, Need::Packages, Need::From15To17]),
+    Scenario::new(
+        "command_service",
+        "the commands in a unit's drop-in do not start or stop the server, or --remove leaves the drop-in",
+        stand_in::run,
+    )
+    .needs(&[Need::Root, Need::Debian]),
 ];

@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use testkit::command::trimmed_output;
 
 use super::operator::{Operator, refused};
+use crate::harness::subcommands::perform;
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -32,8 +33,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "restart, reinit, backup or part returns before it is done, or does not work with a witness",
         maintenance,
     )
-    .weight(2)
-    .full_only(),
+    .weight(2),
+    Scenario::new(
+        "command_one_server",
+        "failover cannot be paused, a database added, a certificate or password replaced, or pg_ha removed again",
+        one_server,
+    ),
     Scenario::new(
         "command_interrupted",
         "after Ctrl-C the same command cannot finish the set-up",
@@ -58,7 +63,7 @@ pub(super) fn application(user: &Operator<'_>, name: &str) -> Result<String> {
 }
 
 pub(super) fn init(user: &Operator<'_>, options: &[&str]) -> Result<String> {
-    trimmed_output(
+    perform(
         user.setup("init", "n1", None)?
             .args(["--dbname", "shop"])
             .args(options),
@@ -263,6 +268,44 @@ fn maintenance(stage: &Stage) -> Result<()> {
     }
     ensure!(user.sql(&superuser("n1")?, "SELECT count(*) FROM ha.nodes")? == "1");
     Ok(())
+}
+
+fn one_server(stage: &Stage) -> Result<()> {
+    const VERIFIER: &str = "SELECT md5(rolpassword) FROM pg_authid WHERE rolname = 'ha_link'";
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    let admin = user.superuser("n1", "shop")?;
+    for verb in ["pause", "resume"] {
+        user.run("n1", &[verb])?;
+        let has_changed = user.sql(&admin, &format!("SELECT ha.{verb}()"))?;
+        ensure!(has_changed == "f", "pg_ha {verb} has had no effect");
+    }
+
+    user.run("n1", &["database", "add", "wiki"])?;
+    user.wait_for("n1", &["database", "list"], "wiki")?;
+    user.sql(&user.owner("n1", "wiki")?, &format!("{ORDERS}; {ORDER}"))?;
+
+    let file = user.home.join("n1/pg_ha_tls/server.pem");
+    let certificate = fs::read(&file)?;
+    user.run("n1", &["tls", "renew"])?;
+    ensure!(fs::read(&file)? != certificate, "the certificate is the old one");
+    fs::write(user.home.join("root.crt"), user.run("n1", &["tls", "root"])?)?;
+    let verifier = user.sql(
+        &format!("{admin} sslmode=verify-full sslrootcert=root.crt"),
+        VERIFIER,
+    )?;
+    user.run("n1", &["rotate-password"])?;
+    ensure!(
+        user.sql(&admin, VERIFIER)? != verifier,
+        "the password is the old one"
+    );
+
+    user.run("n1", &["uninstall", "--yes"])?;
+    user.wait_for_value(
+        &user.superuser("n1", "wiki")?,
+        &format!("{COUNT} WHERE to_regnamespace('ha') IS NULL"),
+        "1",
+    )
 }
 
 /// Each command is interrupted later and later, until it gets to its end.

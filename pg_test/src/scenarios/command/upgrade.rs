@@ -84,6 +84,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .needs(&[Need::InjectionPoints]).weight(2)
     .full_only(),
+    Scenario::new(
+        "command_upgrade_plain",
+        "a row that differs is not found or not repaired, or clients do not follow the move to a new group",
+        plain,
+    ),
 ];
 
 const PORT: &str = "SELECT current_setting('port')";
@@ -139,6 +144,33 @@ fn objections(user: &Operator<'_>, words: &[&str]) -> Result<String> {
 
 fn now() -> Result<Duration> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?)
+}
+
+/// Both groups have the same version.
+fn plain(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    let routed = application(&user, "n1")?;
+    user.sql(
+        &routed,
+        "CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders DEFAULT VALUES",
+    )?;
+    user.add("join", "m1", "n1")?;
+    let new = superuser(&user, "m1")?;
+
+    user.sql(&new, &format!("{HIDDEN} INSERT INTO orders VALUES (-1)"))?;
+    await_objection(&user, &["diff"], "orders")?;
+    let repaired = user.run("n1", &["repair", "--source", "n1", "--yes"])?;
+    ensure!(repaired.contains("Rows repaired: 1."), "{repaired}");
+    user.wait_for("n1", &["diff"], "No differences.")?;
+
+    user.wait_for("n1", MOVE, "serves the clients")?;
+    await_route(&user, &["n1"], "m1")?;
+    user.wait_for("n1", &["upgrade", "--finish", "--yes"], "is finished")?;
+    user.sql(&routed, "INSERT INTO orders DEFAULT VALUES")?;
+    let rows = user.sql(&new, "SELECT count(*), min(id) FROM orders")?;
+    ensure_rows!(rows == "2|1", "the new group's count and lowest id are {rows}");
+    Ok(())
 }
 
 fn versions(stage: &Stage) -> Result<()> {

@@ -16,8 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "join_contents",
         "a join by a role without superuser rights misses roles, sets, rules or views, or logs a password",
         contents,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "join_refused",
         "a join that cannot work changes something before it fails, or does not say why",

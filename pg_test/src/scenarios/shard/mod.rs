@@ -3,6 +3,7 @@
 mod bad_input;
 mod bank;
 mod callbacks;
+mod commands;
 mod coordinator;
 mod faults;
 mod following;
@@ -26,6 +27,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     points::SCENARIOS,
     callbacks::SCENARIOS,
     bad_input::SCENARIOS,
+    commands::SCENARIOS,
 ];
 
 /// What a [`site::Site`] needs.

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use self::page::{Action, Step};
 use self::shell::Shell;
 use crate::harness::node::free_port;
+use crate::harness::subcommands;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -27,8 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "tutorials_restore",
         "a step of the restore tutorial fails, or its result is not the one on the page",
         restore,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "tutorials_failover",
         "a step of the failover tutorial fails, or its result is not the one on the page",
@@ -119,6 +119,7 @@ fn perform(step: &Step, shell: &mut Shell, ports: &BTreeMap<&str, u16>) -> Resul
         }
         Action::Shell(script) => {
             let printed = shell.run(script)?;
+            subcommands::record_script(script);
             ensure!(
                 is_shown(&printed),
                 "the output differs from the page's:\n{printed}"

@@ -19,6 +19,32 @@ const WRITES: &str = "UPDATE totals SET orders = orders + 1; UPDATE documents SE
 const NIGHTLY_JOB: &str = "CREATE TABLE later_events PARTITION OF events FOR VALUES FROM (900) TO (2000); \
                            INSERT INTO events VALUES (901)";
 
+const PLAIN: &str = "CREATE ROLE admin LOGIN SUPERUSER PASSWORD 'a long secret';
+    CREATE ROLE shop LOGIN PASSWORD 'tea';
+    CREATE DATABASE shop OWNER shop;
+    \\connect shop
+    SET ROLE shop;
+    CREATE TABLE orders (id serial PRIMARY KEY, item text);
+    INSERT INTO orders (item) SELECT 'coffee' FROM generate_series(1, 1000)";
+
+pub(super) fn plain(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.load("postgres", PLAIN)?;
+    servers.init(&[])?;
+    let writer = servers.start_writer(SHOP, "shop")?;
+    let report = expect(&mut servers.import(&[])?, true, &["Tables copied"])?;
+    await_writes(&writer)?;
+    let schemas = servers.source_schemas(&["shop"])?;
+    servers.finish()?;
+    servers.ensure_imported(&schemas, &["shop"], &report)?;
+    servers.ensure_written("shop", writer)?;
+    let login = format!("{} {SHOP} dbname=shop", user.dsn(servers.member)?);
+    let id = user.sql(&login, "INSERT INTO orders DEFAULT VALUES RETURNING id")?;
+    ensure_rows!(id == "1001", "the next order has the id {id}");
+    Ok(())
+}
+
 /// The source changes in every way while it is imported.
 pub(super) fn changes(stage: &Stage, is_old: bool) -> Result<()> {
     let user = Operator::new(stage)?;

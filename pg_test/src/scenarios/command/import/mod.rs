@@ -124,4 +124,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         inputs::obstacles,
     )
     .full_only(),
+    Scenario::new(
+        "import_plain",
+        "an import of one database loses a row that its application writes meanwhile, or its login",
+        inputs::plain,
+    ),
 ];

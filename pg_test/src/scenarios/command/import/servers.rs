@@ -13,6 +13,7 @@ use testkit::writer::{self, Writer};
 use super::super::load::Background;
 use super::super::operator::Operator;
 use super::oracle::Dumps;
+use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Stage, old_server};
 
@@ -182,7 +183,7 @@ impl<'a> Servers<'a> {
     }
 
     pub(super) fn finish(&self) -> Result<String> {
-        trimmed_output(&mut self.command(&["--finish"])?)
+        perform(&mut self.command(&["--finish"])?)
     }
 
     fn dumps(

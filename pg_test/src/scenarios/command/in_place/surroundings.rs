@@ -9,6 +9,7 @@ use testkit::command::trimmed_output;
 use super::super::machines::{DATA, Machines};
 use super::super::operator::{Operator, refused};
 use super::{NEW_BIN, NEW_DATA, add_member, start_hosts, upgrade};
+use crate::harness::subcommands::perform;
 use crate::runner::scenario::Stage;
 
 pub(super) fn volume(stage: &Stage) -> Result<()> {
@@ -96,6 +97,34 @@ fn lone_group<'a>(
         command.arg(&new).args(options);
         command
     })
+}
+
+pub(super) fn pair(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let upgrade = lone_group(stage, &user, &[])?;
+    user.add("standby", "n2", "n1")?;
+    let application = user.owner("n2", "shop")?;
+    user.sql(
+        &application,
+        "CREATE TABLE orders AS SELECT generate_series(1, 100) AS id",
+    )?;
+    for name in ["n1", "n2"] {
+        perform(&mut upgrade(name, &[]))?;
+    }
+    user.wait_for_value(&application, "SHOW transaction_read_only", "off")?;
+    user.sql(&application, "INSERT INTO orders VALUES (101)")?;
+    for name in ["n1", "n2"] {
+        user.wait_for_value(
+            &user.superuser(name, "shop")?,
+            "SELECT count(*) FROM orders",
+            "101",
+        )?;
+        let old = user.home.join(format!("{name}.before_upgrade"));
+        ensure!(old.exists(), "{name} has not kept its old server");
+        perform(&mut upgrade(name, &["--finish"]))?;
+        ensure!(!old.exists(), "{name} still has its old server");
+    }
+    Ok(())
 }
 
 pub(super) fn attached_settings(stage: &Stage) -> Result<()> {

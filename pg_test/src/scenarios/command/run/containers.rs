@@ -16,19 +16,23 @@ use testkit::command::{tail, trimmed_output};
 
 use super::super::operator::Operator;
 use crate::harness::node::free_port;
+use crate::harness::subcommands;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
 pub(super) const PASSWORD: &str = "it's a: secret";
 
 /// A `pg_ha run` that does not outlive a failed scenario, and neither does its server.
-struct Container(Child);
+struct Container {
+    child: Child,
+    command: Command,
+}
 
 impl Drop for Container {
     fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
-            testkit::process::kill_tree(self.0.id());
-            _ = self.0.wait();
+        if let Ok(None) = self.child.try_wait() {
+            testkit::process::kill_tree(self.child.id());
+            _ = self.child.wait();
         }
     }
 }
@@ -120,7 +124,9 @@ impl<'a> Containers<'a> {
             let mut command = self.command(number, peers)?;
             command.envs(variables.iter().copied()).stdin(Stdio::null());
             let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-            self.running.borrow_mut().insert(number, Container(child));
+            self.running
+                .borrow_mut()
+                .insert(number, Container { child, command });
         }
         Ok(())
     }
@@ -152,7 +158,7 @@ impl<'a> Containers<'a> {
             .borrow()
             .get(&number)
             .context("it does not run")?
-            .0
+            .child
             .id())
     }
 
@@ -164,11 +170,12 @@ impl<'a> Containers<'a> {
             .context("it does not run")?;
         let status = wait::until(&format!("n{number} exits"), TIMEOUT, || {
             Ok(container
-                .0
+                .child
                 .try_wait()?
                 .map_or(Probe::NotYet("running".to_owned()), Probe::Ready))
         })?;
         ensure!(status.success(), "n{number} ended with {status}");
+        subcommands::record(&container.command);
         Ok(())
     }
 

@@ -83,6 +83,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("command_run_pgbackrest", "an empty database is founded beside a full pgBackRest repository", founding::pgbackrest).needs(&[Need::BackupTools]).run_by(POSTGRES).full_only(),
     Scenario::new("command_run_remains", "an empty database is founded beside the data or the backups of an old one", founding::remains).full_only(),
     Scenario::new("command_run_habits", "quoted initdb arguments, a configuration file or a restart in an init script fail", founding::habits).full_only(),
+    Scenario::new("command_run_plain", "two empty containers do not become a group, or lose a row when they restart", plain),
 ];
 
 const MEMBERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.status \
@@ -90,6 +91,19 @@ const MEMBERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM
 const PRIMARY: &str = "SELECT node_name FROM ha.status WHERE role = 'primary' AND state = 'running'";
 
 const BACKED_UP: &str = "SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'";
+
+fn plain(stage: &Stage) -> Result<()> {
+    Containers::with(stage, |all| {
+        let peers = [1, 2];
+        all.write_script("1.sql", "CREATE TABLE orders AS SELECT 1 AS id")?;
+        all.start(&peers, &peers, &[])?;
+        all.await_ready(&peers)?;
+        all.sql(2, "INSERT INTO orders VALUES (2)")?;
+        all.roll(&[2], &peers, &[])?;
+        all.await_value(2, MEMBERS, "n1 n2")?;
+        all.await_local(2, "SELECT sum(id) FROM orders", "3")
+    })
+}
 
 fn lost_volume(stage: &Stage) -> Result<()> {
     Containers::with(stage, |all| {
