@@ -204,6 +204,13 @@ pub(super) fn exceptions(lines: &[Line]) -> String {
     text
 }
 
+/// Names the flaky tests once more, for the run's last lines. The reasons of failures can be pages long.
+pub(super) fn flaky_line(lines: &[Line]) -> Option<String> {
+    let flaky = lines.iter().filter(|line| line.verdict() == Some(Verdict::Flaky));
+    let names: Vec<String> = flaky.map(|line| named(&line.test)).collect();
+    (!names.is_empty()).then(|| format!("FLAKY, passed only when repeated: {}", names.join(", ")))
+}
+
 /// One line per test, with its commit.
 pub(super) fn listing(lines: &[Line]) -> String {
     let row = |line: &Line| {
@@ -273,6 +280,12 @@ mod tests {
             text.contains("skipped, needs root") && text.contains("FLAKY"),
             "{text}"
         );
+        lines[0].test.name = "walkthrough".to_owned();
+        assert_eq!(
+            flaky_line(&lines).as_deref(),
+            Some("FLAKY, passed only when repeated: scenarios on 15: walkthrough")
+        );
+        assert_eq!(flaky_line(&lines[1..]), None);
         lines[1].is_required = true;
         assert_eq!(Counts::of(&lines).exit_code(), ExitCode::FAILURE);
         assert!(exceptions(&lines).contains("could not run: needs root"));

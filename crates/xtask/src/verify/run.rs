@@ -293,6 +293,9 @@ impl Run {
             }
         }
         say!("{:.0} s in all", self.started.elapsed().as_secs_f64());
+        if let Some(line) = report::flaky_line(&lines) {
+            say!("{}", console::yellow(&line));
+        }
         say!("{}", counts.closing_line());
         Ok(counts.exit_code())
     }
