@@ -141,7 +141,31 @@ fn check_package(package: &Package) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use devkit::extension::plain_cargo;
+
     use super::*;
+
+    /// The crates of a build, each with its features.
+    fn crates_of(selection: &str) -> BTreeSet<String> {
+        let mut tree = plain_cargo(&["tree", "--locked", "--edges=no-dev", "--prefix=none"]);
+        let text = process::trimmed_output(tree.args(["--format={p} {f}", selection])).unwrap();
+        text.lines()
+            .map(|line| line.trim_end_matches(" (*)").to_owned())
+            .collect()
+    }
+
+    #[test]
+    fn the_workspace_reuses_what_was_compiled_for_xtask() {
+        let own = crates_of("--package=xtask");
+        let all = crates_of("--workspace");
+        let twice: Vec<&String> = own.difference(&all).collect();
+        assert!(
+            twice.is_empty(),
+            "the workspace has more features of {twice:?}; add them to xtask's manifest"
+        );
+    }
 
     #[test]
     fn crates_depend_on_what_they_may() {
