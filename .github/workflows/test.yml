@@ -1,5 +1,4 @@
-# `cargo verify` and the lints on PostgreSQL 18 for each change, and once a week `cargo verify --full` and a
-# drawn journey.
+# `cargo verify` and the lints for each change, and once a week `cargo verify --full` and a drawn journey.
 name: Test
 
 on:

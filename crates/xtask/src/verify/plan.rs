@@ -5,7 +5,7 @@ use crate::arguments::VerifyArguments;
 use devkit::extension::Profile;
 use devkit::server::Major;
 
-/// How much a run checks. Each tier contains the tiers before it.
+/// How much a run checks. Each tier contains the tiers before it, except that the default one has no lints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
     Quick,
@@ -39,7 +39,8 @@ pub(super) fn versions(arguments: &VerifyArguments, main: Major) -> Vec<VersionP
     let tier = Tier::of(arguments);
     let mut versions = vec![VersionPlan {
         major: main,
-        lints: true,
+        // Clippy compiles everything once more, which a first run on a fresh machine should not wait for.
+        lints: tier != Tier::Default || arguments.parts.is_some(),
         scenarios: match tier {
             Tier::Quick => Selection::Smoke,
             Tier::Default => Selection::Default,
@@ -94,6 +95,15 @@ mod tests {
         assert_eq!(profile(&arguments("--full"), true), Profile::Scenarios);
         assert_eq!(profile(&arguments("--full"), false), Profile::Test);
         assert_eq!(profile(&arguments("--full --release"), true), Profile::Release);
+    }
+
+    #[test]
+    fn only_the_default_tier_lacks_the_lints() {
+        let main = "15".parse().unwrap();
+        assert!(!versions(&arguments(""), main)[0].lints);
+        for line in ["--quick", "--full", "--parts lints"] {
+            assert!(versions(&arguments(line), main)[0].lints, "{line}");
+        }
     }
 
     #[test]
