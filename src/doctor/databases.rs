@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use super::replication::is_down;
 use super::schema::none_of;
 use crate::logical::catalog::schema_mode;
 use crate::node::catalog::Node;
@@ -73,7 +74,6 @@ pub(super) fn findings(own: &[Check]) -> SqlResult<Vec<Check>> {
             checks.push(Check::new(named("findings"), true, "none", WANTED, ""));
         }
         // A group that is down is down for every database.
-        let is_down = |check: &Check| !check.ok && check.found.starts_with("down");
         let is_new =
             |check: &Check| !(is_down(check) && own.iter().any(|own| is_down(own) && own.name == check.name));
         checks.extend(found.into_iter().filter(is_new).map(|check| Check {

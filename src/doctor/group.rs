@@ -142,10 +142,7 @@ fn connections(checks: &[Check]) -> impl Iterator<Item = &Check> {
 
 /// Whether these checks have reached every node of the other groups. A group that is down may be one finding.
 pub(super) fn reaches_all(checks: &[Check]) -> bool {
-    connections(checks).all(|check| check.ok)
-        && !checks
-            .iter()
-            .any(|check| !check.ok && check.found.starts_with("down"))
+    connections(checks).all(|check| check.ok) && !checks.iter().any(super::replication::is_down)
 }
 
 /// Whether a member reports a fault of the primary or of a third node that the primary has found too.
@@ -259,10 +256,14 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     Ok(rows)
 }
 
+/// Begins the error of a file operation in the check of the state directory. A member sends its findings as text.
+const FAILED_ACCESS: &str = "could not";
+
 /// The finding that keeps a member from taking over, if there is one.
 fn fault(findings: &[Check]) -> Option<MemberFault> {
-    let unwritable =
-        |check: &&Check| check.name == prerequisites::STATE_DIRECTORY && check.found.starts_with("could not");
+    let unwritable = |check: &&Check| {
+        check.name == prerequisites::STATE_DIRECTORY && check.found.starts_with(FAILED_ACCESS)
+    };
     match findings.iter().find(unwritable) {
         Some(check) => Some(MemberFault::state_directory(&check.found)),
         None => findings

@@ -76,7 +76,7 @@ fn merge_if_unreachable(checks: &mut Vec<Check>, origin: &Node) -> SqlResult<()>
     {
         names.push(replication::check_name(&subscription.name, "slot"));
         let status = failed(&replication::check_name(&subscription.name, "status"));
-        if let Some(status) = status.filter(|status| status.found.starts_with("down")) {
+        if let Some(status) = status.filter(|status| replication::is_down(status)) {
             merged = status.clone();
             names.push(merged.name.clone());
         }

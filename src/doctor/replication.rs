@@ -5,6 +5,7 @@ use pgrx::spi::quote_literal;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
+use crate::shmem::subscription::Status;
 
 /// The checks of a primary. A standby runs no subscriptions, and its catalogs are the primary's.
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
@@ -111,4 +112,9 @@ fn dropped_origins() -> SqlResult<Vec<Check>> {
             ))
         },
     )?)
+}
+
+/// Whether a check has found a subscription down. Its finding begins with the status.
+pub(super) fn is_down(check: &Check) -> bool {
+    !check.ok && check.found.starts_with(Status::Down.as_str())
 }

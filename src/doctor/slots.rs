@@ -19,6 +19,8 @@ const WANTED: &str = "a subscriber that keeps up";
 /// How long the doctor waits for copies that are on their way.
 const COPY_WAIT: Duration = Duration::from_secs(3);
 
+const LOST: &str = "lost the WAL that its subscriber needs";
+
 /// The start of the names of the checks for the slots that this group reads from.
 pub(super) fn name_prefix(origin: &Node) -> Option<String> {
     let prefix = slot_name::prefix(NodeId::try_from(origin.node_id).ok()?);
@@ -26,7 +28,7 @@ pub(super) fn name_prefix(origin: &Node) -> Option<String> {
 }
 
 pub(super) fn is_lost(check: &Check) -> bool {
-    check.found.starts_with("lost")
+    check.found == LOST
 }
 
 /// One check for each subscriber's slot, on a primary.
@@ -63,11 +65,10 @@ pub(super) fn checks() -> Vec<Check> {
                 .as_ref()
                 .is_some_and(|wal| wal.missing_bytes(restart) > 0);
         if lacks_wal {
-            let found = "lost the WAL that its subscriber needs";
             return Some(Check::new(
                 name(&slot.name),
                 false,
-                found,
+                LOST,
                 WANTED,
                 lost_slot::advice_for_slot(&slot.name),
             ));

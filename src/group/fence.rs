@@ -32,6 +32,7 @@ use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64};
 
+use pg_ha_model::marker::FENCED;
 use pg_ha_model::{Backoff, Lsn, Millis};
 use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
@@ -113,9 +114,9 @@ fn fenced_error(act: &str, reason: ClosedReason) -> Report {
         })
     });
     let message = if name.is_empty() {
-        format!("cannot {act}: this server is fenced")
+        format!("cannot {act}: this server{FENCED}")
     } else {
-        format!("cannot {act}: node \"{name}\" is fenced")
+        format!("cannot {act}: node \"{name}\"{FENCED}")
     };
     Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
         .detail(reason.detail())

@@ -110,7 +110,7 @@ pub(crate) fn run(index: usize) {
             }
             record(&name, Severity::Warning, status.as_str(), &text);
         }
-        shared.set_action("waiting to try again");
+        shared.set_waiting("waiting to try again");
     }
     bgworker::exit(0);
 }

@@ -473,6 +473,8 @@ pub(crate) struct SubscriptionText {
     pub(crate) slot_name: Text<64>,
     pub(crate) provider: Text<64>,
     pub(crate) action: Text<128>,
+    /// The action is a wait.
+    pub(crate) is_waiting: bool,
     /// What kept the last backlog from being applied by more writers.
     pub(crate) apply_limit: Text<64>,
     pub(crate) last_error: Text<1024>,

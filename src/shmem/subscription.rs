@@ -139,6 +139,7 @@ impl Subscription {
         self.peer.reset();
         self.text.write(|text| {
             text.action.clear();
+            text.is_waiting = false;
             text.last_error.clear();
         });
     }
@@ -162,14 +163,25 @@ impl Subscription {
     }
 
     pub(crate) fn set_action(&self, action: &str) {
-        self.text.write(|text| text.action.set(action));
+        self.text.write(|text| {
+            text.action.set(action);
+            text.is_waiting = false;
+        });
+    }
+
+    /// Sets an action that keeps the stream from flowing.
+    pub(crate) fn set_waiting(&self, action: &str) {
+        self.text.write(|text| {
+            text.action.set(action);
+            text.is_waiting = true;
+        });
     }
 
     /// Whether the stream runs, and its applier has not said that it waits for something.
     pub(crate) fn is_flowing(&self) -> bool {
         self.status() == Status::Replicating
             && self.applier_pid.load(Acquire) != 0
-            && !self.text.read(|text| text.action.as_str().starts_with("waiting"))
+            && !self.text.read(|text| text.is_waiting)
     }
 
     /// Returns true when the error is not the one already shown.

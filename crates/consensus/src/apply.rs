@@ -11,6 +11,7 @@ use pg_ha_model::group::{
     MEMBERS_MAX, Member, MemberChange, MemberId, MemberKind, PrimaryState, RaftRole, Schedule, SettingError,
     Switchover, SyncRule, TEXT_MAX_BYTES, WalEnd,
 };
+use pg_ha_model::marker;
 use pg_ha_model::{Epoch, Lsn, NodeId, NodeNameError, PgTimestamp, Timeline, validate_node_name};
 use thiserror::Error;
 
@@ -31,6 +32,12 @@ pub enum CommandError {
     /// The group is not in the state that the command requires.
     #[error("{0}")]
     WrongState(&'static str),
+    /// Commits wait for the member that is to be removed.
+    #[error(
+        "cannot remove a member that is {}: acknowledged commits may exist only on it",
+        marker::IN_SYNC_SET
+    )]
+    InSyncSet,
     /// There is no such member.
     #[error("member {0} does not exist")]
     NoMember(NodeId),
@@ -458,9 +465,7 @@ fn remove_member(state: &mut GroupState, id: MemberId) -> Result<(), CommandErro
         return Err(CommandError::WrongState("cannot remove the last voter"));
     }
     if state.is_in_sync_rule(id.node) {
-        return Err(CommandError::WrongState(
-            "cannot remove a member that is in the sync set: acknowledged commits may exist only on it",
-        ));
+        return Err(CommandError::InSyncSet);
     }
     state.members.remove(&id.node);
     if state.switch_target() == Some(id.node) {

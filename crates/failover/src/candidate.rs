@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, SyncRule, WalEnd};
+use pg_ha_model::marker;
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
 use crate::blocked_port::Ports;
@@ -722,7 +723,7 @@ impl FailoverView<'_> {
             return because("its lag exceeds maximum_lag_on_failover");
         }
         if self.state.paused {
-            return because("automatic failover is paused");
+            return because(marker::PAUSED);
         }
         match primary {
             Some(primary) => self.could_fail_over(primary)?,

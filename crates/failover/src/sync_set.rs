@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use pg_ha_model::group::{
     FailoverScope, GroupState, MemberKind, PrimaryState, SyncPolicy, SyncRegion, SyncRule,
 };
+use pg_ha_model::marker::COMMITS_STOP;
 use pg_ha_model::{Lsn, NodeId, text};
 
 use crate::retirement::is_retired;
@@ -174,9 +175,10 @@ pub(crate) fn shortfall(
     if settings.sync_policy == SyncPolicy::Async || available >= settings.sync_count as usize {
         return None;
     }
-    let effect = match settings.sync_strict {
-        true => "commits stop, because sync_strict is on",
-        false => "commits go on without the missing copies, because sync_strict is off",
+    let effect = if settings.sync_strict {
+        format!("{COMMITS_STOP}, because sync_strict is on")
+    } else {
+        "commits go on without the missing copies, because sync_strict is off".to_owned()
     };
     let place = match (state.failover_scope(), state.sync_region()) {
         (FailoverScope::Region, _) => " in the primary's region (failover_scope = region)",

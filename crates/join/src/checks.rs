@@ -1,5 +1,6 @@
 //! The checks that precede a join, and the warnings about what it does not copy.
 
+use pg_ha_model::marker::JOIN_ENDED;
 use pg_ha_model::text::count;
 
 use crate::request::{Capacity, Description, Inventory, Limit};
@@ -54,7 +55,7 @@ impl Description {
         }
         Err(finding(
             "55000",
-            format!("group \"{}\" has ended the join of node \"{name}\"", self.name()),
+            format!("group \"{}\" {JOIN_ENDED} of node \"{name}\"", self.name()),
             "The node was parted, or had failed or been unreachable for longer than ha.join_timeout."
                 .to_owned(),
             "Cancel the join on that node with ha.node_join_cancel(), and start it again.",

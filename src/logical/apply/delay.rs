@@ -87,7 +87,7 @@ impl Delay {
         if left >= MIN_SHOWN_WAIT && !self.shown {
             self.shown = true;
             self.shared
-                .set_action(&format!("waiting for apply_delay until {}", pg::time_text(due)));
+                .set_waiting(&format!("waiting for apply_delay until {}", pg::time_text(due)));
         }
         (!left.is_zero()).then_some(left)
     }
@@ -108,7 +108,7 @@ impl Delay {
         if pause >= MIN_SHOWN_WAIT && !self.shown {
             self.shown = true;
             self.shared.premature_commit.store(committed.0, Relaxed);
-            self.shared.set_action(&format!(
+            self.shared.set_waiting(&format!(
                 "waiting for the clock until {}",
                 pg::time_text(committed.0)
             ));

@@ -248,7 +248,7 @@ fn await_dependency(
 ) -> Result<(), Report> {
     positions
         .shared()
-        .set_action(&format!("waiting for changes of node {}", dependency.origin));
+        .set_waiting(&format!("waiting for changes of node {}", dependency.origin));
     while !dependency.is_met() && Instant::now() < deadline {
         pause(DEPENDENCY_POLL_INTERVAL, positions)?;
     }

@@ -75,7 +75,7 @@ fn fail(shared: &layout::Subscription, error: &Report) {
     shared.failed_in_applier.store(1, Release);
     // Set the error first, so that a reader of the status finds it.
     let other = shared.set_error(&error.to_string());
-    shared.set_action("waiting to try again");
+    shared.set_waiting("waiting to try again");
     if shared.set_status(Status::Failed) || other {
         error.log_as(&format!("pg_ha {} failed", events::subscription_label(&name)));
         events::record(

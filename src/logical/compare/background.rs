@@ -12,8 +12,8 @@ use pg_ha_replication::compare::BACKGROUND_READS;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::cluster::{Cluster, LOCAL, Reach};
-use super::comparison::Comparison;
+use super::cluster::{Cluster, IN_FLIGHT, LOCAL, Reach};
+use super::comparison::{Comparison, REFUSAL};
 use super::progress::Purpose;
 use super::results::{self, Outcome};
 use super::{foreign_keys, small_tables};
@@ -201,8 +201,8 @@ fn compare_table(cluster: &mut Cluster, other: usize, table: &str) -> SqlResult<
 fn reason(error: &Report) -> String {
     let (message, whole) = (error.message(), error.to_string());
     match error.detail_text() {
-        Some(detail) if message.starts_with("cannot compare table ") => detail.to_owned(),
-        Some(detail) if detail.starts_with("The comparison cannot tell ") => message.to_owned(),
+        Some(detail) if message.starts_with(REFUSAL) => detail.to_owned(),
+        Some(IN_FLIGHT) => message.to_owned(),
         _ if redaction::error(&whole) == whole => message.to_owned(),
         _ => format!(
             "error with SQLSTATE {}; see the server log",

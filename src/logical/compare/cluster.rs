@@ -16,6 +16,9 @@ use crate::pg::libpq::{FirstValue, InterruptMode, Rows};
 
 /// The number of the local group.
 pub(super) const LOCAL: usize = 0;
+
+/// The DETAIL of the error that names an obstacle to replication.
+pub(super) const IN_FLIGHT: &str = "The comparison cannot tell differences from changes in flight.";
 /// A scan takes as long as it takes; the caller can cancel it.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How far replication may lag.
@@ -209,7 +212,7 @@ impl Cluster {
         };
         Err(
             Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, obstacle.clone())
-                .detail("The comparison cannot tell differences from changes in flight.")
+                .detail(IN_FLIGHT)
                 .hint(
                     "See ha.status_subscriptions on each node, and try again when replication has caught up.",
                 ),

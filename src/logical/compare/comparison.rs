@@ -19,6 +19,8 @@ use crate::pg::libpq::{FirstValue, Rows};
 /// The most suspect rows, and bytes of them, that are read together.
 pub(super) const BATCH_ROWS: usize = 5000;
 pub(super) const BATCH_BYTES: usize = 8 << 20;
+/// Begins the message of a refusal whose DETAIL names only objects.
+pub(super) const REFUSAL: &str = "cannot compare table";
 /// Each row has up to 1000 lines.
 const FETCH: &str = "FETCH 5 FROM listing";
 
@@ -114,7 +116,7 @@ impl Comparison {
         [one, other]: [Option<String>; 2],
     ) -> SqlResult<Comparison> {
         let refuse = |code, detail: String| {
-            Report::new(code, format!("cannot compare table {table}"))
+            Report::new(code, format!("{REFUSAL} {table}"))
                 .detail(detail)
                 .hint("See ha.schema_diff(), and give the table the same definition on both nodes.")
         };
@@ -194,7 +196,7 @@ impl Comparison {
         if have_same_filters || !self.shapes.iter().any(|shape| shape.has_row_filter) {
             return Ok(());
         }
-        let message = format!("cannot compare table {}", self.shapes[0].name);
+        let message = format!("{REFUSAL} {}", self.shapes[0].name);
         Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
             .detail("The nodes do not have the same row filter for it, so they are not meant to be equal.")
             .hint("Give it one rule with ha.table_set_residency(), or compare it with a query of your own."))

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::marker;
+
 use super::connection::Connection;
 use super::session::{POLL_INTERVAL, Session};
 use super::shard_addresses;
@@ -289,7 +291,7 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
                 if error
                     .detail
                     .as_ref()
-                    .is_some_and(|detail| detail.contains("sync set")) =>
+                    .is_some_and(|detail| detail.contains(marker::IN_SYNC_SET)) =>
             {
                 if Instant::now() > deadline {
                     return Err(error.hint(

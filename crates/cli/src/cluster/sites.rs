@@ -1,5 +1,6 @@
 //! The sites of a group: its settings about regions, and its members as one of them sees them.
 
+use pg_ha_failover::member::AWAITS_REJOIN;
 use serde_json::Value;
 
 use super::connection::Connection;
@@ -90,7 +91,7 @@ impl MemberStatus {
 
     /// Whether it stays in an earlier generation until a user has decided on its lost commits.
     pub(crate) fn awaits_rejoin(&self) -> bool {
-        self.is_left_behind && self.last_error.contains("until ha.rejoin() is called")
+        self.is_left_behind && self.last_error.contains(AWAITS_REJOIN)
     }
 
     pub(crate) fn has_data(&self) -> bool {

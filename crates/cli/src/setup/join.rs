@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::marker;
+
 use super::destination::{self, Destination};
 use super::local::Local;
 use super::options::MemberOptions;
@@ -115,7 +117,7 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
                 .hint("Join with a new data directory. To use this one on its own, call ha.node_accept_writes()."));
         }
         let error = row.text("last_error");
-        if error.contains("has ended the join") {
+        if error.contains(marker::JOIN_ENDED) {
             return Err(Error::new("the cluster has ended the join")
                 .detail(error)
                 .hint(format!(

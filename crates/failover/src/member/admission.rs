@@ -3,6 +3,7 @@
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{Generation, MemberId, Readmission, WalEnd};
+use pg_ha_model::marker::MISSED_PROMOTION;
 
 use super::{MemberLoop, Output};
 use crate::clone_detection::Claim;
@@ -69,9 +70,7 @@ impl Return {
 }
 
 fn missed_takeover(name: &str, generation: u32) -> String {
-    format!(
-        "a forced promotion has started generation {generation}, and member \"{name}\" has not returned since"
-    )
+    format!("{MISSED_PROMOTION} {generation}, and member \"{name}\" has not returned since")
 }
 
 impl MemberLoop {

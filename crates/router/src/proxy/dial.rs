@@ -122,10 +122,12 @@ pub(super) fn encrypt(
                 .ok_or_else(closed)
         }
         _ if mode == Encryption::IfOffered => Ok(connection),
-        _ => Err(unreachable(
-            "the server does not support SSL, but its connection string requires it",
-        )),
+        _ => Err(no_encryption()),
     }
+}
+
+pub(super) fn no_encryption() -> SqlError {
+    unreachable("the server does not support SSL, but its connection string requires it")
 }
 
 /// Bytes from the system's secure generator.

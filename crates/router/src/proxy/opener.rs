@@ -171,10 +171,7 @@ fn log_in(
     link.is_guarded = purpose == Purpose::Clients(Access::Guarded);
     link.note_ready();
     if !has_reported {
-        return Err(SqlError::new(
-            "55000",
-            "the server has not loaded a version of pg_ha that supports the router",
-        ));
+        return Err(no_extension());
     }
     if is_standalone && !responder.was_asked() {
         return Err(login::standalone::not_asked());
@@ -395,4 +392,12 @@ fn send_away(shared: &Shared, subpool: SubpoolKey) {
     for client in overdue {
         shared.send(client, ClientEvent::Failed(subpool, login::cut_off()));
     }
+}
+
+/// The error for a backend that has not reported its session's state.
+pub(super) fn no_extension() -> SqlError {
+    SqlError::new(
+        "55000",
+        "the server has not loaded a version of pg_ha that supports the router",
+    )
 }

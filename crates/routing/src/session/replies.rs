@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_model::marker;
 use pg_ha_router_api::directive::PARSE_REPORT;
 
 use super::outstanding::Phase;
@@ -377,7 +378,7 @@ impl Session {
         }
         // A fenced primary has rolled the transaction back, and a retry will reach its successor.
         let is_fenced = code == b"25006"
-            && wire::error_field(body, b'M').is_some_and(|text| text.ends_with(b" is fenced"));
+            && wire::error_field(body, b'M').is_some_and(|text| text.ends_with(marker::FENCED.as_bytes()));
         if is_fenced {
             let error = SqlError {
                 code: "40001".to_owned(),

@@ -214,7 +214,7 @@ impl Dispatcher {
         let (mut has_waited, started) = (false, Instant::now());
         while !bgworker::read(|| follow(moved))? {
             if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut has_waited, true) {
-                shared.set_action(&format!("waiting for a token from node {}", moved.token.giver));
+                shared.set_waiting(&format!("waiting for a token from node {}", moved.token.giver));
             }
             if started.elapsed() >= LONG_WAIT && !shared.peer.awaits_move.swap(true, AcqRel) {
                 shared.set_error(&bgworker::read(|| lacks_writes_of(moved.token.giver))?);

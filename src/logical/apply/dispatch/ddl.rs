@@ -99,7 +99,7 @@ impl Dispatcher {
         let (shared, after) = (self.stream.shared, entry.run().map_or(&[][..], |run| &run.after));
         let mut waited = false;
         while let Some(missing) = roles::missing(after) {
-            shared.set_action(&format!("waiting for {missing}"));
+            shared.set_waiting(&format!("waiting for {missing}"));
             latch::wait(if std::mem::replace(&mut waited, true) {
                 MAX_POLL_INTERVAL
             } else {
@@ -140,7 +140,7 @@ impl Dispatcher {
             if pause == MAX_POLL_INTERVAL && !std::mem::replace(&mut waited, true) {
                 self.stream
                     .shared
-                    .set_action(&format!("waiting for DDL {position} of another node"));
+                    .set_waiting(&format!("waiting for DDL {position} of another node"));
             }
             if fetched_at.elapsed() >= FETCH_INTERVAL {
                 lost::fetch(

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
+use pg_ha_model::marker::SCHEMA_OMITTED;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid, TimestampTz};
 
@@ -68,7 +69,7 @@ pub(crate) fn take_advice(code: Code) -> Option<[String; 2]> {
         [
             format!(
                 "Function {function} ran as role \"{role}\" without {omitted} in its search_path, because less privileged \
-                 roles could put their own objects there."
+                 {SCHEMA_OMITTED}"
             ),
             format!(
                 "Qualify the name in its body, or run: ALTER FUNCTION {function} SET search_path = {whole}; If it belongs \

@@ -12,6 +12,7 @@ mod stopped;
 use std::collections::BTreeSet;
 
 use pg_ha_failover::slots::CANNOT_CONTINUE;
+use pg_ha_model::marker;
 use serde_json::{Value, json};
 
 use self::rows::{ClusterStatus, finding};
@@ -378,7 +379,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
     let names_promotion = |node: &Value| {
         let error = node["last_error"].as_str();
-        error.is_some_and(|error| error.contains("a forced promotion has started generation"))
+        error.is_some_and(|error| error.contains(marker::MISSED_PROMOTION))
     };
     if local["state"] == "detached" && nodes.iter().any(names_promotion) {
         add(
@@ -402,7 +403,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
         .any(|node| node["role"] == "primary" && node["state"] == "running")
     {
         add("no primary takes writes", &reasons);
-    } else if reasons.contains("automatic failover is paused") {
+    } else if reasons.contains(marker::PAUSED) {
         add(
             "automatic failover is paused",
             "Turn it on again with: pg_ha resume",
@@ -433,8 +434,8 @@ pub(crate) fn checks(connection: &Connection, name: &str) -> Vec<Value> {
     let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
     // A pause has a finding of its own.
     let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() \
-          WHERE NOT ok AND coalesce(found, '') NOT LIKE '%automatic failover is paused%'";
-    let rows = connection.objects(sql, &[&name]);
+          WHERE NOT ok AND strpos(coalesce(found, ''), $2) = 0";
+    let rows = connection.objects(sql, &[&name, &marker::PAUSED]);
     rows.unwrap_or_else(|error| {
         vec![finding(
             name,

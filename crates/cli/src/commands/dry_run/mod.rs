@@ -5,6 +5,8 @@
 mod forced;
 mod planned;
 
+use pg_ha_model::marker;
+
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
@@ -66,7 +68,7 @@ struct Candidate {
 
 impl Candidate {
     fn is_paused(&self) -> bool {
-        self.reason.contains("automatic failover is paused")
+        self.reason.contains(marker::PAUSED)
     }
 }
 

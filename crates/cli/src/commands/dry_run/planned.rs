@@ -1,6 +1,7 @@
 //! The dry run of a switchover, or of a promotion without force.
 
 use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
+use pg_ha_model::marker;
 use serde_json::Value;
 
 use super::{Candidate, Plan, candidates, member};
@@ -145,9 +146,10 @@ impl Facts {
 
         if let Some((_, effect)) = self.candidate(target).reason.split_once(AFTER_ANY_CHANGE) {
             let text = format!("Afterwards {effect}.");
-            match effect.starts_with("commits stop") {
-                true => plan.obstacles.push(text),
-                false => plan.effects.push(("Warning", text)),
+            if effect.starts_with(marker::COMMITS_STOP) {
+                plan.obstacles.push(text);
+            } else {
+                plan.effects.push(("Warning", text));
             }
         }
 

@@ -225,16 +225,23 @@ impl Dump {
             .entries
             .iter()
             .filter(|entry| !copied.contains(&entry.content()));
-        let mut found: BTreeMap<String, &str> = missing.map(|entry| (entry.label(), "is missing")).collect();
+        let missing: BTreeSet<String> = missing.map(Entry::label).collect();
+        let mut found: BTreeMap<String, &str> = missing
+            .iter()
+            .map(|label| (label.clone(), "is missing"))
+            .collect();
         for entry in copy
             .entries
             .iter()
             .filter(|entry| !own.contains(&entry.content()))
         {
-            let verdict = found.entry(entry.label()).or_insert("exists only here");
-            if *verdict == "is missing" {
-                *verdict = "differs";
-            }
+            let label = entry.label();
+            let verdict = if missing.contains(&label) {
+                "differs"
+            } else {
+                "exists only here"
+            };
+            found.insert(label, verdict);
         }
         found
             .iter()

@@ -374,9 +374,10 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
             output::bytes(total)
         )];
     }
-    let advice = if late.iter().any(|line| line.ends_with("no key)")) {
+    let routes = Vec::from_iter(tables::of_kind(all, Kind::Table).map(|table| table.route(choices)));
+    let advice = if routes.contains(&Route::CutOver(tables::NO_KEY)) {
         "To shorten the pause, give a large one a primary key, or begin the import with --replica-identity-full."
-    } else if late.iter().any(|line| line.ends_with("a deferrable key)")) {
+    } else if routes.contains(&Route::CutOver(tables::DEFERRABLE_KEY)) {
         "A deferrable key cannot identify a replicated row. To shorten the pause, begin the import with --replica-identity-full."
     } else {
         ""

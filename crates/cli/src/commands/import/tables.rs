@@ -68,6 +68,10 @@ pub(super) enum Route {
     CutOver(&'static str),
 }
 
+/// The reasons for [`Route::CutOver`] that `--replica-identity-full` removes.
+pub(super) const NO_KEY: &str = "no key";
+pub(super) const DEFERRABLE_KEY: &str = "a deferrable key";
+
 impl Relation {
     /// A table is published only if no statement on the source can fail for that, and each change finds its row here.
     pub(super) fn route(&self, choices: &Choices) -> Route {
@@ -86,8 +90,8 @@ impl Relation {
             _ if self.is_incomparable => "no key, and a type without equality",
             'f' => return Route::Stream,
             'd' if choices.replica_identity_full => return Route::StreamWholeRows,
-            'd' if self.has_deferrable_key => "a deferrable key",
-            'd' => "no key",
+            'd' if self.has_deferrable_key => DEFERRABLE_KEY,
+            'd' => NO_KEY,
             _ => "no replica identity",
         };
         Route::CutOver(reason)

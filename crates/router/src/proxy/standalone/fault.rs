@@ -10,10 +10,13 @@ use socket2::SockAddr;
 
 use crate::proxy::connection::Received;
 use crate::proxy::dial::{self, closed, unreachable};
+use crate::proxy::opener;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// GSSENCRequest. Each server answers it with one byte, and logs nothing if the connection then ends.
 const PROBE: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
+/// OpenSSL's reason, which it never translates.
+const UNVERIFIED: &str = "certificate verify failed";
 const OWN_PORT_HINT: &str = "Give --from the members' own ports, which are 5432 by default.";
 
 fn unfit(message: &str, hint: &str) -> (Fault, SqlError) {
@@ -37,15 +40,15 @@ pub(super) fn classify(member: &Member, error: SqlError) -> (Fault, SqlError) {
             "Upgrade pg_ha there, or connect the application to the members' routers.",
         ),
         "55P02" | "08P01" if says(MARKER) => unfit("that is a router or pooler, not a server", OWN_PORT_HINT),
-        "55000" if says("a version of pg_ha") => unfit(
+        "55000" if error == opener::no_extension() => unfit(
             "the server is a PostgreSQL without pg_ha, or with a release before 0.6.0",
             "Give --from the members of a group. Their \"shared_preload_libraries\" has pg_ha.",
         ),
-        "08001" if says("certificate verify failed") => unfit(
+        "08001" if says(UNVERIFIED) => unfit(
             "the server's certificate could not be verified",
             "Check \"sslrootcert\" in --from, and that the certificate names this host.",
         ),
-        "08001" if says("does not support SSL") => unfit(
+        "08001" if error == dial::no_encryption() => unfit(
             "the server does not support SSL, but \"sslmode\" requires it",
             "Run \"pg_ha tls enable\" on a member.",
         ),

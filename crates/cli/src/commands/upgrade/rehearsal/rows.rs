@@ -6,6 +6,7 @@
 //! A join runs the same functions with fewer rights and a shorter `search_path`. So the extension also tries its own steps.
 
 use pg_ha_join::request::Inventory;
+use pg_ha_model::marker;
 use pg_ha_model::sql::quote_identifier;
 use serde_json::Value;
 
@@ -218,7 +219,7 @@ fn counts(error: &Error, is_insert: bool) -> bool {
 /// session would have that schema. Where a join would not, its own trial reports that.
 fn lacks_schema(error: &Error) -> bool {
     let detail = error.detail.as_deref().unwrap_or_default();
-    detail.ends_with("roles could put their own objects there.")
+    detail.ends_with(marker::SCHEMA_OMITTED)
 }
 
 /// A table's first rows, as COPY writes them. `reader` keeps a further connection to `old`.

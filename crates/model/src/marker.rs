@@ -1,0 +1,25 @@
+//! Markers: the parts of pg_ha's own messages that a program reads, where a released view or SQLSTATE has no code for the
+//! reason. The writer and the reader both use the constant.
+//!
+//! They are never translated. Members of all releases send them, so a marker is a released format, and must not change.
+
+/// Ends the message with which a fenced server refuses a write.
+pub const FENCED: &str = " is fenced";
+
+/// In the DETAIL of the group's refusal to remove a member for which commits wait.
+pub const IN_SYNC_SET: &str = "in the sync set";
+
+/// The reason in `ha.explain_failover()` of a member that only the pause holds back.
+pub const PAUSED: &str = "automatic failover is paused";
+
+/// Begins the effect of the sync settings in such a reason, if a primary could not commit.
+pub const COMMITS_STOP: &str = "commits stop";
+
+/// In the `last_error` of a member that has missed a forced promotion.
+pub const MISSED_PROMOTION: &str = "a forced promotion has started generation";
+
+/// In the `last_error` of a join that the cluster has given up.
+pub const JOIN_ENDED: &str = "has ended the join";
+
+/// Ends the DETAIL of an error that a schema's omission from a function's `search_path` may have caused.
+pub const SCHEMA_OMITTED: &str = "roles could put their own objects there.";
