@@ -48,6 +48,9 @@ use staging::{CLONE, REWIND};
 use subprocess::ProgramError;
 use supervisor::{SourceLoss, Supervisor};
 
+/// What `pg_rewind` says if it has changed nothing. It runs in the C locale.
+const NOT_DIVERGED: &str = "no rewind required";
+
 /// The most failed attempts to re-clone a partially rewound server from reachable members, before startup fails.
 const MAX_ATTEMPTS: u32 = 20;
 /// The most attempts to reach a primary that the group still has, while nothing has been changed.
@@ -155,7 +158,7 @@ fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> 
         return reclone(supervisor, rejoin);
     }
     match rewind::dry_run(supervisor, rejoin) {
-        Ok(output) if output.contains("no rewind required") => {
+        Ok(output) if output.contains(NOT_DIVERGED) => {
             advance(rejoin, RejoinStep::Rewound)?;
             Ok(true)
         }

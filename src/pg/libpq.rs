@@ -135,7 +135,7 @@ impl Connection {
             return Err(Error::NoFile);
         }
         // SAFETY: both arrays end with null and their strings outlive the call, which copies them.
-        let raw = unsafe { PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) };
+        let raw = in_english(|| unsafe { PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) });
         let Some(raw) = NonNull::new(raw) else {
             // SAFETY: acquired above.
             unsafe { pg_sys::ReleaseExternalFD() };
@@ -175,7 +175,7 @@ impl Connection {
         loop {
             self.wait(direction, deadline, timeout)?;
             // SAFETY: the socket is ready, or polling again does no harm.
-            direction = match unsafe { PQconnectPoll(self.raw.as_ptr()) } {
+            direction = match in_english(|| unsafe { PQconnectPoll(self.raw.as_ptr()) }) {
                 PGRES_POLLING_OK => return Ok(()),
                 PGRES_POLLING_READING => pg_sys::WL_SOCKET_READABLE,
                 PGRES_POLLING_WRITING => pg_sys::WL_SOCKET_WRITEABLE,
@@ -328,6 +328,25 @@ impl Drop for Connection {
             pg_sys::ReleaseExternalFD();
         }
     }
+}
+
+/// Runs a step of a connection attempt in the C locale. Without a server's answer a failure has no SQLSTATE, and callers
+/// can only tell it by libpq's own message, which `lc_messages` would translate. `step` must not raise an error.
+fn in_english<T>(step: impl FnOnce() -> T) -> T {
+    // SAFETY: the name is a C string, and without a base the result is a new locale, or null.
+    let plain = unsafe { libc::newlocale(libc::LC_ALL_MASK, c"C".as_ptr(), std::ptr::null_mut()) };
+    if plain.is_null() {
+        return step();
+    }
+    // SAFETY: a valid locale, which only this thread uses.
+    let previous = unsafe { libc::uselocale(plain) };
+    let result = step();
+    // SAFETY: the thread has its previous locale again before the new one is freed.
+    unsafe {
+        libc::uselocale(previous);
+        libc::freelocale(plain);
+    }
+    result
 }
 
 /// Makes libpq include the SQLSTATE when a server rejects a connection. It is not available otherwise, and the message

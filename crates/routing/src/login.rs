@@ -10,7 +10,7 @@ use pg_ha_router_api::login::{LoginVerdict, Method, Secret};
 
 use crate::pool::Pool;
 use crate::time::micros;
-use crate::wire::SqlError;
+use crate::wire::{ConnectionLimit, SqlError};
 
 /// A program sends its startup packet at once; only the password can take `authentication_timeout`.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,16 +101,22 @@ pub fn check_limits<'a>(
     if all >= max_clients as usize {
         return Err(too_many_clients());
     }
-    for (kind, name, count, limit) in [
-        ("role", user, of_role, verdict.role_limit),
-        ("database", database, of_database, verdict.database_limit),
+    for (kind, noun, name, count, limit) in [
+        (ConnectionLimit::Role, "role", user, of_role, verdict.role_limit),
+        (
+            ConnectionLimit::Database,
+            "database",
+            database,
+            of_database,
+            verdict.database_limit,
+        ),
     ] {
         if limit.is_some_and(|limit| count >= limit as usize) {
             let name = String::from_utf8_lossy(name);
-            return Err(SqlError::new(
-                "53300",
-                format!("too many connections for {kind} \"{name}\""),
-            ));
+            return Err(SqlError {
+                exceeded_limit: Some(kind),
+                ..SqlError::new("53300", format!("too many connections for {noun} \"{name}\""))
+            });
         }
     }
     Ok(())

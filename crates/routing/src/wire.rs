@@ -16,6 +16,17 @@ pub struct SqlError {
     pub detail: String,
     /// Advice; may be empty.
     pub hint: String,
+    /// The connection limit for which a server has refused a login, unless the server as a whole is full.
+    pub exceeded_limit: Option<ConnectionLimit>,
+}
+
+/// A `CONNECTION LIMIT`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionLimit {
+    /// The limit of the login's role.
+    Role,
+    /// The limit of the login's database.
+    Database,
 }
 
 impl SqlError {
@@ -26,6 +37,7 @@ impl SqlError {
             message: message.into(),
             detail: String::new(),
             hint: String::new(),
+            exceeded_limit: None,
         }
     }
 
@@ -50,9 +62,14 @@ impl SqlError {
     pub fn parse(body: &[u8]) -> SqlError {
         let text = |kind| String::from_utf8_lossy(error_field(body, kind).unwrap_or_default()).into_owned();
         let code = Some(text(b'C')).filter(|code| code.len() == 5);
-        SqlError::new(code.as_deref().unwrap_or("XX000"), text(b'M'))
-            .detail(text(b'D'))
-            .hint(text(b'H'))
+        let mut error = SqlError::new(code.as_deref().unwrap_or("XX000"), text(b'M'));
+        // All limits share one SQLSTATE, and the message may be translated. The reporting routine tells them apart.
+        error.exceeded_limit = match (error.code.as_str(), text(b'R').as_str()) {
+            ("53300", "InitializeSessionUserId") => Some(ConnectionLimit::Role),
+            ("53300", "CheckMyDatabase") => Some(ConnectionLimit::Database),
+            _ => None,
+        };
+        error.detail(text(b'D')).hint(text(b'H'))
     }
 
     /// Writes it with severity ERROR.

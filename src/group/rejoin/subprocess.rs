@@ -61,6 +61,8 @@ impl ProgramError {
     /// Whether the program failed for a transient reason: its source was unreachable or not ready, it could not be
     /// started, or it was terminated.
     pub(super) fn is_transient(&self) -> bool {
+        // The programs have no code for the cause, and run in the C locale. They only relay "terminating connection" and
+        // the last phrase, which a source with another `lc_messages` translates.
         const SOURCE_GONE: [&str; 8] = [
             "could not connect",
             "connection to server",

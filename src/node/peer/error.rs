@@ -66,16 +66,19 @@ impl From<PeerError> for Report {
 }
 
 /// Classifies a connection failure by the server's SQLSTATE, which is independent of its language, or else by libpq's
-/// message.
+/// own message, which is always English.
 fn connect(peer: &str, sqlstate: Option<&str>, message: &str) -> Report {
     let has = |text: &str| message.contains(text);
     let (code, hint) = match sqlstate {
         Some("28P01") => (Code::ERRCODE_INVALID_PASSWORD, PASSWORD),
-        Some("28000") if has("role \"") => (
+        Some("28000") if has("pg_hba.conf") => {
+            (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION)
+        }
+        Some("28000") => (
             Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION,
-            "Create the role on that server with LOGIN and REPLICATION, as a member of ha_replication.",
+            "Create the role on that server with LOGIN and REPLICATION, as a member of ha_replication, and check its \
+             method in pg_hba.conf.",
         ),
-        Some("28000") => (Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION, PERMISSION),
         Some("3D000") => (Code::ERRCODE_INVALID_CATALOG_NAME, "Check dbname in the DSN."),
         Some("53300") => (
             Code::ERRCODE_TOO_MANY_CONNECTIONS,

@@ -22,6 +22,13 @@ use crate::terminal::{interrupt, output};
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
+pub(crate) const INVALID_PASSWORD: &str = "28P01";
+/// The SQLSTATE with which a server refuses logins while it starts, stops or recovers.
+pub(crate) const CANNOT_CONNECT_NOW: &str = "57P03";
+
+/// PgBouncer's message for the parameter `options`. It has no SQLSTATE of its own, and no translations.
+const POOLER_REFUSES_OPTIONS: &str = "unsupported startup parameter";
+
 /// A statement's parameter: text or NULL.
 pub(crate) trait Parameter {
     fn text(&self) -> Option<&str>;
@@ -93,8 +100,7 @@ impl Connection {
     /// Connects. libpq completes the parameters from the environment, the service file and the password file.
     pub(crate) fn open(parameters: &Conninfo) -> Result<Connection> {
         let connection = match Connection::log_in(parameters, &session_settings::at_login(true)) {
-            // PgBouncer takes no options.
-            Err(error) if error.message.contains("unsupported startup parameter") => {
+            Err(error) if error.message.contains(POOLER_REFUSES_OPTIONS) => {
                 Connection::log_in(parameters, "")
             }
             // PostgreSQL 13, as the source of an import.
@@ -145,7 +151,38 @@ impl Connection {
         unsafe { pq::PQserverVersion(self.raw) }.cast_unsigned() / 10_000
     }
 
+    /// Whether the server refuses a login with this SQLSTATE. The error of [`Connection::open`] has none, so this makes an
+    /// attempt of its own.
+    pub(crate) fn is_refused_with(parameters: &Conninfo, sqlstate: &str) -> bool {
+        let Ok(connection) = Connection::begin(parameters, "", pq::PQconnectStart) else {
+            return false;
+        };
+        // libpq shows the code only if it is told so before the answer arrives. Unlike `PQconnectPoll`, the reset obeys
+        // `connect_timeout`.
+        // SAFETY: the connection is valid.
+        unsafe {
+            pq::PQsetErrorVerbosity(connection.raw, pq::PGVerbosity::PQERRORS_SQLSTATE);
+            pq::PQreset(connection.raw);
+        }
+        !connection.is_open() && connection.last_error().contains(sqlstate)
+    }
+
     fn log_in(parameters: &Conninfo, options: &str) -> Result<Connection> {
+        let connection = Connection::begin(parameters, options, pq::PQconnectdb)?;
+        if !connection.is_open() {
+            return Err(connection.connect_error());
+        }
+        // SAFETY: the connection is valid, and the receiver ignores its argument.
+        unsafe { pq::PQsetNoticeReceiver(connection.raw, Some(print_notice), ptr::null_mut()) };
+        Ok(connection)
+    }
+
+    /// The connection that one of libpq's functions makes, in whatever state.
+    fn begin(
+        parameters: &Conninfo,
+        options: &str,
+        connect: unsafe extern "C" fn(*const c_char) -> *mut pq::PGconn,
+    ) -> Result<Connection> {
         let mut parameters = with(parameters, &[("client_encoding", "UTF8")])?;
         let mut defaults = vec![
             ("fallback_application_name", "pg_ha command".to_owned()),
@@ -162,22 +199,16 @@ impl Connection {
             parameters.set_default(keyword, &value).context(invalid)?;
         }
         let text = c_string(&with_options(&parameters, options)?.to_conninfo())?;
-        // SAFETY: the argument is a C string.
-        let raw = unsafe { pq::PQconnectdb(text.as_ptr()) };
+        // SAFETY: the callers pass libpq's functions, which take a C string.
+        let raw = unsafe { connect(text.as_ptr()) };
         if raw.is_null() {
             return Err(Error::new("out of memory"));
         }
-        let connection = Connection {
+        Ok(Connection {
             raw,
             parameters,
             overrides: String::new(),
-        };
-        if !connection.is_open() {
-            return Err(connection.connect_error());
-        }
-        // SAFETY: the connection is valid, and the receiver ignores its argument.
-        unsafe { pq::PQsetNoticeReceiver(raw, Some(print_notice), ptr::null_mut()) };
-        Ok(connection)
+        })
     }
 
     /// A new connection to the same server, as the same role.
@@ -274,6 +305,8 @@ impl Connection {
         let message = self.last_error();
         let (first, rest) = message.split_once('\n').unwrap_or((&message, ""));
         let mut error = Error::new(first).detail(rest.trim().replace('\t', ""));
+        // The server's part follows its severity. It may be in any language, so only the names in it count.
+        let answer = message.split_once(":  ").map_or("", |(_, answer)| answer);
         // SAFETY: the connection is valid.
         if unsafe { pq::PQconnectionNeedsPassword(self.raw) } != 0 {
             error.cause = Cause::PasswordNeeded;
@@ -281,12 +314,12 @@ impl Connection {
                 "Put the password into ~/.pgpass or PGPASSWORD. A generated one is in ~/.pgpass on the host where \
                  \"pg_ha init\" ran.",
             );
-        } else if let Some((_, rest)) = message.split_once("no pg_hba.conf entry for host \"") {
-            let address = rest.split('"').next().unwrap_or_default();
-            error = error.hint(format!(
-                "To admit this host, run on a member of the cluster: pg_ha allow {address}"
-            ));
-        } else if self.user() == "root" && message.contains("\"root\"") {
+        } else if answer.contains("pg_hba.conf") {
+            error.cause = Cause::NotAdmitted;
+            error.hint = first_address(answer).map(|address| {
+                format!("To admit this host, run on a member of the cluster: pg_ha allow {address}")
+            });
+        } else if self.user() == "root" && names_in(answer).any(|name| name == "root") {
             error = error.hint(
                 "Run this as the server's user, as with \"sudo -iu postgres\", or name a role with -U.",
             );
@@ -604,6 +637,16 @@ pub(crate) fn is_dsn(text: &str) -> bool {
     text.contains('=') || text.starts_with("postgresql://") || text.starts_with("postgres://")
 }
 
+/// The words of a server's message that may be names, whichever quotation marks its language has.
+fn names_in(message: &str) -> impl Iterator<Item = &str> {
+    message.split(|c: char| !c.is_ascii_alphanumeric() && !"_.".contains(c))
+}
+
+fn first_address(message: &str) -> Option<IpAddr> {
+    let mut words = message.split(|c: char| !c.is_ascii_alphanumeric() && !".:".contains(c));
+    words.find_map(|word| word.parse().ok())
+}
+
 fn invalid() -> String {
     "invalid connection string".to_owned()
 }
@@ -660,14 +703,12 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
     }) {
         report.cause = Cause::Unavailable;
     }
-    if field(b'C').as_deref() == Some("28P01") {
+    if field(b'C').as_deref() == Some(INVALID_PASSWORD) {
         report.cause = Cause::WrongPassword;
     }
     // An undefined function or table in the command's own statements.
     if matches!(field(b'C').as_deref(), Some("42883" | "42P01"))
-        && [" ha.", "\"ha."]
-            .iter()
-            .any(|schema| report.message.contains(schema))
+        && names_in(&report.message).any(|name| name.starts_with("ha."))
     {
         report.hint = Some(
             "The extension in this database is older than this command. Once all members run the new library, \
@@ -692,5 +733,32 @@ unsafe extern "C" fn print_notice(_argument: *mut c_void, result: *const pq::PGr
             .flatten()
             .collect();
         output::warn(&parts.join("\n    "));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_addresses_are_found_in_any_language() {
+        for (message, address) in [
+            (
+                "no pg_hba.conf entry for host \"10.0.0.7\", user \"root\"",
+                Some("10.0.0.7"),
+            ),
+            (
+                "kein pg_hba.conf-Eintrag für Host »fd00::7«, Benutzer »root«",
+                Some("fd00::7"),
+            ),
+            (
+                "kein pg_hba.conf-Eintrag für Host >>[local]<<, Benutzer >>root<<",
+                None,
+            ),
+        ] {
+            assert_eq!(first_address(message), address.map(|text| text.parse().unwrap()));
+            assert!(names_in(message).any(|name| name == "root"));
+        }
+        assert!(names_in("Relation »ha.status« existiert nicht").any(|name| name == "ha.status"));
     }
 }

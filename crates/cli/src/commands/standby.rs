@@ -251,6 +251,7 @@ fn base_backup(
 ) -> Result<()> {
     let mut link = link_from_here(local, source, upstream)?;
     let mut command = local.programs.command("pg_basebackup");
+    programs::in_english(&mut command);
     if let Some(password) = link.remove("password") {
         command.env("PGPASSWORD", password);
     }

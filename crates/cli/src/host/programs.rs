@@ -155,6 +155,12 @@ pub(crate) fn command(program: &Path) -> Command {
     command
 }
 
+/// Turns off the translations of a program whose output is parsed. For a server this also outranks `lc_messages`.
+pub(crate) fn in_english(command: &mut Command) -> &mut Command {
+    // Unlike `LC_ALL`, it leaves the rest of the locale alone.
+    command.env("LANGUAGE", "C")
+}
+
 fn usual_directories() -> Vec<PathBuf> {
     let own = std::env::current_exe().ok();
     let mut directories: Vec<PathBuf> = own

@@ -247,9 +247,20 @@ impl Server {
 
     /// Starts the server and waits until it accepts connections.
     pub(crate) fn start(&self) -> Result<()> {
+        self.start_with(self.pg_ctl("start"))
+    }
+
+    /// Like [`Self::start`], for a private server whose messages are parsed.
+    pub(crate) fn start_in_english(&self) -> Result<()> {
+        let mut pg_ctl = self.pg_ctl("start");
+        programs::in_english(&mut pg_ctl);
+        self.start_with(pg_ctl)
+    }
+
+    fn start_with(&self, mut pg_ctl: Command) -> Result<()> {
         self.disown_lock_files()?;
         if let Ok(settings) = std::env::var(container::SETTINGS_VARIABLE) {
-            return self.start_in_container(&settings);
+            return self.start_in_container(pg_ctl, &settings);
         }
         let log = self.log();
         let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
@@ -263,7 +274,7 @@ impl Server {
                 // pg_ctl gives this to a shell.
                 let option = |file: &PathBuf| format!("--options=-c \"config_file={}\"", file.display());
                 let named = self.named_file.as_ref().map(option);
-                programs::run(self.pg_ctl("start").arg("--log").arg(&log).args(named))
+                programs::run(pg_ctl.arg("--log").arg(&log).args(named))
             }
         };
         started.map(drop).map_err(|error| {
@@ -275,9 +286,8 @@ impl Server {
 
     /// Starts the server of a set-up command that `pg_ha run` has called: with that one's settings, and its standard
     /// error as the log.
-    fn start_in_container(&self, settings: &str) -> Result<()> {
+    fn start_in_container(&self, mut pg_ctl: Command, settings: &str) -> Result<()> {
         self.write_container_settings(settings)?;
-        let mut pg_ctl = self.pg_ctl("start");
         let _watchdog = Watchdog::over(&mut pg_ctl)?;
         let status = pg_ctl.stdout(io::stderr()).status();
         match status.context(|| "could not run pg_ctl".to_owned())?.success() {

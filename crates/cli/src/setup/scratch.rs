@@ -99,7 +99,7 @@ impl Scratch {
         let (file, line) = (self.settings_file(), crate::host::settings::line(name, value));
         let written = fs::write(&file, line).context(|| format!("could not write \"{}\"", file.display()));
         let error = written
-            .and_then(|()| programs::run(postgres.args(["-C", shown])))
+            .and_then(|()| programs::run(programs::in_english(&mut postgres).args(["-C", shown])))
             .err()?;
         let log = error.detail.unwrap_or(error.message);
         let reason = log
@@ -122,7 +122,7 @@ impl Scratch {
             &pg_ha_model::sql::quote_identifier(&self.directory.to_string_lossy()),
         );
         directory::write_file(&self.settings_file(), settings.text())?;
-        self.server.start().map_err(|error| {
+        self.server.start_in_english().map_err(|error| {
             error
                 .within("rehearsal")
                 .hint("The scratch server has the group's libraries, and lives in TMPDIR.")

@@ -17,7 +17,7 @@ use crate::cluster::sites::{GroupView, SiteMode};
 use crate::cluster::{access, shard, superuser};
 use crate::host::settings::{self, Settings};
 use crate::host::{directory, hba, machine, password};
-use crate::terminal::error::{Error, Result};
+use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::output;
 
 pub(crate) struct Source {
@@ -352,7 +352,7 @@ impl Source {
             .filter(|node| node.name != local.options.name)
         {
             match self.session.login.connect(node) {
-                Err(error) if error.message.contains("no pg_hba.conf entry") && !local.options.dry_run => {
+                Err(error) if error.cause == Cause::NotAdmitted && !local.options.dry_run => {
                     return Err(error);
                 }
                 Err(error) => output::warn(&format!(

@@ -9,6 +9,8 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub(crate) enum Cause {
     /// The server asked for a password, and libpq had none.
     PasswordNeeded,
+    /// No line of the server's `pg_hba.conf` admits the login.
+    NotAdmitted,
     /// A password that a statement was given is not the role's.
     WrongPassword,
     /// The connection broke, so the statement's outcome is unknown.

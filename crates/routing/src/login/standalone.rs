@@ -11,17 +11,12 @@ pub fn is_about_login(error: &SqlError) -> bool {
     error.code.starts_with("28")
 }
 
-/// Whether a role or database has reached its own limit. Other errors with that code mean a full server.
-pub fn is_over_limit(error: &SqlError) -> bool {
-    error.code == "53300" && error.message.starts_with("too many connections for ")
-}
-
 /// Whether the login waits on after this error.
 pub fn is_transient(error: &SqlError) -> bool {
     ["08", "53", "57"]
         .iter()
         .any(|class| error.code.starts_with(class))
-        && !is_over_limit(error)
+        && error.exceeded_limit.is_none()
 }
 
 /// An error after which the login waits on.
@@ -123,15 +118,17 @@ mod tests {
 
     #[test]
     fn a_login_waits_for_a_full_server_but_not_for_its_own_limit() {
-        for (code, message, waits) in [
-            ("08001", "connection refused", true),
-            ("57P03", "the database system is starting up", true),
-            ("53300", "sorry, too many clients already", true),
-            ("53300", "too many connections for role \"ann\"", false),
-            ("28P01", "password authentication failed", false),
-            ("3D000", "database \"a\" does not exist", false),
+        for (code, routine, waits) in [
+            ("08001", "", true),
+            ("57P03", "ProcessStartupPacket", true),
+            ("53300", "InitProcess", true),
+            ("53300", "InitializeSessionUserId", false),
+            ("53300", "CheckMyDatabase", false),
+            ("28P01", "auth_failed", false),
+            ("3D000", "InitPostgres", false),
         ] {
-            assert_eq!(is_transient(&SqlError::new(code, message)), waits, "{message}");
+            let error = SqlError::parse(format!("C{code}\0Min any language\0R{routine}\0\0").as_bytes());
+            assert_eq!(is_transient(&error), waits, "{code} {routine}");
         }
     }
 

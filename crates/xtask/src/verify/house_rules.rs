@@ -41,6 +41,9 @@ const USER_FILE: &str = "src/pg/scope/user.rs";
 /// The one file of the extension that may start threads. The soundness of `ProcessCell` rests on that.
 const THREAD_FILE: &str = "src/pg/thread.rs";
 
+/// It lists the phrases that may be shown. A text in other words is withheld.
+const REDACTION_FILE: &str = "crates/model/src/redaction.rs";
+
 /// The files of `src/` and of the programs that opt in to `unsafe`, so that one more is a change that a reviewer sees.
 const UNSAFE_FILES: &str = include_str!("unsafe_files.txt");
 
@@ -92,7 +95,7 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
     let may_be_unsafe = listed || name.starts_with("src/pg/") || name.starts_with("src/hooks/");
     let version_file = name == "src/pg/compat.rs" || name.starts_with("src/pg/compat/");
     let pure = is_pure(name);
-    let mut in_tests = name.contains("/tests/") || name.contains("/benches/");
+    let mut in_tests = name.contains("/tests/") || name.ends_with("/tests.rs") || name.contains("/benches/");
 
     for (number, code) in masked.code.iter().enumerate() {
         let with_strings = masked.without_comments.get(number).map_or("", String::as_str);
@@ -133,6 +136,13 @@ pub(crate) fn scan_file(name: &str, text: &str) -> Vec<String> {
                 "a cfg names the newest version; write it as not(any(the older ones))",
             );
         }
+        if is_product(name) && !in_tests && name != REDACTION_FILE && searches_for_words(with_strings) {
+            report(
+                number,
+                "a search for the words of a message: use a code, or name the phrase in a constant that says why it \
+                 cannot change",
+            );
+        }
         if pure && !in_tests {
             for impurity in IMPURE.iter().filter(|impurity| has_word(code, impurity)) {
                 report(number, &format!("a pure crate uses {impurity}"));
@@ -162,6 +172,26 @@ fn starts_threads(code: &str) -> bool {
     is_grouped || uses.any(|rest| !HARMLESS.iter().any(|item| rest.starts_with(item)))
 }
 
+/// Whether the line tests a text for a literal with two lower-case words in a row. It misses single words and lists.
+fn searches_for_words(line: &str) -> bool {
+    let calls = [".contains(\"", ".starts_with(\"", ".ends_with(\""];
+    let arguments = calls.iter().flat_map(|call| line.split(call).skip(1));
+    let literals = arguments.filter_map(|rest| rest.split('"').next());
+    literals
+        .flat_map(|literal| literal.as_bytes().windows(3))
+        .any(|bytes| matches!(bytes, [b'a'..=b'z', b' ', b'a'..=b'z']))
+}
+
+fn is_product(name: &str) -> bool {
+    match name
+        .strip_prefix("crates/")
+        .and_then(|rest| rest.split('/').next())
+    {
+        Some(folder) => folder != "simulation" && !devkit::programs::TOOLS.contains(&folder),
+        None => name.starts_with("src/"),
+    }
+}
+
 fn is_pure(name: &str) -> bool {
     let folder = name
         .strip_prefix("crates/")
@@ -189,6 +219,14 @@ mod tests {
 
     fn sentences(name: &str, text: &str) -> Vec<String> {
         scan_file(name, text)
+    }
+
+    #[test]
+    fn the_product_does_not_search_for_sentences() {
+        let search = r#"error.message.contains("does not exist")"#;
+        assert_eq!(sentences("src/status/mod.rs", search).len(), 1);
+        assert!(sentences("pg_test/src/main.rs", search).is_empty());
+        assert!(sentences("src/status/mod.rs", r#"tag.starts_with("DROP ROLE")"#).is_empty());
     }
 
     #[test]

@@ -16,6 +16,9 @@ use crate::files::{self, Temporary};
 use crate::process;
 use crate::progress::{Progress, megabytes};
 
+/// What `pg_basebackup` says if it was built without Zstandard. It runs in the C locale.
+const NO_COMPRESSION: &str = "does not support compression";
+
 const PARTIAL: &str = ".partial";
 const DESCRIPTION: &str = "backup.json";
 const MANIFEST: &str = "backup_manifest";
@@ -115,7 +118,7 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
         })?;
         if output.status.success() {
             break;
-        } else if compress && output.stderr.contains("does not support compression") {
+        } else if compress && output.stderr.contains(NO_COMPRESSION) {
             compress = false;
         } else if parent.take().is_none() {
             // Else the member may lack the WAL summaries since the parent, and a full backup is tried.

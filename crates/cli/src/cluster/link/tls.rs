@@ -16,6 +16,9 @@ use crate::host::machine;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
+/// libpq's words for a certificate that lacks a name. They have no code, and a member's libpq always speaks English.
+const WRONG_HOST_NAME: &str = "does not match host name";
+
 const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Gives a group certificates from the authority of the cluster that it is about to be part of.
@@ -78,11 +81,10 @@ pub(crate) fn secure(session: &Session, force: bool, given: Option<&Authority>) 
     }
     announce("make the nodes verify each other");
     set_sslmode(&cluster, "verify-full").map_err(|error| {
-        match error.to_string().contains("does not match host name") {
-            true => {
-                error.hint("Add that name to ha.tls_names on the member, reload, and run this command again.")
-            }
-            false => error,
+        if error.to_string().contains(WRONG_HOST_NAME) {
+            error.hint("Add that name to ha.tls_names on the member, reload, and run this command again.")
+        } else {
+            error
         }
     })?;
     require_tls(&cluster)

@@ -6,6 +6,9 @@ use crate::terminal::output;
 /// How many of the last failures of all subscriptions are searched.
 const RECENT: usize = 20;
 
+/// Begins the `backend_type` of a subscription's workers, which is not translated.
+const WORKER_TYPE: &str = "logical replication";
+
 /// The last error of the subscription with this OID, if the log is in one of the usual places.
 pub(super) fn last_error(here: &Connection, subscription: u32) -> Option<String> {
     let query = "SELECT encode(pg_read_binary_file(file, greatest(size - 65536, 0), 65536), 'hex') \
@@ -41,35 +44,70 @@ fn describe(log: &str, own: &str, others: &[String]) -> Option<String> {
 
 /// Whether an error names an origin or a slot of the subscription with this OID.
 fn names(error: &str, subscription: &str) -> bool {
-    error.contains(&format!("\"pg_{subscription}\"")) || error.contains(&format!("\"pg_{subscription}_"))
+    let mut words = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    words.any(|word| word.strip_prefix("pg_").and_then(|rest| rest.split('_').next()) == Some(subscription))
+}
+
+/// A line of the log, whose labels and text may be in any language.
+#[derive(Clone, Copy)]
+struct Line<'a> {
+    /// The output of `log_line_prefix`, and then a label such as `ERROR` or `DETAIL`.
+    head: &'a str,
+    text: &'a str,
+}
+
+impl<'a> Line<'a> {
+    fn parse(line: &'a str) -> Option<Line<'a>> {
+        line.split_once(":  ").map(|(head, text)| Line { head, text })
+    }
+
+    fn label(self) -> &'a str {
+        self.head
+            .rsplit(|c: char| !c.is_alphabetic())
+            .next()
+            .unwrap_or_default()
+    }
+
+    fn has_pid(self, pid: &str) -> bool {
+        self.head
+            .split(|c: char| !c.is_ascii_digit())
+            .any(|number| number == pid)
+    }
 }
 
 /// If the last line is the exit of a subscription's worker: its error, with the context.
 fn error_of_exit(lines: &[&str]) -> Option<String> {
     let (exit, before) = lines.split_last()?;
-    let (worker, rest) = exit.split_once("worker\" (PID ")?;
-    let (pid, _) = rest
-        .split_once(')')
-        .filter(|_| worker.contains("\"logical replication"))?;
-    let has_pid = |line: &&str| {
-        let prefix = line.split_once(":  ").map_or("", |(prefix, _)| prefix);
-        prefix
-            .split(|c: char| !c.is_ascii_digit())
-            .any(|number| number == pid)
-    };
-    let mut own: Vec<&str> = before.iter().copied().filter(has_pid).collect();
-    if own.is_empty() {
-        // `log_line_prefix` has no process id.
-        own = before.to_vec();
+    let exit = Line::parse(exit)?;
+    let (worker, rest) = exit.text.split_once("(PID ")?;
+    let (pid, _) = rest.split_once(')').filter(|_| worker.contains(WORKER_TYPE))?;
+    let mut own = Vec::from_iter(before.iter().copied().filter_map(Line::parse));
+    // `log_line_prefix` may have no process id.
+    if own.iter().any(|line| line.has_pid(pid)) {
+        own.retain(|line| line.has_pid(pid));
     }
-    let start = own.iter().rposition(|line| line.contains("ERROR:  "))?;
-    let (_, message) = own[start].split_once("ERROR:  ")?;
-    Some(
-        match own[start..].iter().find_map(|line| line.split_once("CONTEXT:  ")) {
-            Some((_, context)) => format!("{message} ({context})"),
-            None => message.to_owned(),
-        },
-    )
+    let (error, context) = labeled_error(&own).or_else(|| last_error_after(&own, exit.label()))?;
+    Some(match context {
+        Some(context) => format!("{} ({})", error.text, context.text),
+        None => error.text.to_owned(),
+    })
+}
+
+/// The last error and its context, in a log with English labels.
+fn labeled_error<'a>(lines: &[Line<'a>]) -> Option<(Line<'a>, Option<Line<'a>>)> {
+    let start = lines.iter().rposition(|line| line.head.ends_with("ERROR"))?;
+    let (error, rest) = lines[start..].split_first()?;
+    let context = rest.iter().find(|line| line.head.ends_with("CONTEXT"));
+    Some((*error, context.copied()))
+}
+
+/// The same by position: the error follows the worker's last line of the level `LOG`, and the context ends it.
+fn last_error_after<'a>(lines: &[Line<'a>], log_label: &str) -> Option<(Line<'a>, Option<Line<'a>>)> {
+    let (error, rest) = lines
+        .rsplit(|line| line.head.ends_with(log_label))
+        .next()?
+        .split_first()?;
+    Some((*error, rest.last().copied()))
 }
 
 #[cfg(test)]
@@ -96,5 +134,17 @@ mod tests {
                 .ends_with("says: second (origin \"pg_55\")")
         );
         assert_eq!(of("6", ["5", "55"]), None);
+    }
+
+    #[test]
+    fn a_translated_log_is_read_by_position() {
+        let log = "[71] LOG:  Apply-Worker hat gestartet\n\
+                   [71] FEHLER:  doppelter Schlüsselwert\n\
+                   [71] DETAIL:  Schlüssel »(id)=(1)« existiert bereits.\n\
+                   [71] ZUSAMMENHANG:  Replication-Origin »pg_5«\n\
+                   [1] LOG:  Background-Worker »logical replication worker« (PID 71) beendete mit Status 1\n";
+        let found = describe(log, "5", &["6".to_owned()]).unwrap();
+        assert!(found.ends_with("says: doppelter Schlüsselwert (Replication-Origin »pg_5«)"));
+        assert_eq!(describe(log, "6", &["5".to_owned()]), None);
     }
 }

@@ -112,7 +112,7 @@ pub(super) fn wal_end(member: &Member, volume: &Volume) -> Result<Option<(u32, u
     }
     let (timeline, directory) = (newest_timeline(volume)?, volume.data.join("pg_wal"));
     let mut controldata = volume.programs.command("pg_controldata");
-    let control = programs::run(controldata.env("LC_ALL", "C").arg(&volume.data))?;
+    let control = programs::run(programs::in_english(&mut controldata).arg(&volume.data))?;
     let checkpoint = control
         .lines()
         .find_map(|line| position_after(line, "Latest checkpoint location:"));

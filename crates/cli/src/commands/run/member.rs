@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 
+use crate::cluster::connection::{Connection, INVALID_PASSWORD};
 use crate::cluster::session::Session;
 use crate::cluster::{connection, node};
 use crate::host::hba::Network;
@@ -140,11 +141,17 @@ impl Login {
         connection::with(&Conninfo::default(), &settings)
     }
 
+    fn parameters(&self, address: &Address) -> Result<Conninfo> {
+        connection::with(&self.dsn(address)?, &[("password", &self.password()?)])
+    }
+
     pub(super) fn session(&self, address: &Address) -> Result<Session> {
-        Session::open(&connection::with(
-            &self.dsn(address)?,
-            &[("password", &self.password()?)],
-        )?)
+        Session::open(&self.parameters(address)?)
+    }
+
+    pub(super) fn has_wrong_password(&self, address: &Address) -> bool {
+        self.parameters(address)
+            .is_ok_and(|parameters| Connection::is_refused_with(&parameters, INVALID_PASSWORD))
     }
 
     /// A session with the first of these members that knows the group. A witness does not.

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::Conninfo;
+
 use super::log::{self, log};
 use super::member::Member;
 use super::peers::{self, SharedState};
 use super::volume::Volume;
 use super::{decision, registration, router};
-use crate::cluster::connection::{self, Connection};
+use crate::cluster::connection::{self, CANNOT_CONNECT_NOW, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session;
 use crate::cluster::sites::IS_REMOTE;
@@ -37,16 +39,26 @@ pub(super) fn connect(member: &Member, server: &Server) -> Result<Connection> {
     if !server.takes_sessions() {
         return Err(Error::new("the server is not up"));
     }
-    // The socket needs none, unless the server was adopted.
-    let password = member.superuser.password().unwrap_or_default();
-    let login = [("user", member.superuser.name.as_str()), ("password", &password)];
-    let connection =
-        session::connect_to_extension(&mut connection::with(&server.parameters("postgres")?, &login)?)?;
+    let connection = session::connect_to_extension(&mut parameters(member, server)?)?;
     // The user's log is not for two statements a second of ours.
     let sql = "SELECT set_config('log_statement', 'none', false), set_config('log_duration', 'off', false), \
                       set_config('log_min_duration_statement', '-1', false)";
     connection.execute(sql, &[])?;
     Ok(connection)
+}
+
+fn parameters(member: &Member, server: &Server) -> Result<Conninfo> {
+    // The socket needs none, unless the server was adopted.
+    let password = member.superuser.password().unwrap_or_default();
+    let login = [("user", member.superuser.name.as_str()), ("password", &password)];
+    connection::with(&server.parameters("postgres")?, &login)
+}
+
+/// Whether the server is past its start and not shutting down. Its lock file does not show all of that.
+fn is_up(member: &Member, server: &Server) -> bool {
+    parameters(member, server).is_ok_and(|parameters| {
+        server.takes_sessions() && !Connection::is_refused_with(&parameters, CANNOT_CONNECT_NOW)
+    })
 }
 
 /// What the monitor asks of the server's parent.
@@ -100,7 +112,6 @@ struct Monitor {
 
 impl Monitor {
     fn run(mut self) {
-        let member = Arc::clone(&self.member);
         let mut connection: Option<Connection> = None;
         let mut membership_due = Some(Instant::now() + MEMBERSHIP_INTERVAL);
         let is_due = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
@@ -108,14 +119,7 @@ impl Monitor {
         loop {
             if connection.is_none() {
                 (self.worked_at, self.is_cut_off) = (None, false);
-                let attempt = connect(&member, &self.server);
-                if let Err(error) = &attempt
-                    && self.server.takes_sessions()
-                    && !error.message.contains("the database system is")
-                {
-                    self.warn("could not log in to the own server", error);
-                }
-                connection = attempt.ok();
+                connection = self.log_in();
             }
             let observed = connection
                 .as_ref()
@@ -144,6 +148,18 @@ impl Monitor {
             }
             std::thread::sleep(INTERVAL);
         }
+    }
+
+    /// Warns of a failure only if the server is up.
+    fn log_in(&mut self) -> Option<Connection> {
+        let first = connect(&self.member, &self.server);
+        if first.is_ok() || !is_up(&self.member, &self.server) {
+            return first.ok();
+        }
+        // It may have come up since the first attempt.
+        connect(&self.member, &self.server)
+            .inspect_err(|error| self.warn("could not log in to the own server", error))
+            .ok()
     }
 
     fn warn(&mut self, what: &str, error: &Error) {

@@ -19,11 +19,11 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// Other sites keep their members. With `leaving`, so do all that it does not list.
 pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Address]>) -> Result<()> {
-    if peers.is_empty() {
+    let Some(first) = peers.first() else {
         return Err(
             Error::new("--prune needs the list of the members that stay").hint("Use --peers or PG_HA_PEERS.")
         );
-    }
+    };
     let began = Instant::now();
     loop {
         match step(superuser, peers, leaving) {
@@ -33,7 +33,7 @@ pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Addres
                     .hint("\"pg_ha status\" shows them, and whether the first listed member replays."));
             }
             Ok(false) => {}
-            Err(error) if began.elapsed() > TIMEOUT || error.message.contains("password authentication") => {
+            Err(error) if began.elapsed() > TIMEOUT || superuser.has_wrong_password(first) => {
                 return Err(error);
             }
             Err(error) => {

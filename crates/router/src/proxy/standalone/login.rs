@@ -8,11 +8,9 @@ use pg_ha_router_api::login::{LoginVerdict, Secret};
 use pg_ha_router_api::standalone::LoginFacts;
 use pg_ha_routing::authentication::Credentials;
 use pg_ha_routing::discovery::Endpoint;
-use pg_ha_routing::login::standalone::{
-    console_access, is_about_login, is_over_limit, is_transient, not_now, verdict,
-};
+use pg_ha_routing::login::standalone::{console_access, is_about_login, is_transient, not_now, verdict};
 use pg_ha_routing::startup::Startup;
-use pg_ha_routing::wire::SqlError;
+use pg_ha_routing::wire::{ConnectionLimit, SqlError};
 
 use super::check_connection::{self, CheckConnection};
 use super::identity::{Identity, Status, Waiter};
@@ -39,10 +37,10 @@ impl Identity {
     /// The free backends of this router may be what fills the server, or the limit of the role or database.
     fn free_connection(&self, standalone: &Standalone, error: &SqlError) -> bool {
         let idle = standalone.shared.with_state(|state| {
-            let counts = |pool: &PoolData| match () {
-                () if !is_over_limit(error) => true,
-                () if error.message.starts_with("too many connections for role") => pool.user == self.user,
-                () => pool.database == self.database,
+            let counts = |pool: &PoolData| match error.exceeded_limit {
+                None => true,
+                Some(ConnectionLimit::Role) => pool.user == self.user,
+                Some(ConnectionLimit::Database) => pool.database == self.database,
             };
             state.pools.remove_idle(|backend| {
                 !backend.link.is_standby() && state.data.get(&backend.pool).is_some_and(|pool| counts(pool))

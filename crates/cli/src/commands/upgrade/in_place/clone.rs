@@ -24,6 +24,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(super) fn run(journal: &Journal, side: Side, member: &Member, source: &Connection) -> Result<()> {
     let (layout, place) = (&journal.layout, journal.layout.place(side));
     let mut command = place.programs().command("pg_basebackup");
+    programs::in_english(&mut command);
     command.args([
         "--checkpoint=fast",
         "--progress",

@@ -137,7 +137,7 @@ fn run(workspace: &Workspace, journal: &Journal, running: Option<&Connection>) -
         command.args(["--check", "--old-port", &old.port()]);
         command.envs(old.password().map(|password| ("PGPASSWORD", password)));
     }
-    command.current_dir(&workspace.path).env("LC_MESSAGES", "C");
+    programs::in_english(&mut command).current_dir(&workspace.path);
     // The role is no row of pg_settings.
     command.env("PGOPTIONS", format!("-c role=none {}", journal.session_options));
     let logs = layout.data(Side::New).join("pg_upgrade_output.d");

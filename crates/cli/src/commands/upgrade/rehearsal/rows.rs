@@ -17,6 +17,10 @@ use crate::cluster::connection::{Connection, Row};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
+/// The kinds of undefined objects, which share one SQLSTATE. The scratch server always speaks English.
+const USER_MAPPING: &str = "user mapping";
+const PARAMETER: &str = "configuration parameter";
+
 const SAMPLE_ROWS: usize = 10;
 /// A larger row is left out.
 const MAX_ROW_BYTES: usize = 1 << 20;
@@ -123,7 +127,7 @@ impl Rehearsal {
         // Other errors may come from the rows that are missing here.
         let is_certain = |error: &Error| {
             counts(error, !lines.is_empty())
-                || error.sqlstate().starts_with("42") && !error.message.contains("user mapping")
+                || error.sqlstate().starts_with("42") && !error.message.contains(USER_MAPPING)
         };
         let Some(error) = failure(outcome)?.filter(is_certain) else {
             return Ok(None);
@@ -204,9 +208,8 @@ fn counts(error: &Error, is_insert: bool) -> bool {
     match error.sqlstate() {
         "42501" | "42P17" => false,
         "42704" => {
-            let is_custom_setting =
-                error.message.contains("configuration parameter") && error.message.contains('.');
-            !is_custom_setting && !error.message.contains("user mapping")
+            let is_custom_setting = error.message.contains(PARAMETER) && error.message.contains('.');
+            !is_custom_setting && !error.message.contains(USER_MAPPING)
         }
         code => {
             ["42", "0A", "3F"].iter().any(|class| code.starts_with(class))

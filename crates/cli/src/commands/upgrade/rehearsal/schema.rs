@@ -10,6 +10,9 @@ use crate::cluster::connection::Connection;
 use crate::cluster::dump::{self, heading};
 use crate::terminal::error::{Error, Result};
 
+/// The SQLSTATEs of a missing schema, column, function, object or table, and of a function that uses a shell type.
+const UNDEFINED: [&str; 6] = ["3F000", "42703", "42883", "42704", "42P01", "42P13"];
+
 impl Rehearsal {
     pub(super) fn load_roles(&self, new: &Connection, mut source: Access) -> Result<Vec<Problem>> {
         for role in &mut source.roles {
@@ -66,7 +69,7 @@ impl Rehearsal {
                 continue;
             };
             let is_creation = statement.starts_with("CREATE");
-            let is_undefined = error.message.contains("does not exist") || error.message.contains("shell");
+            let is_undefined = UNDEFINED.contains(&error.sqlstate());
             if !(is_undefined && missing.iter().any(|name: &String| statement.contains(name))) {
                 problems.push(self.problem(
                     &heading(statement),
