@@ -74,12 +74,20 @@ impl Rows {
 }
 
 impl<'a> Row<'a> {
+    /// The value; `None` for NULL.
+    ///
+    /// # Panics
+    /// If the query has no such column, which is a mistake in the command. Select one that an earlier release lacks as
+    /// `to_jsonb(row) ->> 'name'`.
+    #[track_caller]
     pub(crate) fn get(self, column: &str) -> Option<&'a str> {
-        let index = self.columns.iter().position(|name| name == column)?;
-        self.values.get(index)?.as_deref()
+        let index = self.columns.iter().position(|name| name == column);
+        assert!(index.is_some(), "no column \"{column}\" among {:?}", self.columns);
+        self.values.get(index?)?.as_deref()
     }
 
-    /// The value, with NULL as the empty string.
+    /// Like [`Row::get`], with NULL as the empty string.
+    #[track_caller]
     pub(crate) fn text(self, column: &str) -> &'a str {
         self.get(column).unwrap_or_default()
     }
@@ -739,6 +747,17 @@ unsafe extern "C" fn print_notice(_argument: *mut c_void, result: *const pq::PGr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[should_panic(expected = "no column \"nane\"")]
+    fn a_misspelt_column_does_not_pass_for_null() {
+        let row = Row {
+            columns: &["name".to_owned()],
+            values: &[None],
+        };
+        assert_eq!(row.text("name"), "");
+        row.text("nane");
+    }
 
     #[test]
     fn names_and_addresses_are_found_in_any_language() {
