@@ -7,7 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::ptr;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 use pq_sys as pq;
@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::session_settings;
 use crate::host::password;
 use crate::terminal::error::{Cause, Context, Error, Result};
+use crate::terminal::poll::Poll;
 use crate::terminal::{interrupt, output};
 
 /// A server that takes longer for statements that need no work counts as hung.
@@ -281,11 +282,8 @@ impl Connection {
         let loaded_at = self.value("SELECT pg_conf_load_time()", &[])?;
         self.execute("SELECT pg_reload_conf()", &[])?;
         // The postmaster has read the files before a session hears of the reload. After an error in postgresql.conf none does.
-        let began = Instant::now();
-        while self.value("SELECT pg_conf_load_time()", &[])? == loaded_at && began.elapsed() < RELOAD_TIMEOUT
-        {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let mut poll = Poll::within(RELOAD_TIMEOUT);
+        while self.value("SELECT pg_conf_load_time()", &[])? == loaded_at && poll.goes_on() {}
         Ok(())
     }
 
@@ -705,7 +703,7 @@ unsafe fn read_report(result: *const pq::PGresult) -> Option<Error> {
         [field(b'C'), field(b'W')].map(Option::unwrap_or_default),
     ));
     if field(b'C').is_some_and(|code| {
-        ["08", "57P", "25006"]
+        ["08", "57P", "25006", "40001"]
             .iter()
             .any(|prefix| code.starts_with(prefix))
     }) {

@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use pg_ha_model::marker;
 
 use super::connection::Connection;
-use super::session::{POLL_INTERVAL, Session};
+use super::session::Session;
 use super::shard_addresses;
 use super::site_change::SiteChange;
 use super::sites::GroupView;
 use super::watch::{self, Knowledge};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::poll::Poll;
 
 /// How long a new primary may take to appear after the connection to the old one broke.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -284,7 +285,7 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
     if !group.member(name).is_some_and(|member| member.is_left_behind) {
         primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
     }
-    let deadline = Instant::now() + SYNC_SET_TIMEOUT;
+    let mut poll = Poll::within(SYNC_SET_TIMEOUT);
     loop {
         match primary.execute("SELECT ha.node_drop($1)", &[&name]) {
             Err(error)
@@ -293,12 +294,11 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
                     .as_ref()
                     .is_some_and(|detail| detail.contains(marker::IN_SYNC_SET)) =>
             {
-                if Instant::now() > deadline {
+                if !poll.goes_on() {
                     return Err(error.hint(
                         "Check sync_count and sync_strict in ha.config. The member's option nosync stays on.",
                     ));
                 }
-                std::thread::sleep(POLL_INTERVAL);
             }
             result => return result,
         }
@@ -316,12 +316,11 @@ fn start_in_turn(session: &mut Session, sql: &str, node: Option<&str>) -> Result
         if answer.is_ok() {
             return answer;
         }
-        let refused_at = Instant::now();
+        let mut poll = Poll::within(PLAN_DELAY);
         while !await_plan(session)? {
-            if refused_at.elapsed() > PLAN_DELAY {
+            if !poll.goes_on() {
                 return answer;
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
         has_waited = true;
     }

@@ -5,26 +5,27 @@ use std::time::{Duration, Instant};
 use super::connection::Connection;
 use super::session::Session;
 use super::superuser;
-use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long the group may be without a primary that answers.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a working primary may fail to reach another group. That is enough for a failover there.
 const OTHER_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
-const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Calls `check` on whichever member is the primary, until it returns something. A failover repeats the call.
 pub(crate) fn poll<T>(
     session: &mut Session,
     mut check: impl FnMut(&Connection) -> Result<Option<T>>,
 ) -> Result<T> {
+    let mut poll = Poll::open_ended();
     let mut failing_since = None;
     loop {
         match check(&session.connection) {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => failing_since = None,
-            Err(error) if error.cause != Cause::Unavailable && is_primary(&session.connection) => {
+            Err(error) if !error.is_transient() && is_primary(&session.connection) => {
                 return Err(error);
             }
             Err(error) => {
@@ -43,7 +44,7 @@ pub(crate) fn poll<T>(
                 }
             }
         }
-        std::thread::sleep(INTERVAL);
+        poll.pause();
     }
 }
 
@@ -61,18 +62,16 @@ pub(crate) fn is_primary(connection: &Connection) -> bool {
 }
 
 fn await_primary(session: &Session) -> Result<Session> {
-    let since = Instant::now();
-    while since.elapsed() < OUTAGE_TIMEOUT {
+    let found = Poll::within(OUTAGE_TIMEOUT).until(|| {
         let members = session.members().filter(|node| !node.is_witness);
         // The user may be able to log in only the way they did, such as through the Unix socket.
         let sessions = std::iter::once(session.reopen()).chain(members.map(|node| session.move_to(node)));
         let is_usable =
             |found: &Session| is_primary(&found.connection) && superuser::require(&found.connection).is_ok();
-        if let Some(primary) = sessions.flatten().find(is_usable) {
-            return Ok(primary);
-        }
-        std::thread::sleep(INTERVAL);
-    }
-    Err(Error::new(format!("group \"{}\" has no primary", session.group))
-        .hint("\"pg_ha status\" shows why. Then run this command again."))
+        Ok(sessions.flatten().find(is_usable))
+    })?;
+    found.ok_or_else(|| {
+        Error::new(format!("group \"{}\" has no primary", session.group))
+            .hint("\"pg_ha status\" shows why. Then run this command again.")
+    })
 }

@@ -1,7 +1,7 @@
 //! A session with a cluster: a connection to one member, and the means to reach the others.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 
@@ -10,10 +10,10 @@ use super::node::{self, Node};
 use super::shard_directory;
 use crate::host::{machine, password};
 use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::poll::Poll;
 
 /// How long polling goes on while no member answers.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The user's login, for use on any member. Unlike a connection, it can go to another thread.
 #[derive(Clone)]
@@ -261,31 +261,37 @@ impl Session {
 
     /// Calls `check` until it returns something. If the member goes away, another one of its group takes its place.
     pub(crate) fn poll<T>(&mut self, mut check: impl FnMut(&Connection) -> Result<Option<T>>) -> Result<T> {
+        let mut poll = Poll::open_ended();
+        let mut outage = None;
         loop {
-            match check(&self.connection) {
+            let error = match check(&self.connection) {
                 Ok(Some(value)) => return Ok(value),
-                Ok(None) => std::thread::sleep(POLL_INTERVAL),
-                Err(error) if error.cause == Cause::ConnectionLost => {
-                    let deadline = Instant::now() + RECONNECT_TIMEOUT;
-                    while let Err(error) = self.reconnect() {
-                        if Instant::now() > deadline {
-                            return Err(error);
-                        }
-                        std::thread::sleep(POLL_INTERVAL);
+                Ok(None) => {
+                    outage = None;
+                    poll.pause();
+                    continue;
+                }
+                Err(error) if error.is_transient() => error,
+                Err(error) => return Err(error),
+            };
+            let outage = outage.get_or_insert_with(|| Poll::within(RECONNECT_TIMEOUT));
+            if !outage.goes_on() {
+                return Err(error);
+            }
+            if error.cause == Cause::ConnectionLost {
+                while let Err(error) = self.reconnect() {
+                    if !outage.goes_on() {
+                        return Err(error);
                     }
                 }
-                Err(error) if error.is_interruption() => std::thread::sleep(POLL_INTERVAL),
-                Err(error) => return Err(error),
             }
         }
     }
 
     /// Gives the server that the user named some time to accept connections again.
     pub(crate) fn await_own_server(&self) {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while Connection::open(&self.login.parameters).is_err() && Instant::now() < deadline {
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let mut poll = Poll::within(Duration::from_secs(30));
+        while Connection::open(&self.login.parameters).is_err() && poll.goes_on() {}
     }
 
     /// Connects again, to the same member or to another one of its group.

@@ -8,8 +8,9 @@ use pg_ha_model::{Backoff, Millis};
 
 use super::connection::{ANSWER_TIMEOUT, Connection};
 use super::node::Node;
-use super::session::{POLL_INTERVAL, RECONNECT_TIMEOUT, Session};
+use super::session::{RECONNECT_TIMEOUT, Session};
 use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::poll::Poll;
 
 /// Between two surveys. It doubles, so that a long wait opens few connections.
 const FIRST_PAUSE: Millis = Millis(2_000);
@@ -82,12 +83,14 @@ pub(crate) fn poll<T>(
     let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     let (mut answers, mut surveyed_at, mut pause) = (None, Instant::now(), pauses.next());
     let mut answered_at = Instant::now();
+    let mut poll = Poll::open_ended();
     loop {
         let connection = &session.connection;
         match connection.within(ANSWER_TIMEOUT, || check(connection)) {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => answered_at = Instant::now(),
-            Err(error) if !error.is_interruption() && !error.is_unanswered() => return Err(error),
+            // A controller that is busy with the request may not answer a read.
+            Err(error) if !error.is_transient() && !error.is_unanswered() => return Err(error),
             Err(error) if answered_at.elapsed() > RECONNECT_TIMEOUT => {
                 return Err(
                     Error::new(format!("no member of group \"{}\" answers", session.group))
@@ -112,7 +115,7 @@ pub(crate) fn poll<T>(
             (answers, surveyed_at) = (Some(survey(session)), Instant::now());
             pause = pauses.next();
         }
-        std::thread::sleep(POLL_INTERVAL);
+        poll.pause();
     }
 }
 

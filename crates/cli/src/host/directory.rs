@@ -8,13 +8,14 @@ use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use pg_ha_model::raw_text;
 
 use super::{machine, rights};
 use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::poll::Poll;
 
 /// The mode of a new file.
 const PRIVATE: u32 = 0o600;
@@ -110,15 +111,14 @@ impl NewDirectory {
             .context(failed)?;
         let lock = File::open(path).context(failed)?;
         // The programs of an interrupted run may take a moment to end.
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let mut poll = Poll::within(Duration::from_secs(10));
         while lock.try_lock().is_err() {
-            if Instant::now() > deadline {
+            if !poll.goes_on() {
                 return Err(Error::new(format!(
                     "another process is filling \"{}\"",
                     path.display()
                 )));
             }
-            std::thread::sleep(Duration::from_millis(50));
         }
         // Children inherit the lock, so it lasts as long as any of them could write, even if this process is killed.
         fcntl(&lock, FcntlArg::F_SETFD(FdFlag::empty())).context(failed)?;

@@ -12,12 +12,11 @@ use super::programs::{self, Programs, Watchdog};
 use super::{container, debian, directory, machine};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::Progress;
+use crate::terminal::poll::Poll;
 use crate::terminal::stall::{self, Stall};
 
 /// The wait of `pg_ctl`. Recovery and a shutdown checkpoint show no progress; Ctrl-C ends it.
 const CONTROL_TIMEOUT: Duration = stall::SILENT_LIMIT;
-
-const TRANSITION_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Server {
     pub(crate) programs: Programs,
@@ -223,6 +222,7 @@ impl Server {
             Progress::new("waiting for the server, which is"),
             Stall::default(),
         );
+        let mut poll = Poll::open_ended();
         loop {
             let status = self.pid_file_line(7).unwrap_or_else(|| "starting".to_owned());
             if !["starting", "stopping"].contains(&status.as_str()) || !self.is_running() {
@@ -232,7 +232,7 @@ impl Server {
                 return Err(self.with_log(Error::new(format!("the server is still {status}"))));
             }
             progress.update(None, &status);
-            std::thread::sleep(TRANSITION_INTERVAL);
+            poll.pause();
         }
     }
 

@@ -1,7 +1,7 @@
 //! A server as a service of systemd, from the side of its user. The steps that need root go to [`split::ask`].
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::text::shell_word;
 
@@ -13,10 +13,10 @@ use super::systemd::split;
 use super::systemd::unit::{self, Unit};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long a unit may take to run its server.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
-const LAUNCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the server may end before it is ready. A replaced primary restarts to become a standby, and to be rewound.
 const MAX_LAUNCHES: u32 = 4;
 
@@ -105,12 +105,11 @@ pub(crate) fn start_unit(server: &Server, name: &str) -> Result<()> {
 
 fn await_launch(server: &Server) -> Result<()> {
     for _ in 0..MAX_LAUNCHES {
-        let deadline = Instant::now() + LAUNCH_TIMEOUT;
+        let mut poll = Poll::within(LAUNCH_TIMEOUT);
         while !server.is_running() {
-            if Instant::now() > deadline {
+            if !poll.goes_on() {
                 return Err(Error::new("The server does not run."));
             }
-            std::thread::sleep(LAUNCH_INTERVAL);
         }
         server.wait_for_transition()?;
         if server.is_running() {

@@ -8,12 +8,13 @@ use super::options::ServerOptions;
 use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::roles;
-use crate::cluster::session::{self, Session};
+use crate::cluster::session::Session;
 use crate::host::directory::{self, Contents};
 use crate::host::server::Server;
 use crate::host::{machine, service, settings};
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::poll::Poll;
 use crate::terminal::stall::Stall;
 
 /// How long a member that has just started gets to find its role.
@@ -214,6 +215,7 @@ pub(crate) fn member_has_node(connection: &Connection) -> Result<bool> {
 fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
     let fenced = "SELECT WHERE NOT pg_is_in_recovery() AND current_setting('transaction_read_only')::boolean";
     let mut since = Instant::now();
+    let mut poll = Poll::open_ended();
     let (mut progress, mut stall) = (Progress::new("waiting for"), Stall::default());
     loop {
         let attempt = server.connect(database);
@@ -230,17 +232,14 @@ fn connect_when_settled(server: &Server, database: &str) -> Result<Connection> {
             Err(error) if since.elapsed() > SETTLE_TIMEOUT => return Err(error),
             _ => {}
         }
-        std::thread::sleep(session::POLL_INTERVAL);
+        poll.pause();
     }
 }
 
 pub(crate) fn local_session(server: &Server, connection: Connection) -> Result<Session> {
     // A node that was created just now shows in the view once the supervisor has published it.
-    let since = Instant::now();
-    while !connection.exists("SELECT FROM ha.status WHERE is_local", &[])? && since.elapsed() < SETTLE_TIMEOUT
-    {
-        std::thread::sleep(session::POLL_INTERVAL);
-    }
+    let mut poll = Poll::within(SETTLE_TIMEOUT);
+    while !connection.exists("SELECT FROM ha.status WHERE is_local", &[])? && poll.goes_on() {}
     let parameters = server.parameters(&connection.database())?;
     Session::on(connection, parameters)
 }

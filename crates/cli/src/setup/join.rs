@@ -10,13 +10,13 @@ use super::options::MemberOptions;
 use super::source::Source;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::session::POLL_INTERVAL;
 use crate::cluster::{roles, superuser};
 use crate::host::directory::NewDirectory;
 use crate::host::settings::{self, Settings};
 use crate::host::{hba, programs};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::poll::Poll;
 use crate::terminal::stall::Stall;
 
 /// How long a failed join may stay so. Its step is tried again every ten seconds, and the cause may have been fixed just
@@ -105,6 +105,7 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
     let (name, database) = (connection.value(sql, &[])?, connection.database());
     let (mut progress, mut stall) = (Progress::new("joining"), Stall::default());
     let (started, mut reported) = (Instant::now(), String::new());
+    let mut poll = Poll::of_long_work();
     loop {
         let rows = connection.query("SELECT * FROM ha.status_join WHERE node_name = $1", &[&name])?;
         let Some(row) = rows.iter().next().filter(|row| row.text("state") != "ready") else {
@@ -167,7 +168,7 @@ pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
             .hint("The server keeps trying. See \"pg_ha doctor\", and run this command again."));
         }
         progress.update(percent.and_then(|percent| percent.parse().ok()), &detail);
-        std::thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL, Duration::from_secs(1)));
+        poll.pause();
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) enum Cause {
     WrongPassword,
     /// The connection broke, so the statement's outcome is unknown.
     ConnectionLost,
-    /// The server, or one that it needs, is stopping, starting or fenced.
+    /// The server, or one that it needs, is stopping, starting or fenced, or has given way to concurrent work.
     Unavailable,
     Other,
 }
@@ -43,6 +43,11 @@ impl Error {
 
     pub(crate) fn sqlstate(&self) -> &str {
         self.of_server.as_ref().map_or("", |fields| &fields[0])
+    }
+
+    /// Whether the same statement may succeed later, or on another member. Every wait outlasts these errors.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.cause, Cause::ConnectionLost | Cause::Unavailable)
     }
 
     /// Whether the statement was cut short: its connection ended, or a standby canceled it in order to replay WAL. What it

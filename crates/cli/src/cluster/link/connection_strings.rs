@@ -5,11 +5,11 @@ use std::time::Duration;
 use pg_ha_model::Conninfo;
 
 use super::members::Cluster;
-use super::remaining_after;
 use crate::cluster::connection;
 use crate::cluster::node::Node;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::poll::Poll;
 
 /// How long a group gets to reconnect after a change.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,7 +107,7 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
             Place::OtherGroups => NEWS_TIMEOUT,
             _ => Duration::ZERO,
         };
-        for (primary, mut stored) in remaining_after(timeout, || outdated(place))? {
+        for (primary, mut stored) in Poll::within(timeout).until_empty(|| outdated(place))? {
             for (keyword, value) in options {
                 stored.dsn.remove(keyword);
                 stored.dsn = connection::with(&stored.dsn, value.map(|value| (*keyword, value)).as_slice())?;
@@ -120,7 +120,10 @@ pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Res
             })?;
         }
         // A group that had lost its quorum for a moment adopts a string only afterwards.
-        if let Some((primary, stored)) = remaining_after(SETTLE_TIMEOUT, || outdated(place))?.first() {
+        if let Some((primary, stored)) = Poll::within(SETTLE_TIMEOUT)
+            .until_empty(|| outdated(place))?
+            .first()
+        {
             return Err(Error::new(format!(
                 "node \"{}\" has not adopted the new connection string of \"{}\"",
                 primary.name, stored.node
@@ -143,7 +146,7 @@ pub(super) fn await_standbys(cluster: &Cluster, timeout: Duration) -> Result<Vec
             pairs.push((primary, standby, connection));
         }
     }
-    remaining_after(timeout, || {
+    Poll::within(timeout).until_empty(|| {
         let mut behind = Vec::new();
         for (primary, standby, connection) in &pairs {
             if standby.with(|_| connection.value(sql, &[]))? != primary.connection.value(sql, &[])? {
@@ -162,7 +165,7 @@ fn set(primary: &Session, stored: &StoredDsn) -> Result<()> {
         .execute(sql, &[&stored.node, &stored.dsn.to_conninfo()])?;
     let sql = "SELECT node_name FROM ha.status WHERE node_name = $1 AND group_name = $2 \
                   AND state IN ('unknown', 'unreachable')";
-    let silent = remaining_after(SETTLE_TIMEOUT, || {
+    let silent = Poll::within(SETTLE_TIMEOUT).until_empty(|| {
         Ok(Vec::from_iter(
             primary.connection.value(sql, &[&stored.node, &primary.group])?,
         ))

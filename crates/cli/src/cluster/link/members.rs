@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::remaining_after;
 use crate::cluster::connection::Connection;
 use crate::cluster::node::Node;
 use crate::cluster::session::Session;
 use crate::cluster::superuser;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::poll::Poll;
 
 /// How long sessions get to end after the connection strings have changed.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -100,7 +100,7 @@ impl Cluster {
             "SELECT pid, application_name FROM pg_stat_activity LEFT JOIN pg_stat_ssl USING (pid) \
               WHERE usename = $1 AND {condition}"
         );
-        remaining_after(SESSION_TIMEOUT, || {
+        Poll::within(SESSION_TIMEOUT).until_empty(|| {
             let mut sessions = Vec::new();
             for member in &self.members {
                 let rows = member.with(|connection| connection.query(&sql, &[&role]))?;
@@ -125,7 +125,7 @@ impl Cluster {
             let mark = member.with(|connection| connection.value(now, &[]))?;
             marks.extend(mark.map(|mark| (member, mark)));
         }
-        remaining_after(SESSION_TIMEOUT, || {
+        Poll::within(SESSION_TIMEOUT).until_empty(|| {
             let mut busy = Vec::new();
             for (member, mark) in &marks {
                 if member.with(|connection| connection.exists(open, &[mark]))? {

@@ -9,25 +9,10 @@ pub(crate) mod rotation;
 pub(crate) mod tls;
 
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
 
-use super::session::POLL_INTERVAL;
-use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
 
 fn announce(step: &str) {
     interrupt::RESUMABLE.store(true, SeqCst);
     output::step(&format!("- {step}"));
-}
-
-/// Calls `list` until it returns nothing, or the time is over. Returns its last result.
-fn remaining_after<T>(timeout: Duration, mut list: impl FnMut() -> Result<Vec<T>>) -> Result<Vec<T>> {
-    let began = Instant::now();
-    loop {
-        let remaining = list()?;
-        if remaining.is_empty() || began.elapsed() > timeout {
-            return Ok(remaining);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }

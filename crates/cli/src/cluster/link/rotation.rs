@@ -7,13 +7,14 @@ use pg_ha_model::Conninfo;
 use pg_ha_model::sql::quote_identifier;
 
 use super::members::Cluster;
-use super::{announce, connection_strings, remaining_after};
+use super::{announce, connection_strings};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::{access, citus, roles};
 use crate::host::password;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 const SUFFIX: &str = "_rotating";
 /// The comment of the second role, which tells it from a user's role of that name.
@@ -168,7 +169,7 @@ fn switch_to(cluster: &Cluster, role: &str, password: &str) -> Result<()> {
     on_writable(cluster, |connection| {
         roles::put(connection, role, "", Some(&verifier))
     })?;
-    let behind = remaining_after(REPLAY_TIMEOUT, || {
+    let behind = Poll::within(REPLAY_TIMEOUT).until_empty(|| {
         let mut behind = Vec::new();
         for member in &cluster.members {
             if member

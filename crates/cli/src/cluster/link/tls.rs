@@ -7,7 +7,7 @@ use pg_ha_model::sql::quote_literal;
 use pg_ha_tls::Authority;
 
 use super::members::{Cluster, MemberConnection};
-use super::{announce, connection_strings, remaining_after};
+use super::{announce, connection_strings};
 use crate::cluster::access;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
@@ -15,6 +15,7 @@ use crate::cluster::session::Session;
 use crate::host::machine;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// libpq's words for a certificate that lacks a name. They have no code, and a member's libpq always speaks English.
 const WRONG_HOST_NAME: &str = "does not match host name";
@@ -93,7 +94,7 @@ pub(crate) fn secure(session: &Session, force: bool, given: Option<&Authority>) 
 /// Waits until Citus has stopped verifying too. Its connections follow the members' strings a moment later.
 fn await_citus(cluster: &Cluster) -> Result<()> {
     let sql = "SELECT WHERE current_setting('citus.node_conninfo', true) LIKE '%verify-%'";
-    let verifying = remaining_after(CITUS_TIMEOUT, || {
+    let verifying = Poll::within(CITUS_TIMEOUT).until_empty(|| {
         let mut names = Vec::new();
         for member in &cluster.members {
             if member.with(|connection| connection.exists(sql, &[]))? {

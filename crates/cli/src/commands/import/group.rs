@@ -47,7 +47,7 @@ pub(super) fn on_primary<T>(
         };
         if primary::is_primary(&session.connection) {
             failures += 1;
-            if !sql::is_outage(&error) || failures == ATTEMPTS {
+            if !error.is_transient() || failures == ATTEMPTS {
                 return Err(error);
             }
             std::thread::sleep(Duration::from_secs(1));

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 
@@ -22,6 +22,7 @@ use crate::cluster::connection::Connection;
 use crate::host::password;
 use crate::host::programs::{self, Programs};
 use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::poll::Poll;
 
 /// The advisory lock under which a lockout begins and ends.
 const LOCK: i64 = 0x7067_6861_696d_7003;
@@ -263,15 +264,15 @@ fn has_shared_role(there: &Connection) -> Result<bool> {
 
 /// Waits until a query for the process ids `$1` has no row.
 fn await_none(there: &Connection, query: &str, pids: &[String]) -> Result<()> {
-    let (began, pids) = (Instant::now(), sql::json(pids));
+    let mut poll = Poll::within(SESSION_LIMIT);
+    let pids = sql::json(pids);
     let query = format!("{query} AND pid IN (SELECT json_array_elements_text($1)::integer)");
     while let Some(pid) = there.value(&query, &[&pids])? {
-        if began.elapsed() > SESSION_LIMIT {
+        if !poll.goes_on() {
             return Err(Error::new(format!(
                 "the session with process id {pid} does not end on the source"
             )));
         }
-        std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())
 }

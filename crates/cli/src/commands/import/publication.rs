@@ -2,7 +2,7 @@
 //! was changed there, and is written in the same transaction as each change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::sql::quote_literal;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,7 @@ use super::tables::{self, Kind, Relation, Route};
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long a table may stay too busy for a lock, or a slot in use.
 const BUSY_LIMIT: Duration = Duration::from_secs(60);
@@ -241,14 +242,15 @@ impl Publication {
             "SET LOCAL lock_timeout = '200ms'".to_owned(),
             format!("LOCK ONLY {table} IN {mode} MODE"),
         ];
-        let began = Instant::now();
+        let mut poll = Poll::of_retries(BUSY_LIMIT);
         loop {
             match self.alter(locks.iter().chain(statements)) {
-                Err(error) if error.sqlstate() == "55P03" && began.elapsed() > BUSY_LIMIT => {
-                    return Err(Error::new(format!("could not lock table {table} on the source"))
-                        .hint("End the long transactions that use it, and run this command again."));
+                Err(error) if error.sqlstate() == "55P03" => {
+                    if !poll.goes_on() {
+                        return Err(Error::new(format!("could not lock table {table} on the source"))
+                            .hint("End the long transactions that use it, and run this command again."));
+                    }
                 }
-                Err(error) if error.sqlstate() == "55P03" => std::thread::sleep(Duration::from_millis(500)),
                 outcome => return outcome,
             }
         }
@@ -290,19 +292,19 @@ impl Publication {
         let remove = format!(
             "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE pg_drop_replication_slot(slot_name)::text END {ours}"
         );
-        let began = Instant::now();
+        let mut poll = Poll::within(BUSY_LIMIT);
         loop {
             match self.there.exists(&remove, &[&self.slot, &self.group_id]) {
                 Ok(false) => return Ok(()),
                 // It has come into use, or is gone.
                 Err(error) if !matches!(error.sqlstate(), "55006" | "42704") => return Err(error),
-                _ if began.elapsed() > BUSY_LIMIT => {
+                _ if poll.goes_on() => {}
+                _ => {
                     return Err(Error::new(format!(
                         "replication slot \"{}\" is still in use on the source",
                         self.slot
                     )));
                 }
-                _ => std::thread::sleep(Duration::from_millis(20)),
             }
         }
     }

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::connection::{Connection, Parameter};
-use crate::terminal::error::{Cause, Context, Error, Result};
+use crate::terminal::error::{Context, Error, Result};
 
 /// The SQLSTATE of a full lock table.
 pub(super) const OUT_OF_MEMORY: &str = "53200";
@@ -74,7 +74,7 @@ pub(super) fn attempt(connection: &Connection, work: impl FnOnce() -> Result<()>
 /// The error of a statement, unless the server has gone away.
 pub(super) fn failure(outcome: Result<()>) -> Result<Option<Error>> {
     match outcome {
-        Err(error) if is_outage(&error) => Err(error),
+        Err(error) if error.is_transient() => Err(error),
         outcome => Ok(outcome.err()),
     }
 }
@@ -85,10 +85,6 @@ pub(super) fn error(sqlstate: &str, message: String) -> Error {
         of_server: Some(Box::new([sqlstate.to_owned(), String::new()])),
         ..Error::new(message)
     }
-}
-
-pub(super) fn is_outage(error: &Error) -> bool {
-    matches!(error.cause, Cause::ConnectionLost | Cause::Unavailable)
 }
 
 /// The rows of a query, with a field for each column.

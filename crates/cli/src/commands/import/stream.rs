@@ -15,6 +15,7 @@ use super::{server_log, sql, tables};
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
+use crate::terminal::poll::Poll;
 use crate::terminal::stall::Stall;
 
 const NAME: &str = "pg_ha_import";
@@ -296,10 +297,12 @@ pub(super) fn await_mark(
     let mut now = state(here, publication)?;
     let (mut baseline, mut stall) = (Baseline(now.clone()), Stall::default());
     let mut progress = Progress::new(&output::printable(&here.database()));
-    let (began, mut advanced, mut seen) = (Instant::now(), Instant::now(), Instant::now());
+    let mut poll = Poll::of_long_work();
+    let mut advanced = Instant::now();
+    let mut seen = Instant::now();
     let mut rate = Rate::new();
     while now.ready < now.tables || now.confirmed < mark {
-        std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_secs(1)));
+        poll.pause();
         let before = std::mem::replace(&mut now, state(here, publication)?);
         if now.ready < now.tables && now.ready == before.ready {
             require_none_stranded(here, publication)?;
@@ -373,12 +376,11 @@ pub(super) fn stranded_tables(here: &Connection, publication: &Publication) -> R
     let workers = sql::json(&workers);
     let running =
         "SELECT relid FROM pg_stat_subscription WHERE pid::text IN (SELECT json_array_elements_text($1))";
-    let began = Instant::now();
+    let mut poll = Poll::within(EXIT_LIMIT);
     while here.exists(running, &[&workers])? {
-        if began.elapsed() > EXIT_LIMIT {
+        if !poll.goes_on() {
             return Ok(Vec::new());
         }
-        std::thread::sleep(Duration::from_millis(20));
     }
     here.column(
         &format!("{} WHERE c.oid IN ({affected})", tables::NAMES),

@@ -7,15 +7,16 @@ use super::sites;
 use crate::cluster::connection::Connection;
 use crate::cluster::node::Node;
 use crate::cluster::operations;
-use crate::cluster::session;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long errors are retried: enough for a failover, or for the restart of a member.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long all its steps may take.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
-const RETRY: Duration = Duration::from_secs(2);
+/// For a standby whose catalog still has a removed member.
+const REPLAY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Other sites keep their members. With `leaving`, so do all that it does not list.
 pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Address]>) -> Result<()> {
@@ -25,6 +26,7 @@ pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Addres
         );
     };
     let began = Instant::now();
+    let mut retries = Poll::of_retries(TIMEOUT);
     loop {
         match step(superuser, peers, leaving) {
             Ok(true) => return Ok(()),
@@ -33,12 +35,11 @@ pub(super) fn run(superuser: &Login, peers: &[Address], leaving: Option<&[Addres
                     .hint("\"pg_ha status\" shows them, and whether the first listed member replays."));
             }
             Ok(false) => {}
-            Err(error) if began.elapsed() > TIMEOUT || superuser.has_wrong_password(first) => {
-                return Err(error);
-            }
             Err(error) => {
+                if superuser.has_wrong_password(first) || !retries.goes_on() {
+                    return Err(error);
+                }
                 output::warn(&format!("retrying after: {}", error.message));
-                std::thread::sleep(RETRY);
             }
         }
     }
@@ -96,7 +97,7 @@ fn step(superuser: &Login, peers: &[Address], leaving: Option<&[Address]>) -> Re
         operations::drop_member(&primary.connection, &leaving.name)?;
         say!("Node \"{}\" was removed.", leaving.name);
     } else {
-        std::thread::sleep(session::POLL_INTERVAL);
+        std::thread::sleep(REPLAY_PAUSE);
     }
     Ok(false)
 }

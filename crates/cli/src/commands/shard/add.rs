@@ -1,12 +1,12 @@
 //! `pg_ha shard add`: a shard group from a new server, a Citus worker, a running group or a restored copy.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
-use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::session::Session;
 use crate::cluster::{access, citus, shard_directory, status};
 use crate::setup::destination::Destination;
 use crate::setup::options::MemberOptions;
@@ -15,7 +15,8 @@ use crate::setup::sharded::{adoption, first_member, group};
 use crate::setup::source::Source;
 use crate::setup::{backups, member, sharded};
 use crate::terminal::error::{Error, Result};
-use crate::terminal::output::{self, Progress};
+use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long the groups get to open the cluster, or to hear of a new group.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -173,10 +174,10 @@ fn attach(options: &AddOptions, primary: &Session, source: &Source, copy: &Resto
 
 /// Waits until the connected group knows its cluster, and no group of it is isolated.
 fn await_open(connection: &Connection) -> Result<()> {
-    let (mut progress, began) = (Progress::new("waiting for"), Instant::now());
+    let mut poll = Poll::within(OPEN_TIMEOUT).showing("the other groups");
     let sql = "SELECT FROM ha.status_shard_groups HAVING bool_and(state <> 'isolated')";
     while !connection.exists(sql, &[])? {
-        if began.elapsed() > OPEN_TIMEOUT {
+        if !poll.goes_on() {
             let sql =
                 "SELECT string_agg(group_name || ': ' || last_error, E'\\n') FROM ha.status_shard_groups";
             return Err(Error::new("the groups have not found each other")
@@ -185,8 +186,6 @@ fn await_open(connection: &Connection) -> Result<()> {
                     "Check that they can reach each other's --host and --port, then run this command again.",
                 ));
         }
-        progress.update(None, "the other groups");
-        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -1,18 +1,19 @@
 //! The standbys of a group that is being uninstalled: each gets a slot and a connection string of its own, and leaves.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 
 use super::configuration;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::Node;
-use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::session::Session;
 use crate::cluster::sites::SiteMode;
 use crate::cluster::{access, operations, roles, superuser};
 use crate::host::hba::{LINK_ROLE, substitute};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long a standby may take to stream again.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,32 +141,29 @@ impl Standbys<'_> {
         // Also before it leaves, since a repeated run no longer finds it afterwards.
         configuration::remove_settings(standby)?;
         operations::drop_member(primary, &node.name)?;
-        let deadline = Instant::now() + STREAM_TIMEOUT;
+        let mut poll = Poll::within(STREAM_TIMEOUT);
         while !primary.exists(
             "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active",
             &[&slot],
         )? {
-            if Instant::now() > deadline {
+            if !poll.goes_on() {
                 return Err(Error::new("it has left the group, but does not stream")
                     .hint("Its log has the reason. Then run this command again for the other servers."));
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
         standby.reload()
     }
 
     /// Removes the link role's lines from the standbys' `pg_hba.conf`, once they have replayed the end of that role.
     pub(super) fn clean(&self) -> Result<()> {
-        let deadline = Instant::now() + STREAM_TIMEOUT;
+        let mut poll = Poll::within(STREAM_TIMEOUT);
         for (node, standby) in &self.members {
             let has_role = || standby.exists("SELECT FROM pg_roles WHERE rolname = $1", &[&LINK_ROLE]);
             let is_delayed = standby.exists(
                 "SELECT WHERE current_setting('recovery_min_apply_delay') <> '0'",
                 &[],
             )?;
-            while !is_delayed && has_role()? && Instant::now() < deadline {
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            while !is_delayed && has_role()? && poll.goes_on() {}
             match has_role()? {
                 true => output::warn(&format!(
                     "node \"{}\" still has role \"{LINK_ROLE}\", so its lines stay in pg_hba.conf\n    \

@@ -1,18 +1,18 @@
 //! The two groups of an upgrade, each through a connection to its primary.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::{Connection, Parameter};
-use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::session::Session;
 use crate::terminal::error::{Cause, Error, Result};
-use crate::terminal::output::{self, Progress};
+use crate::terminal::output;
+use crate::terminal::poll::Poll;
 
 /// How long a group may be without a primary, as during a failover.
 const FAILOVER_TIME: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Group {
     pub(super) name: String,
@@ -106,14 +106,12 @@ pub(super) fn find_primary(session: &Session, group: &str) -> Result<Connection>
 }
 
 fn wait_for_primary(session: &Session, group: &str) -> Result<Connection> {
-    let (began, mut progress) = (Instant::now(), Progress::new("waiting for"));
+    let mut poll = Poll::within(FAILOVER_TIME).showing(&format!("the primary of group \"{group}\""));
     loop {
         match find_primary(session, group) {
-            Err(error) if error.cause != Cause::PasswordNeeded && began.elapsed() <= FAILOVER_TIME => {}
+            Err(error) if error.cause != Cause::PasswordNeeded && poll.goes_on() => {}
             result => return result,
         }
-        progress.update(None, &format!("the primary of group \"{group}\""));
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -127,20 +125,22 @@ pub(super) fn call(session: &Session, group: &Group, sql: &str, argument: &str) 
 
 /// Repeats `work` through a failover of either group.
 pub(super) fn retry(work: impl Fn() -> Result<()>) -> Result<()> {
-    let (mut failing_since, mut reported) = (None, String::new());
+    let mut outage = None;
+    let mut reported = String::new();
     loop {
-        match work() {
-            Err(error)
-                if matches!(error.cause, Cause::ConnectionLost | Cause::Unavailable)
-                    && failing_since.get_or_insert_with(Instant::now).elapsed() < FAILOVER_TIME =>
-            {
-                if error.message != reported {
-                    output::warn(&format!("retrying after: {}", error.message));
-                    reported = error.message;
-                }
-                std::thread::sleep(RETRY_INTERVAL);
-            }
+        let error = match work() {
+            Err(error) if error.is_transient() => error,
             result => return result,
+        };
+        if error.message != reported {
+            output::warn(&format!("retrying after: {}", error.message));
+            reported.clone_from(&error.message);
+        }
+        if !outage
+            .get_or_insert_with(|| Poll::of_retries(FAILOVER_TIME))
+            .goes_on()
+        {
+            return Err(error);
         }
     }
 }

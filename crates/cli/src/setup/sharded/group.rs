@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use crate::cluster::connection::Connection;
-use crate::cluster::session::{POLL_INTERVAL, Session};
+use crate::cluster::session::Session;
 use crate::cluster::{citus, operations, superuser};
 use crate::host::container;
 use crate::host::settings::{self, Settings};
 use crate::setup::options::ServerOptions;
 use crate::setup::source::Source;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::poll::Poll;
 
 /// How long members get to take a parameter. One that has rejected it tries again after 30 seconds.
 const PARAMETER_TIMEOUT: Duration = Duration::from_secs(40);
@@ -143,16 +144,16 @@ fn set_parameters(primary: &Session, parameters: &Settings) -> Result<()> {
     }
     let began = Instant::now();
     on_data_members(primary, |connection| {
+        let mut poll = Poll::within(PARAMETER_TIMEOUT.saturating_sub(began.elapsed()));
         for name in parameters.names() {
             let sql = "SELECT FROM pg_settings WHERE name = $1 AND (pending_restart OR setting = $2)";
             while !connection.exists(sql, &[&name, &value(name)])? {
-                if began.elapsed() > PARAMETER_TIMEOUT {
+                if !poll.goes_on() {
                     return Err(
                         Error::new(format!("the member has not taken the new value of \"{name}\""))
                             .hint("\"pg_ha doctor\" shows why. Then run this command again."),
                     );
                 }
-                std::thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use super::super::problem::Check;
 use super::description::{self, Description};
 use super::journal::{Journal, Workspace};
 use super::layout::{self, Side};
-use super::members::{self, Contact, Members, poll};
+use super::members::{self, Contact, Members};
 use super::plan::{self, Answer, BackStep, Clearance, Position, Role, Step};
 use super::preparation::OldMember;
 use super::{clone, founding, pg_upgrade};
@@ -19,6 +19,7 @@ use crate::cluster::connection::Connection;
 use crate::host::server::Server;
 use crate::host::service;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::poll::Poll;
 use crate::terminal::{interrupt, output};
 
 /// How long the new group may be without a primary, as during a failover.
@@ -112,18 +113,20 @@ fn retire_new_group(
         output::warn(&error.message);
     }
     let mut contacts = Vec::new();
-    let clearance = poll("the new group", NEW_PRIMARY_TIMEOUT, || {
-        contacts = members.ask_others();
-        let answers = Vec::from_iter(contacts.iter().map(|contact| contact.answer));
-        let own_contact = members.ask_own(own);
-        let clearance = match plan::clearance(position, own_contact.answer, &answers) {
-            // It may be starting.
-            Clearance::OnlyServerIsDown if own.is_some_and(Server::is_running) => Clearance::Unknown,
-            clearance => clearance,
-        };
-        contacts.push(own_contact);
-        Ok(Some(clearance).filter(|clearance| *clearance != Clearance::Unknown))
-    })?;
+    let clearance = Poll::within(NEW_PRIMARY_TIMEOUT)
+        .showing("the new group")
+        .until(|| {
+            contacts = members.ask_others();
+            let answers = Vec::from_iter(contacts.iter().map(|contact| contact.answer));
+            let own_contact = members.ask_own(own);
+            let clearance = match plan::clearance(position, own_contact.answer, &answers) {
+                // It may be starting.
+                Clearance::OnlyServerIsDown if own.is_some_and(Server::is_running) => Clearance::Unknown,
+                clearance => clearance,
+            };
+            contacts.push(own_contact);
+            Ok(Some(clearance).filter(|clearance| *clearance != Clearance::Unknown))
+        })?;
     let primary = match clearance {
         Some(Clearance::RetireOn(index)) => Some(contacts.swap_remove(index).connection?),
         Some(_) => None,
@@ -320,7 +323,10 @@ fn end_retirement(members: &mut Members, own: Option<&Server>, description: &Des
             .iter()
             .find_map(|member| member.value(sql, &[]).ok().flatten()))
     };
-    match poll("the old group's primary", OLD_PRIMARY_TIMEOUT, find)? {
+    match Poll::within(OLD_PRIMARY_TIMEOUT)
+        .showing("the old group's primary")
+        .until(find)?
+    {
         Some(name) => say!(
             "The group accepts writes on \"{name}\". Run this command on each host that has not gone back."
         ),

@@ -8,7 +8,7 @@ use pg_ha_model::text::shell_word;
 use super::description::Description;
 use super::journal::{Journal, Workspace};
 use super::layout::{self, Side};
-use super::members::{self, Contact, Members, poll};
+use super::members::{self, Contact, Members};
 use super::plan::{Answer, Role, Step};
 use super::{clone, configuration, founding, obstacles, pg_upgrade};
 use crate::cluster::connection::Connection;
@@ -16,6 +16,7 @@ use crate::cluster::session::Session;
 use crate::host::{directory, service, settings};
 use crate::setup::{backups, destination, member};
 use crate::terminal::error::{Error, Result};
+use crate::terminal::poll::Poll;
 use crate::terminal::{interrupt, output};
 
 /// How long writes stop for a standby that does not confirm the retirement. That is enough for a restart of its server.
@@ -109,11 +110,13 @@ fn retire(journal: &mut Journal, members: &mut Members) -> Result<()> {
         contact.answer == Answer::Old { is_retired: true } && contact.connection.as_ref().is_ok_and(has_all)
     };
     let mut late = Vec::new();
-    let all = poll("the standbys to have all WAL", STANDBY_TIMEOUT, || {
-        late = members.ask_others();
-        late.retain(|contact| !is_ready(contact));
-        Ok(late.is_empty().then_some(()))
-    })?;
+    let all = Poll::within(STANDBY_TIMEOUT)
+        .showing("the standbys to have all WAL")
+        .until(|| {
+            late = members.ask_others();
+            late.retain(|contact| !is_ready(contact));
+            Ok(late.is_empty().then_some(()))
+        })?;
     all.ok_or_else(|| {
         Error::new("not every standby has the retirement and all WAL").detail(members::describe(&late))
     })

@@ -14,7 +14,6 @@ use pg_ha_model::text::shell_word;
 
 use super::journal::{Journal, Workspace};
 use super::layout::Side;
-use super::members::poll;
 use super::{configuration, description, files, pg_upgrade};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
@@ -24,6 +23,7 @@ use crate::host::server::Server;
 use crate::setup::destination;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::poll::Poll;
 use crate::terminal::stall::SILENT_LIMIT;
 
 /// How long the controller and the supervisor may take to act on a change.
@@ -118,9 +118,12 @@ pub(super) fn connectable(connection: &Connection) -> Result<Vec<String>> {
 /// Waits until a query has a row.
 fn settle(connection: &Connection, sql: &str) -> Result<()> {
     let has_row = || Ok(connection.exists(sql, &[])?.then_some(()));
-    poll("the new group", SETTLE_TIMEOUT, has_row)?.ok_or_else(|| {
-        Error::new("the new group has not come up").detail(format!("This has no result: {sql}"))
-    })
+    Poll::within(SETTLE_TIMEOUT)
+        .showing("the new group")
+        .until(has_row)?
+        .ok_or_else(|| {
+            Error::new("the new group has not come up").detail(format!("This has no result: {sql}"))
+        })
 }
 
 fn set_options(journal: &Journal, primary: &Connection) -> Result<()> {

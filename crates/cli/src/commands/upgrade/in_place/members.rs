@@ -1,6 +1,6 @@
 //! The members as this host reaches them. Old and new servers have the same addresses and the same roles.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 
@@ -9,12 +9,12 @@ use super::journal::Identity;
 use super::plan::Answer;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::session::{self, POLL_INTERVAL};
+use crate::cluster::session;
 use crate::cluster::superuser;
 use crate::host::password;
 use crate::host::server::Server;
 use crate::terminal::error::{Cause, Error, Result};
-use crate::terminal::output::Progress;
+use crate::terminal::poll::Poll;
 
 pub(super) struct Members {
     pub(super) identity: Identity,
@@ -126,16 +126,18 @@ impl Members {
     /// The new group's primary, which is another member. Fails once the upgrade has been given up.
     pub(super) fn new_primary(&mut self) -> Result<(Member, Connection)> {
         let mut failure = String::new();
-        let found = poll("the primary of the new version", Duration::from_secs(15), || {
-            let contacts = self.ask_others();
-            refuse_after_return(&contacts)?;
-            failure = describe(&contacts);
-            let mut members = self.others.iter().cloned().zip(contacts);
-            let primary = members.find(|(_, contact)| contact.answer.is_new_primary());
-            primary
-                .map(|(member, contact)| Ok((member, contact.connection?)))
-                .transpose()
-        })?;
+        let found = Poll::within(Duration::from_secs(15))
+            .showing("the primary of the new version")
+            .until(|| {
+                let contacts = self.ask_others();
+                refuse_after_return(&contacts)?;
+                failure = describe(&contacts);
+                let mut members = self.others.iter().cloned().zip(contacts);
+                let primary = members.find(|(_, contact)| contact.answer.is_new_primary());
+                primary
+                    .map(|(member, contact)| Ok((member, contact.connection?)))
+                    .transpose()
+            })?;
         found.ok_or_else(|| {
             Error::new("could not find a primary of the new version")
                 .detail(failure)
@@ -174,30 +176,12 @@ pub(super) fn describe(contacts: &[Contact]) -> String {
     Vec::from_iter(contacts.iter().map(line)).join("\n")
 }
 
-/// Calls `check` until it returns something, or the time is over.
-pub(super) fn poll<T>(
-    what: &str,
-    limit: Duration,
-    mut check: impl FnMut() -> Result<Option<T>>,
-) -> Result<Option<T>> {
-    let (began, mut progress) = (Instant::now(), Progress::new("waiting for"));
-    loop {
-        match check()? {
-            None if began.elapsed() < limit => progress.update(None, what),
-            found => return Ok(found),
-        }
-        std::thread::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL / 5, POLL_INTERVAL * 5));
-    }
-}
-
 /// A superuser's connection to a server of this host that may have just started.
 pub(super) fn connect_locally(server: &Server, database: &str) -> Result<Connection> {
     let is_up = || Ok(server.takes_sessions().then_some(()));
-    poll(
-        "the server to accept connections",
-        Duration::from_secs(600),
-        is_up,
-    )?;
+    Poll::within(Duration::from_secs(600))
+        .showing("the server to accept connections")
+        .until(is_up)?;
     let connection = server.connect(database)?;
     superuser::require(&connection).map(|()| connection)
 }
