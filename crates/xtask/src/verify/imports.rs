@@ -145,7 +145,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
 
 /// The command's layers from the bottom, each with its modules in order. A folder counts as one module.
 const COMMAND_LAYERS: &[(&str, &[&str])] = &[
-    ("terminal", &["error", "interrupt", "output", "poll", "stall"]),
+    (
+        "terminal",
+        &["error", "interrupt", "output", "poll", "report", "stall"],
+    ),
     (
         "host",
         &[

@@ -12,6 +12,7 @@ use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::printable;
+use crate::terminal::report::{Mark, Report};
 
 /// What a change of primary would do.
 #[derive(Debug, Default)]
@@ -34,12 +35,17 @@ impl Plan {
             .effects
             .iter()
             .map(|(label, text)| format!("{label}: {text}"));
-        let obstacles = self.obstacles.iter().map(|text| format!("!! {text}"));
-        for lines in [steps.collect::<Vec<_>>(), effects.collect(), obstacles.collect()] {
+        for lines in [steps.collect::<Vec<_>>(), effects.collect()] {
             let lines: Vec<String> = lines.iter().map(|line| printable(line)).collect();
             if !lines.is_empty() {
                 say!("{}\n", lines.join("\n"));
             }
+        }
+        for obstacle in &self.obstacles {
+            Report::default().print(Mark::Obstacle, obstacle, "");
+        }
+        if !self.obstacles.is_empty() {
+            say!("");
         }
         let verdict = if self.obstacles.is_empty() {
             "could"

@@ -9,7 +9,6 @@ use super::model::{Model, Restored};
 use super::publication::Publication;
 use super::realign::Realignment;
 use super::record::{Choices, CopyState, LateStatement};
-use super::report::Report;
 use super::schema::{self, Schema};
 use super::source::Source;
 use super::staleness::{self, History, Snapshot, Staleness};
@@ -19,6 +18,7 @@ use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
 use crate::terminal::error::Result;
 use crate::terminal::output;
+use crate::terminal::report::Report;
 
 /// How often a realignment begins again, because the source has changed once more.
 const REALIGNMENTS: usize = 5;
@@ -171,7 +171,7 @@ impl<'a> Database<'a> {
         if !self.choices.skip_failed {
             let mut report = self.report();
             rehearsal::report_failures(&restored.failures, &self.choices, &mut report);
-            report.require_none("import")?;
+            report.require_none("import", super::STAYS_OPEN)?;
         }
         Ok((model, restored))
     }
@@ -316,14 +316,11 @@ impl<'a> Database<'a> {
         let late = schema::relax(connection)?;
         let mut report = self.report();
         schema::check_reach(self.there(), connection, &self.choices, &mut report)?;
-        report.require_none("import").map(|()| late)
+        report.require_none("import", super::STAYS_OPEN).map(|()| late)
     }
 
     fn report(&self) -> Report {
-        Report {
-            database: Some(self.name.clone()),
-            ..Report::default()
-        }
+        Report::about(self.name.clone())
     }
 
     fn subscribe(&self, mut copy: CopyState) -> Result<()> {

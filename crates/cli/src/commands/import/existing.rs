@@ -1,12 +1,12 @@
 //! The checks of a database that the group has before the import.
 
 use super::group::Group;
-use super::report::Report;
 use super::schema;
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::Result;
+use crate::terminal::report::Report;
 
 /// The properties of a database that cannot be changed. Spellings of one locale, such as `utf8` and `UTF-8`, are equal.
 const PROPERTIES: &str = "SELECT lower(replace(concat_ws(' ', pg_encoding_to_char(encoding), datcollate, datctype, \

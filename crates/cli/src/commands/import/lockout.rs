@@ -15,7 +15,6 @@ use pg_ha_model::sql::{quote_identifier, quote_literal};
 use super::access::{self, Closing};
 use super::publication::{Changes, Publication};
 use super::reopening::Reopening;
-use super::report::Report;
 use super::sql;
 use super::tables::{self, Kind, Relation};
 use crate::cluster::connection::Connection;
@@ -23,6 +22,7 @@ use crate::host::password;
 use crate::host::programs::{self, Programs};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::poll::Poll;
+use crate::terminal::report::Report;
 
 /// The advisory lock under which a lockout begins and ends.
 const LOCK: i64 = 0x7067_6861_696d_7003;

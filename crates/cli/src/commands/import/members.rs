@@ -3,10 +3,10 @@
 
 use super::group::Group;
 use super::record::Choices;
-use super::report::Report;
 use super::sql;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::Result;
+use crate::terminal::report::Report;
 
 /// The operating system's locales that the database and its own collations use.
 const LOCALES: &str = "SELECT unnest(ARRAY[datcollate, datctype]::text[]) FROM pg_database WHERE datname = current_database() \

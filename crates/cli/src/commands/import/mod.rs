@@ -24,7 +24,6 @@ mod rehearsal;
 mod remainder;
 mod renames;
 mod reopening;
-mod report;
 mod rights;
 mod schema;
 mod selection;
@@ -46,6 +45,9 @@ use self::record::Choices;
 use crate::cluster::session::Session;
 use crate::cluster::{primary, superuser};
 use crate::terminal::error::Result;
+
+/// The detail of a refusal for obstacles.
+const STAYS_OPEN: &str = "The source stays open to its clients.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportOptions {

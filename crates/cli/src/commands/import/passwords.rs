@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::record::{Choices, Record};
-use super::report::Report;
 use super::{access, entries, sql};
 use crate::cluster::connection::Connection;
 use crate::host::password;
 use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::report::Report;
 
 const VERIFIER_START: &str = "SCRAM-SHA-256$";
 

@@ -8,7 +8,6 @@ use super::lockout::{self, Lockout};
 use super::passwords::Passwords;
 use super::record::{CopyState, Record};
 use super::remainder::{self, Copier, Differences};
-use super::report::Report;
 use super::selection::Selection;
 use super::source::Source;
 use super::staleness::History;
@@ -18,6 +17,7 @@ use crate::cluster::access;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::report::Report;
 
 /// How long the stream may stand still while the writers are kept out.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
@@ -67,12 +67,12 @@ pub(super) fn prepare<'a>(
     let mut moves = Vec::new();
     let login = group.new_login()?;
     for database in databases {
-        report.database = Some(database.name.clone());
+        report.subject = Some(database.name.clone());
         let checked = Move::check(group, source, database, &login, &mut report);
         moves.push(sql::in_database(&database.name, checked)?);
     }
-    report.database = None;
-    report.require_none("cut over")?;
+    report.subject = None;
+    report.require_none("cut over", super::STAYS_OPEN)?;
 
     output::step("- catch up");
     for _ in 0..ROUNDS {
@@ -90,11 +90,11 @@ pub(super) fn prepare<'a>(
     let differences = start::copy_access(group, source, record)?;
     report.note(rehearsal::ROLE_DIFFERENCES, &differences, "");
     for database in databases {
-        report.database = Some(database.name.clone());
+        report.subject = Some(database.name.clone());
         rights::check(database.there(), &database.here, &record.choices, &mut report)?;
     }
-    report.database = None;
-    report.require_none("cut over")?;
+    report.subject = None;
+    report.require_none("cut over", super::STAYS_OPEN)?;
     let changes = [
         format!("only role {} keeps CONNECT", there.user()),
         "default_transaction_read_only is on".to_owned(),

@@ -3,7 +3,6 @@
 use super::group::Group;
 use super::model::{Model, Restored};
 use super::record::{Choices, Record};
-use super::report::Report;
 use super::schema::{self, Schema};
 use super::source::Source;
 use super::{rights, sql, tables, views};
@@ -11,6 +10,7 @@ use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::report::Report;
 
 pub(super) const ROLE_DIFFERENCES: &str = "The roles and the databases' settings differ from the source's";
 pub(super) const SCHEMA_DIFFERENCES: &str = "The schema differs from the source's";
@@ -27,7 +27,7 @@ pub(super) fn run(
     output::step("- rehearse on a scratch server");
     let mut model = Model::start(&group.first, programs, &plan.choices)?;
     for name in &plan.databases {
-        report.database = Some(name.clone());
+        report.subject = Some(name.clone());
         let failure = sql::failure(model.add_database(&source.connect(name)?))?;
         report.obstacle(
             "The database cannot be created here",
@@ -35,7 +35,7 @@ pub(super) fn run(
             "Install its locale on every member's host.",
         );
     }
-    report.database = None;
+    report.subject = None;
     if model.databases().is_empty() {
         return Ok(());
     }
@@ -44,7 +44,7 @@ pub(super) fn run(
         report.note(ROLE_DIFFERENCES, &differences, "");
     }
     for name in model.databases() {
-        report.database = Some(name.clone());
+        report.subject = Some(name.clone());
         let there = source.connect(name)?;
         let restored = sql::in_database(name, try_restore(&model, programs, &there, &plan.choices, report))?;
         let Some(restored) = restored else { continue };
@@ -56,7 +56,7 @@ pub(super) fn run(
             try_cut_over(&there, &restored.connection, &plan.choices, report),
         )?;
     }
-    report.database = None;
+    report.subject = None;
     Ok(())
 }
 

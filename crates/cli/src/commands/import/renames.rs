@@ -8,11 +8,11 @@ use pg_ha_join::shared_objects::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::record::Choices;
-use super::report::Report;
 use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Report;
 
 /// The server would cut a longer name short.
 const LONGEST_NAME: usize = 63;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::record::Choices;
-use super::report::Report;
 use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::terminal::error::Result;
+use crate::terminal::report::Report;
 
 const PUBLIC: &str = "public";
 

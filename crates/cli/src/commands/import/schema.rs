@@ -9,12 +9,12 @@ use serde::Deserialize;
 use super::entries::{self, Dump};
 use super::group::{self, ROLE};
 use super::record::{Choices, LateStatement};
-use super::report::Report;
 use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::dump;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Report;
 
 const EXTENSIONS: &str = "SELECT extname, extversion, pg_get_userbyid(extowner) AS owner FROM pg_extension";
 

@@ -2,12 +2,12 @@
 
 use super::group::Group;
 use super::record::{Choices, Record};
-use super::report::Report;
 use super::source::Source;
 use super::sql;
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Report;
 
 /// Has a row if the database has an object that belongs to no extension.
 const OBJECTS: &str = "\

@@ -8,13 +8,13 @@ use super::database::Database;
 use super::group::Group;
 use super::passwords::Passwords;
 use super::record::{Choices, Record, Stage};
-use super::report::Report;
 use super::selection::{self, Selection};
 use super::source::Source;
 use super::{ImportOptions, access, rehearsal, renames, sql, status, survey};
 use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Report;
 use crate::terminal::{interrupt, output};
 
 pub(super) fn programs(group: &Group<'_>, options: &ImportOptions) -> Result<Programs> {
@@ -199,7 +199,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         return Ok(None);
     }
     plan(group, &source, &mut record, options, &mut report)?;
-    report.require_none("import")?;
+    report.require_none("import", super::STAYS_OPEN)?;
     group.begin(&record).map(|()| Some((record, source)))
 }
 

@@ -3,11 +3,11 @@
 use super::database::Database;
 use super::group::Group;
 use super::record::{CopyState, Record, Stage};
-use super::report::Report;
 use super::source::Source;
 use super::{ImportOptions, deferred, keys, lockout, schema, server_log, sql, start, stream, survey};
 use crate::terminal::error::Result;
 use crate::terminal::output;
+use crate::terminal::report::Report;
 
 const HEADINGS: [&str; 5] = [
     "Database",
@@ -55,7 +55,7 @@ fn show_copy(group: &Group<'_>, record: &mut Record, options: &ImportOptions) ->
     let is_copied = print_progress(&databases)?;
     let mut report = Report::default();
     for database in &databases {
-        report.database = Some(database.name.clone());
+        report.subject = Some(database.name.clone());
         sql::in_database(&database.name, check(group, database, &mut report))?;
     }
     if report.obstacles == 0 && !is_copied {

@@ -3,7 +3,6 @@
 use super::group::Group;
 use super::publication::{self, Publication};
 use super::record::{Choices, Record};
-use super::report::Report;
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
 use super::{access, existing, lockout, members, renames, sql, stream};
@@ -12,6 +11,7 @@ use crate::cluster::roles;
 use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
+use crate::terminal::report::Report;
 
 const OLDEST_SOURCE: u32 = 13;
 
@@ -170,7 +170,7 @@ pub(super) fn before_start(
         check_replication(group, source, record, report)?;
     }
     for name in &record.databases {
-        report.database = Some(name.clone());
+        report.subject = Some(name.clone());
         let there = source.connect(name)?;
         sql::in_database(name, database(group, &there, &record.choices, report))?;
         let writers = lockout::unreachable_writers(&there)?;
@@ -195,7 +195,7 @@ pub(super) fn before_start(
             "Give the import's role what the trigger needs, or disable the trigger until the import has ended.",
         );
     }
-    report.database = None;
+    report.subject = None;
     Ok(())
 }
 

@@ -67,7 +67,7 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
         }
         Some(rehearsal) => {
             for note in privileges::foresee(old, rehearsal.major)? {
-                note.print("--");
+                note.print_note();
             }
             if problems.is_empty() {
                 say!("The rehearsal on PostgreSQL {} has passed.\n", rehearsal.major);
@@ -164,7 +164,7 @@ fn report_repeated_triggers(old: &Group) -> Result<()> {
         &old.list(sql, &[])?,
         "If one writes rows, the groups will differ. Enable it without ALWAYS or REPLICA until the upgrade is finished.",
     ) {
-        note.print("--");
+        note.print_note();
     }
     Ok(())
 }

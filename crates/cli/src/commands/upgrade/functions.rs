@@ -89,7 +89,7 @@ fn report_hidden(old: &Group, added: &BTreeSet<[String; 3]>, major: u32) -> Resu
         &old.list(sql, &[&names.to_string()])?,
         "A call without a schema may get the built-in one. Rename yours if that matters.",
     ) {
-        note.print("--");
+        note.print_note();
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ fn report_reserved(old: &Group, major: u32) -> Result<()> {
     let advice = "The schema keeps its meaning. The application's queries need double quotes around them.";
     let note = Check::Functions.problem_with(&what, &names, advice);
     if let Some(note) = note.filter(|_| old.major < major) {
-        note.print("--");
+        note.print_note();
     }
     Ok(())
 }

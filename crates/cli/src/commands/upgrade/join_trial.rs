@@ -8,6 +8,7 @@ use crate::cluster::session::Session;
 use crate::host::programs::Programs;
 use crate::setup::options::ServerOptions;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Mark;
 
 pub(crate) fn rehearse_join(source: &Session, programs: &Programs, options: &ServerOptions) -> Result<()> {
     let old = Group::open(source, &source.group)?;
@@ -35,7 +36,7 @@ pub(crate) fn rehearse_join(source: &Session, programs: &Programs, options: &Ser
         );
     }
     for problem in &problems {
-        problem.print("!!");
+        problem.print(Mark::Obstacle);
     }
     match problems.is_empty() {
         true => Ok(()),

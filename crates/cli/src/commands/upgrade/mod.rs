@@ -26,6 +26,7 @@ use self::problem::{Check, Problem};
 use crate::cluster::dormancy;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Error, Result};
+use crate::terminal::report::Mark;
 use crate::terminal::{interrupt, output};
 
 #[derive(Debug, clap::Args)]
@@ -91,7 +92,7 @@ impl UpgradeOptions {
             return problems;
         }
         for problem in problems {
-            problem.print("--");
+            problem.print_note();
         }
         Vec::new()
     }
@@ -99,9 +100,9 @@ impl UpgradeOptions {
     fn print(&self, problems: &[Problem]) {
         for problem in problems {
             problem.print(if self.overrides(problem.check) {
-                "-- overridden:"
+                Mark::Overridden
             } else {
-                "!!"
+                Mark::Obstacle
             });
         }
     }

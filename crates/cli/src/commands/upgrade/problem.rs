@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use crate::terminal::output::printable;
+use crate::terminal::report::{Mark, Report};
 
 /// What `--force` can override.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -53,14 +53,13 @@ impl Check {
 }
 
 impl Problem {
-    /// Prints it after a mark: `!!` if it stops the upgrade.
-    pub(super) fn print(&self, mark: &str) {
-        say!(
-            "{mark} [{}] {}\n   {}",
-            self.check.name(),
-            printable(&self.found),
-            printable(&self.advice)
-        );
+    pub(super) fn print(&self, mark: Mark) {
+        Report::about(self.check.name()).print(mark, &self.found, &self.advice);
+    }
+
+    /// Prints it as something that does not stop the upgrade.
+    pub(super) fn print_note(&self) {
+        self.print(Mark::Note);
     }
 }
 

@@ -105,7 +105,7 @@ pub(super) fn compare(from: &Group, to: &Group) -> Result<Vec<Problem>> {
     if let Some(note) =
         Check::Settings.problem_with(&what, &expected, "They come from its version or its set-up.")
     {
-        note.print("--");
+        note.print_note();
     }
     Ok(problems)
 }

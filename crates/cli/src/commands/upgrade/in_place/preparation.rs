@@ -333,7 +333,7 @@ fn of_primary(old: &OldMember, journal: &Journal) -> Result<Vec<Problem>> {
         .into_iter()
         .chain(slots)
     {
-        note.print("--");
+        note.print_note();
     }
     report_trusted_roles(&first.primary)?;
     Ok(problems)
@@ -355,7 +355,7 @@ fn report_trusted_roles(primary: &Connection) -> Result<()> {
     for (role, example) in examples {
         let found = format!("pg_upgrade may run code of role \"{role}\" as the superuser, such as {example}");
         let advice = "If you do not trust that role, upgrade without --in-place.";
-        Check::Privileges.problem(found, advice).print("--");
+        Check::Privileges.problem(found, advice).print_note();
     }
     Ok(())
 }

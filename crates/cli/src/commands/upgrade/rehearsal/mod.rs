@@ -151,7 +151,7 @@ impl Rehearsal {
         problems.extend(self.load_schema(&old.primary, &new)?);
         match nullable_children(old)? {
             // The join itself fails only if there is a NULL.
-            Some(problem) if !self.trials.of_sessions => problem.print("--"),
+            Some(problem) if !self.trials.of_sessions => problem.print_note(),
             found => problems.extend(found),
         }
         new.execute(

@@ -178,7 +178,7 @@ impl Rehearsal {
         {
             let advice = "It is a superuser's and uses objects of another role, so it gets only that role's rights here.";
             let found = format!("{what} was not tried: {}", refusal.message);
-            Check::Rehearsal.problem(found, advice).print("--");
+            Check::Rehearsal.problem(found, advice).print_note();
         }
         let error = error.filter(|error| counts(error, !lines.is_empty()) && !lacks_schema(error));
         Ok(error.map(|error| {

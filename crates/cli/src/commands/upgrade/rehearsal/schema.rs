@@ -109,7 +109,7 @@ impl Rehearsal {
                 );
                 Check::Rehearsal
                     .problem(found, "The new group gets its default version.")
-                    .print("--");
+                    .print_note();
             }
             extensions.push(Extension {
                 name: quote_identifier(name),
