@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
+use pg_ha_model::include::{Include, MAX_DEPTH};
 use pg_ha_model::{auto_conf, raw_text};
 
 use crate::error::Result;
@@ -22,16 +23,6 @@ pub(crate) const MAIN: [(&str, &str); 3] = [
 pub(crate) const ENVIRONMENT: &str = "environment";
 /// Begins a line that a restore has turned off.
 pub(crate) const DISABLED: &str = "# pg_ha restore: ";
-/// PostgreSQL's own limit for nested includes.
-pub(crate) const MAX_DEPTH: usize = 10;
-
-/// The name that a line of `postgresql.conf` sets, in lower case, and its value.
-pub(crate) fn setting(line: &str) -> (String, String) {
-    let name = line.trim_start().split([' ', '\t', '=', '\'']).next();
-    let name = name.unwrap_or_default().to_ascii_lowercase();
-    let value = auto_conf::value(line, &name).unwrap_or_default();
-    (name, value)
-}
 
 /// A file with the text of everything that it includes.
 #[derive(Default)]
@@ -66,10 +57,7 @@ impl Flat {
 
     fn append(&mut self, path: &Path, text: &str, is_authentication: bool, depth: usize) {
         for line in text.lines() {
-            let (directive, value) = setting(line);
-            if !["include", "include_if_exists", "include_dir"].contains(&directive.as_str())
-                || depth > MAX_DEPTH
-            {
+            let Some(mut include) = Include::of_line(line).filter(|_| depth <= MAX_DEPTH) else {
                 let line = if is_authentication {
                     self.with_lists(path, line)
                 } else {
@@ -77,20 +65,13 @@ impl Flat {
                 };
                 self.text.extend([&line, "\n"]);
                 continue;
-            }
-            let quoted = line
-                .split('"')
-                .nth(1)
-                .filter(|_| is_authentication && value.starts_with('"'));
-            let target = self.resolve(path, quoted.unwrap_or(&value));
-            let included = match directive.as_str() {
-                "include_dir" => {
-                    let names = files::names(&target).unwrap_or_default().into_iter();
-                    let names = names.filter(|name| name.ends_with(".conf") && !name.starts_with('.'));
-                    names.map(|name| target.join(name)).collect()
-                }
-                _ => vec![target],
             };
+            let quoted = line.split('"').nth(1);
+            if let Some(name) = quoted.filter(|_| is_authentication && include.name.starts_with('"')) {
+                name.clone_into(&mut include.name);
+            }
+            self.has_absolute |= include.name.starts_with('/');
+            let included = include.files(path, files::names).unwrap_or_default();
             self.text.extend(["# ", line, "\n"]);
             for path in included {
                 if let Some(text) = self.load(&path) {
@@ -205,7 +186,13 @@ pub(crate) fn disable_unknown(data: &Path) -> Result<()> {
         .filter(|path| is_inside(data, path))
     {
         let text = raw_text::decode(&fs::read(&path)?);
-        let mark = |line: &str| if setting(line).0 == NAME { DISABLED } else { "" };
+        let mark = |line: &str| {
+            if auto_conf::assignment(line).0 == NAME {
+                DISABLED
+            } else {
+                ""
+            }
+        };
         let changed: String = text
             .split_inclusive('\n')
             .flat_map(|line| [mark(line), line])

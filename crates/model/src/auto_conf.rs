@@ -32,6 +32,15 @@ pub fn value(text: &str, name: &str) -> Option<String> {
         .map(value_of)
 }
 
+/// The first word of a line in lower case, and the value that follows. Both are empty for a comment.
+#[must_use]
+pub fn assignment(line: &str) -> (String, String) {
+    let name = line.trim_start().split([' ', '\t', '=', '\'', '#']).next();
+    let name = name.unwrap_or_default().to_ascii_lowercase();
+    let value = value(line, &name).unwrap_or_default();
+    (name, value)
+}
+
 /// The changes that remove what pg_ha 0.1.0 wrote into `text`. Empty if 0.1.0 has left no trace.
 ///
 /// A server that is no member keeps streaming from the same primary, but not under the member's name and slot.

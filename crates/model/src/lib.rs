@@ -9,6 +9,7 @@ pub mod backoff;
 pub mod calendar;
 pub mod conninfo;
 pub mod group;
+pub mod include;
 pub mod marker;
 pub mod node;
 pub mod parameter;

@@ -5,9 +5,10 @@ use std::path::{Component, Path};
 
 use fs_err as fs;
 use nix::unistd::{AccessFlags, access};
-use pg_ha_model::raw_text;
+use pg_ha_model::include::{Include, MAX_DEPTH};
+use pg_ha_model::{auto_conf, raw_text};
 
-use crate::config_files::{self, DISABLED, MAX_DEPTH, SAVED};
+use crate::config_files::{DISABLED, SAVED};
 use crate::error::Result;
 use crate::files;
 use crate::progress::Progress;
@@ -116,14 +117,12 @@ fn clean(path: &Path, depth: usize, replaced: &[&str], progress: &Progress) -> R
     };
     let mut cleaned = String::new();
     for line in raw_text::decode(&content).lines() {
-        let (name, value) = config_files::setting(line);
-        let keep = match name.as_str() {
-            "include" | "include_if_exists" | "include_dir" => {
-                include(path, &value, depth, replaced, progress)?
-            }
-            "unix_socket_directories" => value.split(',').all(is_usable_socket_directory),
-            "log_directory" => !value.starts_with('/'),
-            name => !ORIGINAL_ONLY
+        let (name, value) = auto_conf::assignment(line);
+        let keep = match Include::new(&name, &value) {
+            Some(included) => include(path, &included, depth, replaced, progress)?,
+            None if name == "unix_socket_directories" => value.split(',').all(is_usable_socket_directory),
+            None if name == "log_directory" => !value.starts_with('/'),
+            None => !ORIGINAL_ONLY
                 .iter()
                 .chain(replaced)
                 .any(|prefix| name.starts_with(prefix)),
@@ -134,22 +133,26 @@ fn clean(path: &Path, depth: usize, replaced: &[&str], progress: &Progress) -> R
 }
 
 /// Rewrites an included file or directory. False if it is not part of the backup: it may then be another server's.
-fn include(from: &Path, name: &str, depth: usize, replaced: &[&str], progress: &Progress) -> Result<bool> {
+fn include(
+    from: &Path,
+    included: &Include,
+    depth: usize,
+    replaced: &[&str],
+    progress: &Progress,
+) -> Result<bool> {
+    let name = &included.name;
     let is_below = Path::new(name)
         .components()
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    let path = from.with_file_name(name);
+    let path = included.path(from);
     if !is_below || !path.exists() || path.is_symlink() {
         progress.step(&format!(
             "\"{name}\" is not in the backup; the configuration no longer includes it"
         ));
         return Ok(false);
     }
-    if !path.is_dir() {
-        return clean(&path, depth + 1, replaced, progress).map(|()| true);
-    }
-    for name in files::names(&path)?.iter().filter(|name| name.ends_with(".conf")) {
-        clean(&path.join(name), depth + 1, replaced, progress)?;
+    for file in included.files(from, files::names)? {
+        clean(&file, depth + 1, replaced, progress)?;
     }
     Ok(true)
 }

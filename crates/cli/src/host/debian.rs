@@ -4,9 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use pg_ha_model::{auto_conf, raw_text};
-
-use super::{machine, programs};
+use super::{configuration_file, machine, programs};
 use crate::terminal::error::{Context, Result};
 
 const CONFIGURATION: &str = "/etc/postgresql";
@@ -26,7 +24,7 @@ impl DebianCluster {
         let wanted = real(data_directory);
         let entries = fs::read_dir(format!("{CONFIGURATION}/{major}")).ok()?;
         entries.flatten().find_map(|entry| {
-            let found = named_data_directory(&entry.path().join("postgresql.conf"), 0)?;
+            let found = named_data_directory(&entry.path().join("postgresql.conf"))?;
             let found = real(Path::new(&found));
             let name = entry.file_name().into_string().ok()?;
             (found == wanted).then_some(DebianCluster { major, name })
@@ -107,22 +105,10 @@ impl DebianCluster {
 }
 
 /// The last `data_directory` in a configuration file and those that it includes. Patroni moves it to an included one.
-fn named_data_directory(file: &Path, depth: usize) -> Option<String> {
-    // The server's own limit.
-    let text = raw_text::decode(&fs::read(file).ok().filter(|_| depth <= 10)?);
-    text.lines().rev().find_map(|line| {
-        let path = |directive: &str| Some(file.parent()?.join(auto_conf::value(line, directive)?));
-        let mut included = Vec::from_iter(path("include").or_else(|| path("include_if_exists")));
-        let entries = path("include_dir").and_then(|directory| fs::read_dir(directory).ok());
-        let files = entries.into_iter().flatten().flatten().map(|entry| entry.path());
-        included.extend(files.filter(|file| file.extension().is_some_and(|extension| extension == "conf")));
-        included.sort();
-        let inner = included
-            .iter()
-            .rev()
-            .find_map(|file| named_data_directory(file, depth + 1));
-        inner.or_else(|| auto_conf::value(line, "data_directory"))
-    })
+fn named_data_directory(file: &Path) -> Option<String> {
+    let mut assignments = configuration_file::assignments(file).into_iter().flatten();
+    let (_, value) = assignments.rfind(|(name, _)| name == "data_directory")?;
+    Some(value)
 }
 
 #[cfg(test)]
@@ -135,7 +121,7 @@ mod tests {
         fs::create_dir_all(root.join("conf.d")).unwrap();
         let with = |file: &str, text: &str| {
             fs::write(root.join(file), text).unwrap();
-            named_data_directory(&root.join("postgresql.conf"), 0)
+            named_data_directory(&root.join("postgresql.conf"))
         };
         assert_eq!(
             with("postgresql.conf", "include 'postgresql.base.conf'\nport = '5432'"),
@@ -145,6 +131,10 @@ mod tests {
         assert_eq!(with("postgresql.base.conf", base).as_deref(), Some("/base"));
         assert_eq!(
             with("conf.d/old.bak", "data_directory = '/old'").as_deref(),
+            Some("/base")
+        );
+        assert_eq!(
+            with("conf.d/.hidden.conf", "data_directory = '/hidden'").as_deref(),
             Some("/base")
         );
         assert_eq!(

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup_location;
 pub(crate) mod backup_program;
+pub(crate) mod configuration_file;
 pub(crate) mod container;
 pub(crate) mod debian;
 pub(crate) mod directory;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pg_ha_model::include::Include;
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::directory;
@@ -105,8 +106,7 @@ impl Settings {
         let read = |path: &Path| raw_text::decode(&std::fs::read(path).unwrap_or_default());
         let old = read(&file);
         let mut foreign = old.split(HEADING).next().unwrap_or_default();
-        let includes = |line: &str| line.trim_start().starts_with("include") && line.contains(FILE);
-        if !foreign.is_empty() && !read(configuration_file).lines().any(includes) {
+        if !foreign.is_empty() && !read(configuration_file).lines().any(includes_own_file) {
             directory::write_file(&directory::with_suffix(&file, ".orig"), raw_text::encode(foreign))?;
             foreign = "";
         }
@@ -137,6 +137,10 @@ pub(crate) fn remove_from_auto_conf<'a>(
     directory::edit_file(&data_directory.join("postgresql.auto.conf"), |text| {
         auto_conf::change(text, &removed)
     })
+}
+
+fn includes_own_file(line: &str) -> bool {
+    Include::of_line(line).is_some_and(|include| Path::new(&include.name).ends_with(FILE))
 }
 
 fn include_last(text: &str) -> String {

@@ -155,6 +155,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "machine",
             "rights",
             "directory",
+            "configuration_file",
             "container",
             "programs",
             "debian",

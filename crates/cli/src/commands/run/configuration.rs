@@ -3,15 +3,13 @@
 
 use std::path::Path;
 
-use pg_ha_model::{auto_conf, preload, raw_text};
+use pg_ha_model::preload;
 
 use super::member::{Member, Role};
 use crate::cluster::citus;
+use crate::host::configuration_file;
 use crate::host::settings::{self, Settings};
-use crate::terminal::error::{Context, Error, Result};
-
-/// PostgreSQL's own limit for nested includes.
-const MAX_DEPTH: usize = 10;
+use crate::terminal::error::{Error, Result};
 
 /// The user's settings, from assignments `NAME=VALUE`. A `config_file` among them supplies further ones, which the others
 /// override.
@@ -20,7 +18,10 @@ pub(super) fn parse(given: &[String], port: u16) -> Result<Settings> {
     for line in given {
         match line.split_once('=') {
             Some((name, file)) if name.trim().eq_ignore_ascii_case("config_file") => {
-                read_file(Path::new(file.trim()), 0, &mut from_files)?;
+                for assignment in configuration_file::assignments(Path::new(file.trim())) {
+                    let (name, value) = assignment?;
+                    from_files.push(format!("{name}={value}"));
+                }
             }
             _ => others.push(line.clone()),
         }
@@ -50,44 +51,6 @@ pub(super) fn parse(given: &[String], port: u16) -> Result<Settings> {
         }
     }
     Ok(all)
-}
-
-/// Appends the assignments of a configuration file, and of those that it includes.
-fn read_file(path: &Path, depth: usize, assignments: &mut Vec<String>) -> Result<()> {
-    let failed = || format!("could not read configuration file \"{}\"", path.display());
-    if depth > MAX_DEPTH {
-        return Err(Error::new(format!(
-            "{}: includes are nested too deeply",
-            failed()
-        )));
-    }
-    for line in raw_text::decode(&std::fs::read(path).context(failed)?).lines() {
-        let name = line.trim_start().split([' ', '\t', '=', '\'', '#']).next();
-        let name = name.unwrap_or_default().to_ascii_lowercase();
-        let value = auto_conf::value(line, &name).unwrap_or_default();
-        let included = path.with_file_name(&value);
-        match name.as_str() {
-            "" => {}
-            "include_if_exists" if !included.exists() => {}
-            "include" | "include_if_exists" => read_file(&included, depth + 1, assignments)?,
-            "include_dir" => {
-                let entries = std::fs::read_dir(&included);
-                let entries =
-                    entries.context(|| format!("could not read directory \"{}\"", included.display()))?;
-                let mut names: Vec<String> = entries
-                    .flatten()
-                    .flat_map(|entry| entry.file_name().into_string())
-                    .collect();
-                names.retain(|name| name.ends_with(".conf") && !name.starts_with('.'));
-                names.sort();
-                for name in names {
-                    read_file(&included.join(name), depth + 1, assignments)?;
-                }
-            }
-            _ => assignments.push(format!("{name}={value}")),
-        }
-    }
-    Ok(())
 }
 
 /// Why the user cannot have this setting.

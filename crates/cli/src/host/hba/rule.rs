@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use pg_ha_model::include::{self, Include};
 use pg_ha_model::sql::quote_identifier;
 
 use super::Network;
 use crate::terminal::error::{Error, Result};
-
-/// The server's own limit.
-const MAX_INCLUDE_DEPTH: usize = 10;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Rule {
@@ -141,7 +139,7 @@ pub(crate) fn with_included(
     list: &dyn Fn(&str) -> Result<Vec<String>>,
     depth: usize,
 ) -> Result<String> {
-    if depth > MAX_INCLUDE_DEPTH {
+    if depth > include::MAX_DEPTH {
         return Err(Error::new(format!(
             "\"{}\" is included too deeply",
             file.display()
@@ -150,26 +148,15 @@ pub(crate) fn with_included(
     let mut result = String::new();
     for (_, written, fields) in logical_lines(text) {
         let written: String = written.into_iter().flat_map(|line| [line, "\n"]).collect();
-        let (directive, path) = match &fields[..] {
-            [directive, name] if directive.starts_with("include") => (
-                directive,
-                file.parent().unwrap_or(file).join(name.trim_matches('"')),
-            ),
-            _ => {
-                result += &written;
-                continue;
-            }
+        let include = match &fields[..] {
+            [word, name] => Include::new(word, name.trim_matches('"')),
+            _ => None,
         };
-        let mut paths = vec![path.clone()];
-        if directive == "include_dir" {
-            let mut names = list(&path.to_string_lossy())?;
-            names.retain(|name| {
-                !name.starts_with('.') && name.rsplit_once('.').is_some_and(|(_, end)| end == "conf")
-            });
-            names.sort();
-            paths = names.iter().map(|name| path.join(name)).collect();
-        }
-        for path in paths {
+        let Some(include) = include else {
+            result += &written;
+            continue;
+        };
+        for path in include.files(file, |directory| list(&directory.to_string_lossy()))? {
             result += &match read(&path.to_string_lossy())? {
                 Some(text) => {
                     let included = with_included(&text, &path, read, list, depth + 1)?;
