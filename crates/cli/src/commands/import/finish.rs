@@ -22,7 +22,7 @@ const REPEAT_HINT: &str = "Run \"pg_ha import --finish\" again. If the cut-over 
 const FORCE_HINT: &str = "--force does without the source only after the decision. The copies still lack its sequences and \
                           its last changes. Make it available again, or give up with \"pg_ha import --cancel --force\".";
 
-/// This run's attempt. It is empty if an earlier run has made the decision.
+/// This run's attempt at the decision. It is empty if an earlier run has made the decision.
 #[derive(Default)]
 struct Attempt {
     pause: Option<Pause>,
@@ -30,36 +30,31 @@ struct Attempt {
     failure: Option<Error>,
 }
 
+/// The state of the source after a cut-over that has not been decided.
+#[derive(Clone, Copy)]
+enum SourceState {
+    Open,
+    MaybeClosed,
+}
+
 pub(super) fn run(session: &mut Session, options: &ImportOptions) -> Result<()> {
     interrupt::RESUMABLE.store(true, SeqCst);
     primary::follow(session)?;
-    let mut attempt = cut_over(&Group::claim(session)?, options)?;
-    // The new session's lock shows that the decision's statement has ended, one way or the other.
-    let stage = group::on_primary(session, |group| {
-        let mut record = start::load(group)?;
-        if record.stage >= Stage::Decided {
-            opening::complete(group, &mut record, options, &mut attempt.pause)?;
-        }
-        Ok(record.stage)
-    });
-    if stage.map_err(|error| error.hint(REPEAT_HINT))? == Stage::Finished {
+    let Attempt { mut pause, failure } = decide(&Group::claim(session)?, options)?;
+    // The lock of a new session shows that the decision's statement has ended, one way or the other.
+    let stage = group::on_primary(session, |group| complete_if_decided(group, options, &mut pause))
+        .map_err(|error| error.hint(REPEAT_HINT))?;
+    if stage == Stage::Finished {
         return Ok(());
     }
-    attempt.pause = None;
-    group::on_primary(session, |group| {
-        let mut record = start::load(group)?;
-        start::resume(&mut record, options)?;
-        let source = Source::of(&mut record, options.from.as_deref())?;
-        release(&source, &record.databases, &group.id)
-    })?;
-    let failure = attempt
-        .failure
-        .unwrap_or_else(|| Error::new("a failover has lost the decision"));
-    Err(not_moved(failure, Ok(())))
+    drop(pause);
+    group::on_primary(session, |group| reopen_source(group, options))?;
+    let failure = failure.unwrap_or_else(|| Error::new("a failover has lost the decision"));
+    Err(not_moved(failure, SourceState::Open))
 }
 
-/// All up to the decision.
-fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
+/// Takes the steps of the cut-over up to the commit that decides it.
+fn decide(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
     let mut record = start::load(group)?;
     let from = options.from.as_deref();
     if record.stage == Stage::Finished && !selection::is_covered(group, &record, from, &options.choices)? {
@@ -91,14 +86,18 @@ fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
 
     output::step("- keep the writers out of the source");
     let began = Instant::now();
-    let moved = pause::move_rest(group, &mut moves, &lockouts, options).and_then(|shared| {
-        record.with_shared_role = shared;
+    let moved = pause::move_rest(group, &mut moves, &lockouts, options).and_then(|with_shared_role| {
+        record.with_shared_role = with_shared_role;
         output::step("- decide");
         lockouts.iter_mut().try_for_each(Lockout::keep)
     });
     if let Err(error) = moved {
         drop(lockouts);
-        return Err(not_moved(error, release(&source, &record.databases, &group.id)));
+        let state = match release_all(&source, &record.databases, &group.id) {
+            Ok(()) => SourceState::Open,
+            Err(_) => SourceState::MaybeClosed,
+        };
+        return Err(not_moved(error, state));
     }
     record.stage = Stage::Decided;
     Ok(Attempt {
@@ -110,19 +109,47 @@ fn cut_over(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
     })
 }
 
-/// Lets the writers into as many databases as it can. It uses new sessions, since the old ones may be what has failed.
-fn release(source: &Source, databases: &[String], group_id: &str) -> Result<()> {
-    databases
-        .iter()
-        .map(|name| lockout::release(&Publication::new(source.connect(name)?, group_id)?))
-        .fold(Ok(()), Result::and)
+/// Takes the steps that follow the decision, if the record has it. Returns the stage that the import has reached.
+fn complete_if_decided(
+    group: &Group<'_>,
+    options: &ImportOptions,
+    pause: &mut Option<Pause>,
+) -> Result<Stage> {
+    let mut record = start::load(group)?;
+    if record.stage >= Stage::Decided {
+        opening::complete(group, &mut record, options, pause)?;
+    }
+    Ok(record.stage)
 }
 
-/// Adds to an error what has become of the clients.
-fn not_moved(error: Error, released: Result<()>) -> Error {
-    let state = match released {
-        Ok(()) => "No database has moved, and the source is open to its clients again.",
-        Err(_) => {
+/// Lets the writers back into the source after a decision that has not reached the record.
+fn reopen_source(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
+    let mut record = start::load(group)?;
+    start::resume(&mut record, options)?;
+    let source = Source::of(&mut record, options.from.as_deref())?;
+    release_all(&source, &record.databases, &group.id)
+}
+
+/// Lets the writers into as many databases as it can, and returns the first error.
+fn release_all(source: &Source, databases: &[String], group_id: &str) -> Result<()> {
+    let mut outcome = Ok(());
+    for name in databases {
+        let released = release(source, name, group_id);
+        outcome = outcome.and(released);
+    }
+    outcome
+}
+
+/// Lets the writers into one database. It opens a new session, since the old one may be what has failed.
+fn release(source: &Source, database: &str, group_id: &str) -> Result<()> {
+    lockout::release(&Publication::new(source.connect(database)?, group_id)?)
+}
+
+/// Adds to an error what has become of the source's clients.
+fn not_moved(error: Error, state: SourceState) -> Error {
+    let state = match state {
+        SourceState::Open => "No database has moved, and the source is open to its clients again.",
+        SourceState::MaybeClosed => {
             "No database has moved, but the source may still be closed to its clients. Each run of \"pg_ha import\" opens it."
         }
     };
