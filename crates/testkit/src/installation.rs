@@ -44,14 +44,16 @@ pub struct Installation {
     pub share: PathBuf,
     /// libpq and its like: `pg_config --libdir`.
     libraries: PathBuf,
+    /// The translations of messages: `pg_config --localedir`.
+    catalogs: PathBuf,
 }
 
 impl Installation {
     pub fn of(pg_config: &Path) -> Result<Self> {
-        let options = ["--bindir", "--pkglibdir", "--sharedir", "--libdir"];
+        let options = ["--bindir", "--pkglibdir", "--sharedir", "--libdir", "--localedir"];
         let answer = trimmed_output(Command::new(pg_config).args(options))?;
         let directories: Vec<PathBuf> = answer.lines().map(PathBuf::from).collect();
-        let [bin, modules, share, libraries] = <[PathBuf; 4]>::try_from(directories)
+        let [bin, modules, share, libraries, catalogs] = <[PathBuf; 5]>::try_from(directories)
             .ok()
             .with_context(|| format!("{} does not answer like pg_config", pg_config.display()))?;
         Ok(Self {
@@ -59,6 +61,7 @@ impl Installation {
             modules,
             share,
             libraries,
+            catalogs,
         })
     }
 
@@ -79,6 +82,7 @@ impl Installation {
             modules: moved(&self.modules),
             share: moved(&self.share),
             libraries: moved(&self.libraries),
+            catalogs: moved(&self.catalogs),
         }
     }
 
@@ -93,6 +97,13 @@ impl Installation {
             name != "bitcode"
         })?;
         copy_entries(&self.share, &copy.share, files, "-P", |_| true)?;
+        // Without them the copy would speak English whatever `lc_messages` is.
+        if self.catalogs.exists() && !copy.catalogs.exists() {
+            run(Command::new("install")
+                .args(["-d", "-m", "755"])
+                .args(copy.catalogs.parent()))?;
+            std::os::unix::fs::symlink(&self.catalogs, &copy.catalogs)?;
+        }
         // The programs of an installation with a prefix of its own may look for libraries relative to themselves.
         if self.libraries != self.modules
             && self.libraries == self.prefix().join("lib")
@@ -191,6 +202,7 @@ mod tests {
             modules: modules.into(),
             share: share.into(),
             libraries: "/usr/lib".into(),
+            catalogs: "/usr/share/locale".into(),
         };
         let copy = installation.under(Path::new("/copy"));
         [copy.bin, copy.modules, copy.share].map(|path| path.display().to_string())

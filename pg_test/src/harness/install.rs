@@ -17,7 +17,7 @@ pub(crate) use testkit::command::run;
 use testkit::server;
 
 use crate::harness::cleanup::{self, Registration, Resource};
-use crate::harness::template;
+use crate::harness::{german, template};
 
 pub(crate) const PG_CTLCLUSTER: &str = "/usr/bin/pg_ctlcluster";
 
@@ -49,6 +49,8 @@ pub(crate) struct Install {
     pub(crate) other: Option<Arc<Install>>,
     /// The files are one node's own; the directories belong to the installation that they were copied from.
     pub(crate) is_private_copy: bool,
+    /// The variables that make its programs speak [German](german). Empty for English.
+    pub(crate) locale: Vec<(String, String)>,
     /// Empty if the directories belong to another `Install`.
     registrations: Vec<Registration>,
 }
@@ -78,6 +80,10 @@ impl Install {
                 );
             }
             install.other = Some(Arc::new(other));
+        }
+        if env::var_os(german::VARIABLE).is_some() {
+            let directory = install.base.join("locales");
+            german::switch(&mut install, &directory)?;
         }
         Ok(install)
     }
@@ -128,6 +134,7 @@ impl Install {
             keep,
             other: None,
             is_private_copy: false,
+            locale: Vec::new(),
             on_disk,
             registrations,
         };
@@ -157,6 +164,13 @@ impl Install {
         Ok(install)
     }
 
+    /// The same files and directories, with messages in German. The locale goes into `directory`.
+    pub(crate) fn in_german(&self, directory: &Path) -> Result<Self> {
+        let mut install = self.sharing_directories();
+        install.other.clone_from(&self.other);
+        german::switch(&mut install, directory).map(|()| install)
+    }
+
     /// A duplicate without the other version. It leaves the directories in place when it is dropped.
     fn sharing_directories(&self) -> Self {
         Self {
@@ -167,6 +181,7 @@ impl Install {
             base: self.base.clone(),
             on_disk: self.on_disk.clone(),
             other: None,
+            locale: self.locale.clone(),
             registrations: Vec::new(),
             ..*self
         }
@@ -223,7 +238,9 @@ impl Install {
 
     /// One of the server's programs, run by the servers' account.
     pub(crate) fn command(&self, program: &str, namespace: Option<&str>) -> Command {
-        server::program(&self.user_in(namespace), &self.bin.join(program), &[], &[])
+        let mut command = server::program(&self.user_in(namespace), &self.bin.join(program), &[], &[]);
+        command.envs(self.locale.clone());
+        command
     }
 
     /// Makes the servers' account the owner of a file or directory.

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod contents;
 pub(crate) mod database;
+pub(crate) mod german;
 pub(crate) mod group;
 pub(crate) mod haproxy;
 pub(crate) mod http;

@@ -15,6 +15,7 @@ use testkit::server::{NODE_SETTINGS, OPTIONAL_NODE_SETTINGS, Paths, Server, conf
 
 use crate::faults;
 use crate::harness::cleanup::{self, Registration, Resource};
+use crate::harness::german;
 use crate::harness::install::{Install, run};
 use crate::harness::ports::PortBlock;
 pub(crate) use crate::harness::ports::free_port;
@@ -122,7 +123,7 @@ impl Node {
         let mut server = Server::new(&name, ports.port, paths, user);
         server.address = spec.address;
         server.scenario = scenario.to_owned();
-        server.environment = spec.environment;
+        server.environment = [install.locale.clone(), spec.environment].concat();
         server.has_own_session = spec.has_own_session;
         let node = Self {
             number,
@@ -212,6 +213,9 @@ impl Node {
                 .chain(optional)
                 .map(|(name, value)| (name, value.to_owned())),
         );
+        if !self.install.locale.is_empty() {
+            settings.push(("lc_messages", german::LOCALE.to_owned()));
+        }
         if self.install.has_extension {
             settings.push(("shared_preload_libraries", "pg_ha".to_owned()));
             // After repeated failures a worker should not back off for half a minute.

@@ -214,7 +214,7 @@ impl Prefix {
 pub fn copy_to(server: &Server, root: &Path) -> Result<Prefix> {
     let stamp = root.join("copied-from");
     let source = format!(
-        "{} {} {}\n",
+        "{} {} {} with catalogs\n",
         server.pg_config.display(),
         server.version,
         modified(&server.installation.modules)

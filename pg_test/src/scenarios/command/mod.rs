@@ -13,6 +13,7 @@ mod dormant;
 mod dry_run;
 mod failover_only;
 mod from_backup;
+mod german;
 mod guides;
 mod host_guides;
 mod hosts;
@@ -61,6 +62,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     patroni::SCENARIOS,
     second_site::SCENARIOS,
     import::SCENARIOS,
+    german::SCENARIOS,
     unfinished::SCENARIOS,
     residency::SCENARIOS,
     databases::SCENARIOS,

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::command::trimmed_output;
 
+use crate::harness::german::has_words;
 use crate::harness::node::free_port;
 use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -74,10 +75,7 @@ impl<'a> Operator<'a> {
 
     pub(super) fn program(&self, name: &str) -> Command {
         let mut command = self.stage.install.command(name, None);
-        command
-            .env("HOME", &self.home)
-            .env("LC_ALL", "C")
-            .current_dir(&self.home);
+        command.env("HOME", &self.home).current_dir(&self.home);
         command
     }
 
@@ -165,7 +163,7 @@ pub(super) fn refused(command: &mut Command, status: i32, wanted: &str) -> Resul
     let output = command.output()?;
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(
-        output.status.code() == Some(status) && message.contains(wanted),
+        output.status.code() == Some(status) && has_words(&message, wanted),
         "{command:?} had to exit with {status} and say {wanted:?}; it ended with {} and said: {message}",
         output.status
     );

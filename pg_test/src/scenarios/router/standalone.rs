@@ -18,6 +18,7 @@ use anyhow::{Context, Result, ensure};
 use super::output;
 use crate::harness::cleanup::{self, Registration, Resource};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::german::has_words;
 use crate::harness::node::{DATABASE, Node};
 use crate::harness::standalone_router::StandaloneRouter;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -136,7 +137,7 @@ fn psql(router: &StandaloneRouter, parameters: &str, sql: &str) -> Result<String
 fn says(router: &StandaloneRouter, parameters: &str, words: &str) -> Result<()> {
     let seen = psql(router, parameters, "SELECT 'logged in'")?;
     ensure!(
-        seen.contains(words),
+        has_words(&seen, words),
         "{parameters}: expected {words:?}, got {seen}"
     );
     Ok(())

@@ -13,6 +13,7 @@ use testkit::writer::{self, Writer};
 use super::super::load::Background;
 use super::super::operator::Operator;
 use super::oracle::Dumps;
+use crate::harness::german::has_words;
 use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Stage, old_server};
@@ -290,7 +291,7 @@ pub(super) fn follow(command: &mut Command, mut at_step: impl FnMut(&str) -> Res
 /// Runs a command that must succeed or fail, and print all these texts.
 pub(super) fn expect(command: &mut Command, succeeds: bool, wanted: &[&str]) -> Result<String> {
     let Ending { has_succeeded, text } = follow(command, |_| Ok(false))?;
-    let missing: Vec<_> = wanted.iter().filter(|wanted| !text.contains(**wanted)).collect();
+    let missing: Vec<_> = wanted.iter().filter(|wanted| !has_words(&text, wanted)).collect();
     ensure!(
         has_succeeded == succeeds && missing.is_empty() && !text.contains("a long secret"),
         "{command:?} had to {}, and print {missing:?} and no password:\n{text}",

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use super::super::load::Background;
 use super::super::operator::Operator;
 use super::servers::{ADMIN, DATABASES, Servers, expect, follow};
+use crate::harness::german::has_words;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
@@ -112,7 +113,7 @@ fn failing_changes(servers: &Servers<'_>) -> Result<()> {
             let reason = text
                 .split_once(&heading)
                 .and_then(|(_, rest)| rest.lines().next());
-            reason.is_some_and(|reason| reason.contains(error))
+            reason.is_some_and(|reason| has_words(reason, error))
         };
         let is_right =
             has("shop", "must be owner") && has("wiki", "duplicate key") && text.contains("RESTART IDENTITY");

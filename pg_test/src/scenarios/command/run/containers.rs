@@ -15,6 +15,7 @@ use nix::sys::signal::Signal;
 use testkit::command::{tail, trimmed_output};
 
 use super::super::operator::Operator;
+use crate::harness::german::has_words;
 use crate::harness::node::free_port;
 use crate::harness::subcommands;
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -148,7 +149,7 @@ impl<'a> Containers<'a> {
 
     pub(super) fn await_log(&self, number: u8, text: &str) -> Result<()> {
         wait::until(&format!("n{number} logs {text:?}"), TIMEOUT, || {
-            Ok(Probe::when(self.log(number).contains(text), "other lines"))
+            Ok(Probe::when(has_words(&self.log(number), text), "other lines"))
         })
     }
 
