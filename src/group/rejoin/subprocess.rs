@@ -95,9 +95,16 @@ impl ProgramError {
         )
     }
 
-    /// Whether the disk is full.
+    /// Whether the disk is full. `lc_messages` translates the text of this process's own errors.
     pub(super) fn is_out_of_space(&self) -> bool {
-        self.to_string().contains(NO_SPACE)
+        match self {
+            ProgramError::Io(source) | ProgramError::StateDirectory(state_dir::Error::Io { source, .. })
+                if source.kind() == io::ErrorKind::StorageFull =>
+            {
+                true
+            }
+            _ => self.to_string().contains(NO_SPACE),
+        }
     }
 }
 
