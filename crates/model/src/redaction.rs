@@ -76,13 +76,15 @@ const LEADS: &[&str] = &[
 ];
 
 /// How the errors begin that occur before any row is read.
-const BEFORE_ROWS: [&str; 6] = [
+const BEFORE_ROWS: [&str; 8] = [
     "could not connect to the provider: ",
     "could not start streaming from the provider: ",
     "could not read the subscription: ",
     "replication slot \"*\" does not exist on the provider",
     "replication slot \"*\" was invalidated on the provider",
     "gap in the stream from new primary \"*\"",
+    "provider's walsender sends nothing",
+    "the provider has changes from the future",
 ];
 
 /// Messages of PostgreSQL and of pg_ha that name only objects. The values are in their DETAIL.
@@ -348,6 +350,8 @@ mod tests {
             "subscription \"s\" is down: could not connect to the provider: refused [SQLSTATE 08001] HINT: Check it.",
             "could not start streaming from the provider: set \"x\" is unknown [SQLSTATE 22023]",
             "replication slot \"pg_ha_1\" was invalidated on the provider [SQLSTATE 55000] DETAIL: It was too large.",
+            "provider's walsender sends nothing [SQLSTATE 55000] HINT: See pg_stat_activity on the provider.",
+            "the provider has changes from the future [SQLSTATE 55000] HINT: Correct the wrong clock.",
             "lost the connection to the provider: server closed the connection unexpectedly [SQLSTATE 08006]",
             "step \"copy\" of the join has failed: could not connect to db1 [SQLSTATE 08001] DETAIL: Refused.",
             "copy of table t failed: could not extend file \"base/1\": No space left on device [SQLSTATE 53100]",
