@@ -23,6 +23,9 @@ const SHOWN: usize = 10;
 
 const PUT_BACK: &str = "\"pg_ha allow --members\" puts back the lines that the pg_ha command wrote.";
 
+const MISSED_DATABASE: &str =
+    "If the member was down when a database was added, \"pg_ha allow --members\" writes that one's lines.";
+
 /// A [`Profile`] as members exchange it.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Profile")]
@@ -162,7 +165,15 @@ pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
         .filter(|member| member.responds && !member.is_witness);
     standbys
         .filter_map(|member| {
-            let mut differences = own.differences(&profile_of(member)?);
+            let profile = profile_of(member)?;
+            let mut hint =
+                "Clients would notice this after a failover. Make the members alike; ha.parameter_set() \
+                            changes a setting on all of them."
+                    .to_owned();
+            if !own.admissions.is_subset(&profile.admissions) {
+                hint = format!("{hint} {MISSED_DATABASE}");
+            }
+            let mut differences = own.differences(&profile);
             if differences.len() > SHOWN {
                 let more = differences.split_off(SHOWN).len();
                 differences.push(format!("and {more} more"));
@@ -175,8 +186,7 @@ pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
                     false => differences.join("; "),
                 },
                 "the primary's client settings, access rules and extensions",
-                "Clients would notice this after a failover. Make the members alike; ha.parameter_set() changes a \
-                 setting on all of them.",
+                hint,
             ))
         })
         .collect()

@@ -196,7 +196,7 @@ pub(crate) fn admit_database(session: &Session, database: &str) -> Result<()> {
         match session.login.connect(node) {
             Ok(connection) => connections.push(connection),
             Err(error) => output::warn(&format!(
-                "could not reach node \"{}\": {}\n    Run this command again when it is back.",
+                "could not reach node \"{}\": {}\n    When it is back, run: pg_ha allow --members",
                 node.name, error.message
             )),
         }
@@ -236,7 +236,7 @@ pub(crate) fn allow_everywhere(session: &Session, networks: &[Network]) -> Resul
     })
 }
 
-/// Puts back the link role's lines, by which the members admit each other.
+/// Puts back the link role's lines, by which the members admit each other, and the lines of databases that a member lacks.
 pub(crate) fn allow_members(session: &Session) -> Result<()> {
     // On a witness this fails, with the reason.
     let own = session.node(&session.name)?;
@@ -277,11 +277,23 @@ fn admit_everywhere(
         .flat_map(|(_, text)| [text, "\n"])
         .collect();
     let style = cluster_style(session, &texts);
-    let admit = |(other, text): (Option<Connection>, String)| {
+    let admit = |(other, mut text): (Option<Connection>, String)| {
         let (connection, [link, clients]) = (other.as_ref().unwrap_or(&session.connection), wanted(&texts)?);
         let (databases, style) = (connection.replicated_databases(), style.unless_shown_by(&text));
+        let mut added = String::new();
+        // The member may have been down when a database was added.
+        for database in &databases {
+            let lines = hba::missing_lines(&text, database, &[], &style);
+            if !lines.text().is_empty() {
+                add_lines(connection, &lines)?;
+                added.push_str(&lines.text());
+                text = lines.added_to(&text);
+            }
+        }
         let lines = hba::lines_to_admit(&text, databases, [&link, &clients], &style);
-        add_lines(connection, &lines).map(|()| hba::networks_in(&lines.text()))
+        add_lines(connection, &lines)?;
+        added.push_str(&lines.text());
+        Ok(hba::networks_in(&added))
     };
     let mut failures = Vec::new();
     for (node, file) in session.nodes.iter().zip(files) {

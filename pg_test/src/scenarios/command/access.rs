@@ -12,6 +12,7 @@ use super::load::Background;
 use super::members::superuser;
 use super::operator::Operator;
 use super::setup::init;
+use crate::harness::subcommands::perform;
 use crate::harness::wait;
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -21,6 +22,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "pg_ha allow cannot put back the members' line of pg_hba.conf, or puts it back without TLS",
         dropped_line,
     ),
+    Scenario::new(
+        "command_database_missed",
+        "a member that was down when a database was added rejects its clients after a switchover",
+        missed_database,
+    )
+    .full_only(),
     Scenario::new(
         "command_rotate_lagging_standby",
         "a rotation ends the password that a lagging standby still has in its connection strings",
@@ -74,6 +81,33 @@ fn dropped_line(stage: &Stage) -> Result<()> {
     }
     user.run("n1", &["switchover", "n2"])?;
     user.wait_for("n2", &["doctor"], "checks passed")
+}
+
+fn missed_database(stage: &Stage) -> Result<()> {
+    const CURE: &str = "pg_ha allow --members";
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    user.add("standby", "n2", "n1")?;
+    user.add("standby", "n3", "n1")?;
+    perform(user.program("pg_ha").args(["stop", "-D", "n3"]))?;
+    let added = user.on("n1", &["database", "add", "blog"])?.output()?;
+    let warning = String::from_utf8_lossy(&added.stderr);
+    ensure!(
+        added.status.success() && warning.contains(CURE),
+        "it said: {warning}"
+    );
+
+    perform(user.program("pg_ha").args(["start", "-D", "n3"]))?;
+    let dry_run = ["switchover", "n3", "--dry-run"];
+    user.wait_for("n1", &dry_run, "Clients: On \"n3\", pg_hba.conf rule")?;
+    let hint =
+        "SELECT hint ~ 'pg_ha allow --members' FROM ha.doctor() WHERE check_name ~ 'n3.*same for clients'";
+    user.wait_for_value(&superuser(&user, "n1")?, hint, "t")?;
+
+    user.run("n1", &["allow", "--members"])?;
+    user.wait_for("n1", &["doctor"], "checks passed")?;
+    user.run("n1", &["switchover", "n3"])?;
+    user.wait_for_value(&user.owner("n3", "blog")?, "SELECT pg_is_in_recovery()", "f")
 }
 
 fn lagging_standby(stage: &Stage) -> Result<()> {

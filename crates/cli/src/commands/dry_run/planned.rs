@@ -49,8 +49,25 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
     if has_primary && !plan.steps.is_empty() {
         plan.effects.extend(open_transactions(connection)?);
         plan.effects.extend(unlogged_tables(connection)?);
+        if let Some(target) = target.or_else(|| facts.best()) {
+            plan.effects
+                .extend(differences_for_clients(connection, &target.name)?);
+        }
     }
     Ok(plan)
+}
+
+/// The settings, access rules and extensions in which the doctor finds the target different.
+fn differences_for_clients(primary: &Connection, target: &str) -> Result<Option<(&'static str, String)>> {
+    if !primary.exists(
+        "SELECT WHERE has_function_privilege('ha.doctor()', 'EXECUTE')",
+        &[],
+    )? {
+        return Ok(None);
+    }
+    let sql = "SELECT format('On \"%s\", %s. See \"pg_ha doctor\".', $1::text, found) FROM ha.doctor() \
+                WHERE NOT ok AND check_name = format('member \"%s\": same for clients', $1::text)";
+    Ok(primary.value(sql, &[&target])?.map(|text| ("Clients", text)))
 }
 
 impl Facts {
