@@ -23,3 +23,6 @@ pub const JOIN_ENDED: &str = "has ended the join";
 
 /// Ends the DETAIL of an error that a schema's omission from a function's `search_path` may have caused.
 pub const SCHEMA_OMITTED: &str = "roles could put their own objects there.";
+
+/// Ends the name of the role as which the nodes log in during `pg_ha rotate-password`.
+pub const ROTATING: &str = "_rotating";

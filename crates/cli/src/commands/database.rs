@@ -8,6 +8,7 @@ use pg_ha_model::text::shell_word;
 use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
+use crate::cluster::link::rotation;
 use crate::cluster::node::Node;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
@@ -165,6 +166,7 @@ fn check(primary: &Session, name: &str, other_groups: usize) -> Result<()> {
 }
 
 fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
+    rotation::require_finished(session, "add a database")?;
     let primaries = session
         .groups()
         .into_iter()

@@ -3,6 +3,7 @@
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
+use crate::cluster::link::rotation;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::Session;
 use crate::cluster::{dormancy, roles, shard, superuser};
@@ -46,6 +47,7 @@ pub(crate) fn run(
     let source = Source::open(&options.from)?;
     let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
     shard::refuse(&source.session, "join a multi-master group", hint)?;
+    rotation::require_finished(&source.session, "join")?;
     for name in source.session.databases() {
         let explanation = dormancy::explain_join(&source.connection().in_database(&name)?, common.dry_run)?;
         match explanation.trim_end() {

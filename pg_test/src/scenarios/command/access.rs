@@ -10,7 +10,7 @@ use testkit::process::signal;
 
 use super::load::Background;
 use super::members::superuser;
-use super::operator::Operator;
+use super::operator::{Operator, refused};
 use super::setup::init;
 use crate::harness::subcommands::perform;
 use crate::harness::wait;
@@ -135,6 +135,16 @@ fn lagging_standby(stage: &Stage) -> Result<()> {
     signal(rotation.0.id(), Signal::SIGCONT);
     let switched = "SELECT bool_and(dsn ~ 'ha_link_rotating') FROM ha.node_catalog";
     user.wait_for_value(&primary, switched, "t")?;
+    let reminder = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND check_name = 'nodes'' password'";
+    user.wait_for_value(&primary, reminder, "1")?;
+    let refusal = "while the nodes' password changes";
+    refused(&mut user.on("n1", &["database", "add", "blog"])?, 1, refusal)?;
+    refused(
+        &mut user.on("n1", &["import", "--from", "localhost"])?,
+        1,
+        refusal,
+    )?;
+    refused(&mut user.setup("join", "m1", Some("n1"))?, 1, refusal)?;
     wait::holds(
         "the standby's password stays valid",
         Duration::from_secs(8),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::marker::ROTATING;
 use pg_ha_model::sql::quote_identifier;
 
 use super::members::Cluster;
@@ -16,7 +17,6 @@ use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 use crate::terminal::poll::Poll;
 
-const SUFFIX: &str = "_rotating";
 /// The comment of the second role, which tells it from a user's role of that name.
 const PURPOSE: &str = "Used by pg_ha rotate-password while the nodes' password changes";
 /// How long standbys get to replay a change.
@@ -26,7 +26,7 @@ pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
     let cluster = Cluster::open(session)?;
     let dsns = connection_strings::all(&cluster)?;
     let role = link_role(&dsns)?;
-    let second = format!("{role}{SUFFIX}");
+    let second = format!("{role}{ROTATING}");
     check(&cluster, &role, &second)?;
 
     announce(&format!("let the nodes log in as \"{second}\" meanwhile"));
@@ -71,6 +71,19 @@ pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
     Ok(())
 }
 
+/// Fails while the nodes log in as the second role. A new database or group would come to depend on it.
+pub(crate) fn require_finished(session: &Session, action: &str) -> Result<()> {
+    let mut users = session.nodes.iter().filter_map(|node| node.dsn.get("user"));
+    let Some(second) = users.find(|user| user.ends_with(ROTATING)) else {
+        return Ok(());
+    };
+    Err(
+        Error::new(format!("cannot {action} while the nodes' password changes"))
+            .detail(format!("The nodes log in as the temporary role \"{second}\"."))
+            .hint("If \"pg_ha rotate-password\" was interrupted, run it again. Then repeat this command."),
+    )
+}
+
 /// The one role that all strings name, beside its second.
 fn link_role(dsns: &[Conninfo]) -> Result<String> {
     let by_hand = "Change the password by hand; see \"Security\" in the manual.";
@@ -86,10 +99,10 @@ fn link_role(dsns: &[Conninfo]) -> Result<String> {
                     .hint(by_hand),
             );
         };
-        names.insert(user.strip_suffix(SUFFIX).unwrap_or(user));
+        names.insert(user.strip_suffix(ROTATING).unwrap_or(user));
     }
     match Vec::from_iter(names).as_slice() {
-        [role] if role.len() + SUFFIX.len() <= 63 => Ok((*role).to_owned()),
+        [role] if role.len() + ROTATING.len() <= 63 => Ok((*role).to_owned()),
         [role] => Err(Error::new(format!("the name of role \"{role}\" is too long")).hint(by_hand)),
         roles => Err(Error::new("the nodes log in as several roles")
             .detail(format!("They are: {}.", roles.join(", ")))

@@ -42,6 +42,7 @@ use std::path::PathBuf;
 
 use self::group::Group;
 use self::record::Choices;
+use crate::cluster::link::rotation;
 use crate::cluster::session::Session;
 use crate::cluster::{primary, superuser};
 use crate::terminal::error::Result;
@@ -90,6 +91,9 @@ pub(crate) fn run(mut session: Session, options: &ImportOptions) -> Result<bool>
     if options.status {
         primary::follow(&mut session)?;
         return status::run(&Group::watch(&session)?, options);
+    }
+    if !options.cancel && !options.finish {
+        rotation::require_finished(&session, "import")?;
     }
     if options.dry_run {
         return group::on_primary(&mut session, |group| start::dry_run(group, options));

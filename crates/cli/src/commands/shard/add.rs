@@ -6,6 +6,7 @@ use std::time::Duration;
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
+use crate::cluster::link::rotation;
 use crate::cluster::session::Session;
 use crate::cluster::{access, citus, shard_directory, status};
 use crate::setup::destination::Destination;
@@ -41,6 +42,7 @@ pub(crate) fn run(options: &AddOptions) -> Result<()> {
     let destination = match destination.has_node(common)? {
         true => destination,
         false => {
+            rotation::require_finished(&source.session, "add a group")?;
             first_member::create(common, options.backup_to.is_some(), destination, &source)?;
             source.hba = access::read(source.connection(), "hba_file")?;
             Destination::inspect(common)?
