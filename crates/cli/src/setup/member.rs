@@ -119,7 +119,9 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
             ))
             .detail(connection.value(sql, &[])?.unwrap_or_default())
             .hint(
-                "Check that the other members can reach its --host and --port, then run this command again.",
+                "Check that the other members can reach its --host and --port, then run this command again. A former \
+                 member that has missed a change of their password needs new data: remove it with \"pg_ha part\", stop \
+                 it and empty its directory first.",
             );
             return Err(server.with_log(error));
         }
