@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
-use crate::harness::node::{Node, NodeSpec};
+use crate::harness::node::{Node, NodeSpec, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql, template};
 use crate::runner::scenario::{Scenario, Stage};
@@ -20,6 +20,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "archive_two_failovers",
         "two primaries are lost while the archiver lags, and their segments never reach the archive",
         two_failovers,
+    )
+    .full_only(),
+    Scenario::new(
+        "archive_short_timeline",
+        "a standby misses two changes of primary within one segment, and asks for ever for the file that the second \
+         has renamed for the archive",
+        short_timeline,
     )
     .full_only(),
     Scenario::new(
@@ -208,6 +215,54 @@ fn force_promote(test: &Archived, node: &Node) -> Result<()> {
         node.exec("SELECT ha.promote(force => true)").map(Probe::Ready)
     })?;
     group::primary(&test.cluster).map(drop)
+}
+
+fn short_timeline(stage: &Stage) -> Result<()> {
+    const SEGMENT: &str = "SELECT pg_walfile_name(pg_current_wal_lsn())";
+    let cluster = group::start(stage, archiving(5, "echo %f >>../archived"))?;
+    let first = cluster.node(1)?;
+    let second = cluster.node(2)?;
+    let absent = cluster.node(5)?;
+    first.exec("CREATE TABLE marks (mark text)")?;
+    absent.stop(Stop::Fast)?;
+    let in_rule = "SELECT count(*) FROM ha.status WHERE sync_state <> 'async'";
+    first.eventually(in_rule, "3")?;
+
+    group::switch_over(first, second)?;
+    group::other_primary(&cluster, first)?;
+    let segment = second.text(SEGMENT)?;
+    first.eventually("SELECT count(*) FROM ha.explain_failover() WHERE eligible", "3")?;
+    second.exec("INSERT INTO marks VALUES ('second')")?;
+    second.kill_server()?;
+    let third = group::other_primary(&cluster, second)?;
+    third.exec("INSERT INTO marks VALUES ('third')")?;
+    let partial = third.data().join(format!("pg_wal/{segment}.partial"));
+    ensure!(partial.exists(), "the timeline did not end in {segment}");
+
+    absent.start()?;
+    absent.eventually(
+        "SELECT string_agg(mark, ' ' ORDER BY mark) FROM marks",
+        "second third",
+    )?;
+    ensure!(
+        !absent.log_since(0)?.contains("re-cloning"),
+        "the standby was re-cloned"
+    );
+    third.exec("CHECKPOINT")?;
+    let next = third.text("SELECT pg_walfile_name(pg_switch_wal())")?;
+    let archived = wait::until("the archiver has caught up", TIMEOUT, || {
+        let names = fs::read_to_string(third.data().join("../archived"))?;
+        Ok(if names.contains(&next) {
+            Probe::Ready(names)
+        } else {
+            Probe::NotYet(names)
+        })
+    })?;
+    ensure!(
+        !archived.lines().any(|name| name == segment),
+        "the incomplete segment was archived as a whole one: {archived}"
+    );
+    Ok(())
 }
 
 fn two_failovers(stage: &Stage) -> Result<()> {

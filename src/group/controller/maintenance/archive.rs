@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::super::log_throttle::log_once;
 use crate::group::controller::{LocalMember, View, now};
+use crate::group::slot_sync::archive::partial::PartialSegment;
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
@@ -53,6 +54,7 @@ pub(super) struct ArchiveTask {
     /// When the probe started whose result the tracker awaits.
     probe_started: Option<Instant>,
     copies: Vec<(WalFile, JoinHandle<io::Result<()>>)>,
+    partial: PartialSegment,
     /// Whether the retention limit was reported.
     at_limit: bool,
 }
@@ -301,6 +303,11 @@ impl ArchiveTask {
                 .then(|| backup_timeline(&files))
                 .flatten(),
         };
+        if let Err(error) = self.partial.step(&observation) {
+            log_once(format!(
+                "could not copy the previous timeline's partial segment: {error}"
+            ));
+        }
         let role = tracker.progress().role;
         for task in tracker.step(&observation) {
             *is_urgent = true;

@@ -47,6 +47,18 @@ impl TimelineHistory {
         self.past.last().map_or(0, |end| self.fork_segment(end))
     }
 
+    /// The segment of the previous timeline, if that began and ended in one.
+    pub fn only_segment_of_parent(&self) -> Option<WalFile> {
+        let [.., grandparent, parent] = self.past.as_slice() else {
+            return None;
+        };
+        let number = self.fork_segment(parent);
+        (number == self.fork_segment(grandparent)).then_some(WalFile::Segment {
+            timeline: parent.timeline,
+            number,
+        })
+    }
+
     /// Whether a file is a segment of an earlier timeline that is not part of this history.
     pub(super) fn is_discarded(&self, file: WalFile) -> bool {
         matches!(file, WalFile::Segment { timeline, .. } if timeline < self.current)
