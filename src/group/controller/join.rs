@@ -156,6 +156,10 @@ impl Controller {
         if !local.is_witness() && !server::in_recovery() {
             return local.core.supersede(now());
         }
+        // A primary that recovers from a crash is in recovery too. The group repeats its answer when that has ended.
+        if !local.is_witness() && !wal::is_standby() {
+            return;
+        }
         let name = local.membership.node_name.clone();
         let removed = if local.is_witness() {
             membership::remove_files()

@@ -17,6 +17,12 @@ use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
+        "group_dropped_primary",
+        "a primary is lost and removed, hears of that in its crash recovery, and then takes writes as a server of \
+         its own",
+        dropped_primary,
+    ),
+    Scenario::new(
         "group_reporting_copy",
         "a base backup of a standby confirms commits in that standby's name, and a failover loses them",
         reporting_copy,
@@ -185,6 +191,37 @@ fn on_its_own(stage: &Stage) -> Result<()> {
     drop_member(two, one)?;
     two.eventually(ours, "0")?;
     two.exec("INSERT INTO acknowledged VALUES (1)")
+}
+
+fn dropped_primary(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3).with("max_wal_size", "1GB"))?;
+    let old = cluster.node(1)?;
+    // Its replay lasts long enough to be stopped.
+    old.exec("CREATE TABLE filler AS SELECT generate_series(1, 1000000) id")?;
+    old.kill_server()?;
+    drop_member(group::other_primary(&cluster, old)?, old)?;
+
+    let position = old.log_position();
+    let wait_logged = |words: &str| {
+        wait::until(&format!("n1 logs {words:?}"), TIMEOUT, || {
+            Ok(Probe::when(
+                old.log_since(position)?.contains(words),
+                old.log_tail(1),
+            ))
+        })
+    };
+    old.launch()?;
+    let startup = wait::until_fast("n1 recovers", TIMEOUT, || {
+        let found = process::child_titled(old.pid()?, "postgres: startup");
+        Ok(found.map_or_else(|| Probe::NotYet(old.log_tail(1)), Probe::Ready))
+    })?;
+    process::signal(startup, Signal::SIGSTOP);
+    wait_logged("the group has dropped this member")?;
+    process::signal(startup, Signal::SIGCONT);
+
+    wait_logged("was dropped from the group")?;
+    old.wait_accepting()?;
+    old.expect("SELECT pg_is_in_recovery()", "t")
 }
 
 fn drop_member(primary: &Node, member: &Node) -> Result<()> {
