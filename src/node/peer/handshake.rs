@@ -337,7 +337,19 @@ pub(crate) fn merge(
     let known = catalog::all()?;
     // The local node's own row is authoritative.
     let from = from.filter(|uid| *uid != local.node_uid);
-    let plan = plan(&known, &without_parted(incoming, from)?, from, theirs)?;
+    let mut incoming = without_parted(incoming, from)?;
+    // Another group may have missed that a member of this one was removed.
+    if !incoming
+        .iter()
+        .any(|node| from == Some(node.node_uid.as_str()) && node.group_name == local.group_name)
+    {
+        incoming.retain(|node| {
+            node.group_name != local.group_name
+                || node.is_origin()
+                || known.iter().any(|member| member.node_uid == node.node_uid)
+        });
+    }
+    let plan = plan(&known, &incoming, from, theirs)?;
     let total = known.len() + plan.insert.len();
     if total > usize::try_from(guc::max_nodes()).unwrap_or_default() {
         return Err(Report::new(

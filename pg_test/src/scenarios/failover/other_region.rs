@@ -35,6 +35,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         member_ids,
     ),
     Scenario::new(
+        "regions_removed_member",
+        "a group that was down when another removed a standby puts it back into that group's catalog",
+        removed_member,
+    )
+    .full_only(),
+    Scenario::new(
         "doctor_other_region",
         "ha.doctor() overlooks parked rows, or reports one dead region several times",
         findings,
@@ -105,6 +111,29 @@ fn add_standby(node: &Node, name: &str) -> String {
     let nowhere = node.install.inside(&node.directory).join("absent");
     let dsn = literal(&format!("host={}", nowhere.display()));
     format!("SELECT ha.standby_create('{name}', {dsn})")
+}
+
+fn removed_member(stage: &Stage) -> Result<()> {
+    const KNOWN: &str = "SELECT count(*) FROM ha.nodes WHERE node_name = 'gone'";
+    let cluster = stage.mesh(Plan::nodes(2), "CREATE TABLE t (id int PRIMARY KEY)")?;
+    let one = cluster.node(1)?;
+    let two = cluster.node(2)?;
+    one.exec(&add_standby(one, "gone"))?;
+    two.eventually(KNOWN, "1")?;
+    // What it will send when it is back.
+    let request = two.text(
+        "SELECT jsonb_build_object('format', 1, 'from', r -> 'node' -> 'node_uid', 'nodes', r -> 'nodes') \
+           FROM ha.node_exchange('{\"format\": 1}') r",
+    )?;
+    two.stop(Stop::Fast)?;
+    one.exec("SELECT ha.node_drop('gone')")?;
+
+    one.exec(&format!("SELECT ha.node_exchange({})", literal(&request)))?;
+    one.expect(KNOWN, "0")?;
+    two.start()?;
+    cluster.sync_all()?;
+    two.eventually(KNOWN, "0")?;
+    one.expect(KNOWN, "0")
 }
 
 fn member_ids(stage: &Stage) -> Result<()> {
