@@ -7,8 +7,9 @@ use pg_ha_replication::conflict::clock_floor::lead;
 
 use super::Check;
 use crate::guc::{self, ClockSkewAction};
-use crate::logical::clock::{self, WAY_OUT};
+use crate::logical::clock;
 use crate::node::peer::connection::Peer;
+use crate::node::wrong_clock::WAY_OUT;
 use crate::pg;
 use crate::pg::libpq::FirstValue;
 

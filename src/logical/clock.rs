@@ -25,6 +25,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::guc::{self, ClockSkewAction};
 use crate::node::identity;
+use crate::node::wrong_clock::WAY_OUT;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::origin::of_commit;
 use crate::pg::{compat, latch, now, server, time_text, xact};
@@ -232,11 +233,6 @@ fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Repor
          earlier, wait until that time. {WAY_OUT}"
     ))
 }
-
-/// The advice for a node that cannot wait for the clock.
-pub(crate) const WAY_OUT: &str = "To go on at once, run \"SELECT ha.parameter_set('ha.clock_skew_action', 'advance')\" in \
-                                  every group. But if a clock was ahead by months, stop that group and remove it. See \
-                                  \"Clocks\" in the manual's guide to conflicts.";
 
 /// Values of `clock_built`.
 const NOT_BUILT: u32 = 0;

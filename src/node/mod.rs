@@ -18,3 +18,4 @@ pub(crate) mod release;
 pub(crate) mod session_limits;
 pub(crate) mod state_dir;
 pub(crate) mod tls;
+pub(crate) mod wrong_clock;

@@ -12,7 +12,7 @@ use pgrx::PgSqlErrorCode as Code;
 
 use crate::group::slot_sync::state;
 use crate::guc;
-use crate::logical::clock::admission;
+use crate::node::wrong_clock;
 use crate::pg::error::Report;
 use crate::pg::slot::logical;
 use crate::pg::{self, server, wal};
@@ -445,7 +445,8 @@ pub(crate) fn subscriptions() -> Vec<SubscriptionRow> {
 fn clock_wait_text(entry: &layout::Subscription) -> Option<String> {
     let committed = PgTimestamp(entry.premature_commit.load(Relaxed));
     let is_long = lead(committed, PgTimestamp(pg::now())) > guc::max_clock_skew();
-    (is_long && entry.status() == Status::Replicating).then(|| admission::explain(committed).to_string())
+    (is_long && entry.status() == Status::Replicating)
+        .then(|| wrong_clock::explain_wait(committed).to_string())
 }
 
 /// Why a running stream brings nothing.

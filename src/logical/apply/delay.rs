@@ -13,6 +13,7 @@ use pg_ha_replication::protocol::codec::{CommitPrepared, Decoder, Message, Strea
 
 use crate::logical::clock::admission;
 use crate::node::events::{self, Severity};
+use crate::node::wrong_clock;
 use crate::shmem::layout;
 use crate::{guc, pg};
 
@@ -121,7 +122,8 @@ impl Delay {
     fn report(&self, committed: PgTimestamp) {
         let name = self.shared.text.read(|text| text.name.as_str().to_owned());
         let until = pg::time_text(committed.0);
-        admission::explain(committed).log_as(&format!("pg_ha {} waits", events::subscription_label(&name)));
+        wrong_clock::explain_wait(committed)
+            .log_as(&format!("pg_ha {} waits", events::subscription_label(&name)));
         events::record(
             "subscription",
             Severity::Warning,

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::clock_floor::{self, lead};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::guc::{self, ClockSkewAction};
-use crate::pg::error::{Report, SqlResult};
-use crate::pg::{bgworker, latch, now, time_text};
+use crate::node::wrong_clock;
+use crate::pg::error::SqlResult;
+use crate::pg::{bgworker, latch, now};
 
 /// Longest wait without reading the clock, which may be adjusted.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,28 +39,10 @@ pub(crate) fn wait_briefly(version: PgTimestamp) -> SqlResult<()> {
     let started = Instant::now();
     while let Some(pause) = pause_for(version, guc::max_clock_skew()) {
         if started.elapsed() + lead(version, PgTimestamp(now())) > guc::connect_timeout() {
-            return Err(explain(version));
+            return Err(wrong_clock::explain_wait(version));
         }
         latch::wait(pause);
         bgworker::handle_interrupts(0);
     }
     Ok(())
-}
-
-/// Why a premature version waits, and what to do.
-pub(crate) fn explain(version: PgTimestamp) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the provider has changes from the future",
-    )
-    .detail(format!(
-        "Their timestamp is {}, {} ms ahead of this server's clock. They wait until then, because local commits would \
-         fail meanwhile.",
-        time_text(version.0),
-        lead(version, PgTimestamp(now())).as_millis()
-    ))
-    .hint(format!(
-        "Correct the wrong clock; clock_skew in ha.status compares the clocks. {}",
-        super::WAY_OUT
-    ))
 }
