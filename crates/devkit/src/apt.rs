@@ -94,6 +94,15 @@ pub fn mirror() -> Result<String> {
         .context("apt knows no Debian mirror on this machine; name one in PG_HA_DEBIAN_MIRROR")
 }
 
+/// The mirror of Debian's security updates, if the host uses one.
+pub fn security_mirror() -> Option<String> {
+    let lists = lists();
+    let mirror = lists
+        .lines()
+        .find_map(|line| line.strip_prefix("Debian Debian-Security "));
+    mirror.map(str::to_owned)
+}
+
 /// The package lists that apt has fetched, one a line.
 fn lists() -> String {
     let format = "$(ORIGIN) $(LABEL) $(REPO_URI)";

@@ -36,11 +36,12 @@ impl Run {
     }
 }
 
-/// A minimal system of the host's Debian release with systemd and PostgreSQL. It is made once and kept in the cache.
+/// A minimal system of the host's Debian release with systemd, PostgreSQL and the security updates. It is made once and
+/// kept in the cache.
 pub(crate) fn system(major: Major) -> Result<PathBuf> {
     ensure!(process::is_root(), "only root can run debootstrap");
     let codename = &apt::codename()?;
-    let root = layout::cache()?.join(format!("debian-{codename}-systemd-pg{major}"));
+    let root = layout::cache()?.join(format!("debian-{codename}-updated-pg{major}"));
     if root.exists() {
         return Ok(root);
     }
@@ -61,7 +62,8 @@ pub(crate) fn system(major: Major) -> Result<PathBuf> {
     ]);
     command
         .args([codename, &major.to_string(), &apt::mirror()?])
-        .arg(&partial);
+        .arg(&partial)
+        .args(apt::security_mirror());
     remove(&partial)?;
     let mut progress = |line: Option<&str>| step.progress(line.unwrap_or_default());
     if !process::logged(command, &log, Duration::from_secs(1800), &mut progress)? {
