@@ -77,9 +77,10 @@ jobs:
           persist-credentials: false
       - name: Prepare the container
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo verify --pg 15 --only journey_drawn_${{ matrix.variant }} --seed "$GITHUB_RUN_NUMBER"
-      # A journey that passes at its second attempt has its first one's logs here too.
-      - if: always()
+      - run: >-
+          cargo verify --full --pg 15 --parts scenarios --only journey_drawn_${{ matrix.variant }}
+          --seed "$GITHUB_RUN_NUMBER"
+      - if: failure()
         uses: actions/upload-artifact@v7
         with:
           name: logs-journey-${{ matrix.variant }}

@@ -177,10 +177,13 @@ impl BootedHost {
     pub fn command(&self, user: &str, home: &str, program: impl AsRef<OsStr>) -> Result<Command> {
         let mut command = enter(self.init().context("the host is off")?);
         command.args(["systemd-run", "--scope", "--quiet", "--collect"]);
-        command.args(["setpriv", "--reuid", user, "--regid", user, "--init-groups"]);
-        command.args(["env", "--chdir", home]).arg(program);
-        command.envs([("HOME", home), ("LANG", "C.UTF-8")]);
-        Ok(command)
+        Ok(as_user(command, user, home, program.as_ref()))
+    }
+
+    /// Like [`Self::command`] at a fraction of its cost, for a program that only asks. The host's systemd does not know of it.
+    pub fn probe(&self, user: &str, home: &str, program: impl AsRef<OsStr>) -> Result<Command> {
+        let command = enter(self.init().context("the host is off")?);
+        Ok(as_user(command, user, home, program.as_ref()))
     }
 
     /// One of the host's files, as we see it. This does not reach `/run` and `/tmp`.
@@ -193,6 +196,13 @@ fn enter(init: u32) -> Command {
     let mut command = Command::new("nsenter");
     command.args(["--all", "--target", &init.to_string()]);
     command.env_clear().env("PATH", SEARCH_PATH).stdin(Stdio::null());
+    command
+}
+
+fn as_user(mut command: Command, user: &str, home: &str, program: &OsStr) -> Command {
+    command.args(["setpriv", "--reuid", user, "--regid", user, "--init-groups"]);
+    command.args(["env", "--chdir", home]).arg(program);
+    command.envs([("HOME", home), ("LANG", "C.UTF-8")]);
     command
 }
 

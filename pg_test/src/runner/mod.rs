@@ -76,7 +76,8 @@ pub(crate) fn run(
     };
     let first = batch(scenarios, options);
     let failed = first.iter().filter(|(_, outcome)| *outcome == Outcome::Failed);
-    let failed: Vec<Scenario> = failed.map(|(scenario, _)| *scenario).collect();
+    let mut failed: Vec<Scenario> = failed.map(|(scenario, _)| *scenario).collect();
+    failed.retain(|scenario| scenario.has_second_attempt);
     let mut repeats = Vec::new();
     if (1..=MOST_REPEATS).contains(&failed.len()) && !cleanup::interrupted() {
         results::announce_repeats(failed.len());

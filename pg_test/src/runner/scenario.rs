@@ -289,6 +289,7 @@ pub(crate) struct Scenario {
     pub(crate) tier: Tier,
     /// The system user of its servers and commands in a run by root, if that is not the usual one of its subject.
     pub(crate) user: Option<&'static str>,
+    pub(crate) has_second_attempt: bool,
 }
 
 impl Scenario {
@@ -303,6 +304,7 @@ impl Scenario {
             weight: 1,
             tier: Tier::Default,
             user: None,
+            has_second_attempt: true,
         }
     }
 
@@ -323,6 +325,14 @@ impl Scenario {
 
     pub(crate) const fn stock(self) -> Self {
         Self { stock: true, ..self }
+    }
+
+    /// For a scenario that would do something else the next time.
+    pub(crate) const fn without_second_attempt(self) -> Self {
+        Self {
+            has_second_attempt: false,
+            ..self
+        }
     }
 
     /// Also runs with `--quick`.

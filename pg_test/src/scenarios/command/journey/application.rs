@@ -81,8 +81,16 @@ impl Drop for Client {
 }
 
 impl Client {
+    /// The number of commits at which writes of both kinds have begun after now, and succeeded.
+    pub(super) fn goal(&self) -> usize {
+        self.shared.commits.load(SeqCst) + 3
+    }
+
     pub(super) fn await_progress(&self, limit: Duration) -> Result<()> {
-        let wanted = self.shared.commits.load(SeqCst) + 3;
+        self.await_commits(self.goal(), limit)
+    }
+
+    pub(super) fn await_commits(&self, wanted: usize, limit: Duration) -> Result<()> {
         wait::until(&format!("the client of {} writes", self.label), limit, || {
             let failures = locked(&self.shared.failures);
             let last = failures.last().map_or("no answer", |failure| &failure.text);

@@ -1,55 +1,65 @@
 //! The checks after each step. Dry runs are checked where a step runs them, and the drills are steps of their own.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use testkit::account::POSTGRES;
+use testkit::command::trimmed_output;
 
 use super::advice::{self, Cure};
 use super::application::Writes;
 use super::consumer;
-use super::deployment::{Deployment, eventually, programs};
+use super::deployment::{Deployment, eventually, outputs, programs};
 use super::step::Errors;
 use crate::harness::wait;
 
 /// How long a finding may take to go by itself, and again after its cure.
 const PATIENCE: Duration = Duration::from_secs(40);
 const DOCTOR_INTERVAL: Duration = Duration::from_secs(1);
-/// The hosts may have a minor release of PostgreSQL for which this warning is right, and whose cure needs a later one.
-const RIGHT_FINDING: &str = "output_plugin_libraries after a minor upgrade";
 
 /// Fails if the journey cannot go on. Returns the other faults.
 pub(super) fn after_step(deployment: &mut Deployment<'_>, errors: Errors) -> Result<Vec<String>> {
     deployment.await_writes()?;
     deployment.await_whole()?;
     deployment.point_clients()?;
-    let mut faults = Vec::new();
-    for host in deployment.groups().flat_map(|group| group.hosts()) {
-        let outcome = follow_doctor(deployment, host, testkit::slowed(PATIENCE));
-        faults.extend(outcome.err().map(|error| format!("{error:#}")));
-        if !faults.is_empty() {
-            break;
-        }
-    }
+    deployment.note("check");
+    let mut faults = Vec::from_iter(doctors(deployment).err().map(|error| format!("{error:#}")));
     deployment.await_whole()?;
     deployment.await_writes()?;
     rows(deployment)?;
-    for (name, database) in &deployment.databases {
-        let digest = dump(
-            deployment,
-            deployment.group.primary(),
-            deployment.group.major,
-            name,
-        )?;
+    dumps(deployment)?;
+    consumer::check(deployment)?;
+    faults.extend(unannounced_errors(deployment, errors));
+    Ok(faults)
+}
+
+/// Asks the doctor on all members at once, and follows it on those where it finds something.
+fn doctors(deployment: &Deployment<'_>) -> Result<()> {
+    let hosts = Vec::from_iter(deployment.groups().flat_map(|group| group.hosts()));
+    let answers = eventually("the doctors answer", || {
+        outputs(hosts.iter().map(|host| doctor(deployment, *host)))
+    })?;
+    for (host, answer) in hosts.into_iter().zip(answers) {
+        if !findings(deployment, &answer).is_ok_and(|found| found.is_empty()) {
+            follow_doctor(deployment, host, testkit::slowed(PATIENCE))?;
+        }
+    }
+    Ok(())
+}
+
+/// Each database can be dumped, and has the first values in its table with all types.
+fn dumps(deployment: &Deployment<'_>) -> Result<()> {
+    let group = &deployment.group;
+    let names = deployment.databases.keys();
+    let digests = outputs(names.map(|name| dump(deployment, group.primary(), group.major, name)))?;
+    for ((name, database), digest) in deployment.databases.iter().zip(digests) {
         ensure_rows!(
             digest == database.digest,
             "the values of every.kind in {name} have changed"
         );
     }
-    consumer::check(deployment)?;
-    faults.extend(unannounced_errors(deployment, errors));
-    Ok(faults)
+    Ok(())
 }
 
 /// One line for each SQLSTATE that the clients have got and were not to expect.
@@ -90,12 +100,10 @@ pub(super) fn rows_of_server(
     port: u16,
     writes: &Writes,
 ) -> Result<()> {
-    for name in deployment.databases.keys() {
-        let tokens = deployment.sql(
-            host,
-            &format!("port={port} dbname={name}"),
-            "SELECT token FROM ledger",
-        )?;
+    let names = deployment.databases.keys();
+    let logins = names.clone().map(|name| format!("port={port} dbname={name}"));
+    let answers = outputs(logins.map(|login| deployment.psql(host, &login, "SELECT token FROM ledger")))?;
+    for (name, tokens) in names.zip(answers) {
         let tokens: Vec<usize> = tokens.lines().map(str::parse).collect::<Result<_, _>>()?;
         if let Some(fault) = writes.judge(name, &tokens) {
             bail_rows!("{fault}");
@@ -104,23 +112,25 @@ pub(super) fn rows_of_server(
     Ok(())
 }
 
-/// Dumps a whole database. Returns a digest of the rows of the table with all types.
-pub(super) fn dump(deployment: &Deployment<'_>, host: usize, major: u32, database: &str) -> Result<String> {
+/// The probe that dumps a whole database, and prints a digest of the rows of the table with all types.
+pub(super) fn dump(deployment: &Deployment<'_>, host: usize, major: u32, database: &str) -> Result<Command> {
     let script = format!(
         "{}/pg_dump {database} | sed -n '/^COPY every.kind /,/^\\\\\\.$/p' | grep '^[0-9]' | sort | md5sum",
         programs(major)
     );
-    deployment.ask(host, POSTGRES, &script)
+    deployment.probe(host, &["bash", "-o", "pipefail", "-ec", &script])
 }
 
-fn findings(deployment: &Deployment<'_>, host: usize) -> Result<Vec<Value>> {
-    let json = deployment.ask(host, POSTGRES, "pg_ha doctor --json || test $? = 1")?;
-    let mut rows: Vec<Value> = serde_json::from_str(&json).context("the doctor gave no answer")?;
-    let is_right = |row: &Value| {
+fn doctor(deployment: &Deployment<'_>, host: usize) -> Result<Command> {
+    deployment.probe(host, &["sh", "-c", "pg_ha doctor --json || test $? = 1"])
+}
+
+fn findings(deployment: &Deployment<'_>, answer: &str) -> Result<Vec<Value>> {
+    let mut rows: Vec<Value> = serde_json::from_str(answer).context("the doctor gave no answer")?;
+    rows.retain(|row| {
         let [name, found] = ["check_name", "found"].map(|key| row[key].as_str().unwrap_or_default());
-        name.ends_with(RIGHT_FINDING) || deployment.consumer.explains(name, found)
-    };
-    rows.retain(|row| !is_right(row));
+        !deployment.consumer.explains(name, found)
+    });
     Ok(rows)
 }
 
@@ -128,7 +138,9 @@ fn findings(deployment: &Deployment<'_>, host: usize) -> Result<Vec<Value>> {
 fn lasting_findings(deployment: &Deployment<'_>, host: usize, patience: Duration) -> Result<Vec<Value>> {
     let started = Instant::now();
     loop {
-        let found = eventually("the doctor answers", || findings(deployment, host))?;
+        let found = eventually("the doctor answers", || {
+            findings(deployment, &trimmed_output(&mut doctor(deployment, host)?)?)
+        })?;
         if found.is_empty() || started.elapsed() >= patience {
             return Ok(found);
         }

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use testkit::account::POSTGRES;
 use testkit::command::trimmed_output;
 
@@ -28,8 +28,9 @@ pub(super) const NEW: u32 = 17;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 /// For a command. It is less than a member's turn may last.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
-/// Each probe costs the host's systemd a unit.
+/// Each probe costs several processes.
 const INTERVAL: Duration = Duration::from_millis(400);
+const HOME: &str = "/var/lib/postgresql";
 
 /// The commands of the guides' blocks that get a dry run first.
 const REHEARSED: [&str; 4] = ["pg_ha init ", "pg_ha standby ", "pg_ha witness ", "pg_ha join "];
@@ -45,6 +46,22 @@ pub(super) fn programs(major: u32) -> String {
 /// Repeats a probe until it succeeds.
 pub(super) fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     wait::poll(what, TIMEOUT, INTERVAL, || probe().map(Probe::Ready))
+}
+
+/// The standard outputs of probes, which run at the same time.
+pub(super) fn outputs(probes: impl IntoIterator<Item = Result<Command>>) -> Result<Vec<String>> {
+    let mut probes = probes.into_iter().collect::<Result<Vec<_>>>()?;
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(
+            probes
+                .iter_mut()
+                .map(|it| scope.spawn(move || trimmed_output(it))),
+        );
+        let ended = threads.into_iter().map(|thread| thread.join());
+        ended
+            .map(|output| output.map_err(|_| anyhow!("a thread has panicked"))?)
+            .collect()
+    })
 }
 
 #[derive(Debug, Clone)]
@@ -147,6 +164,20 @@ impl Deployment<'_> {
         Ok(shell)
     }
 
+    /// A program of the server's user that only asks, with a time limit.
+    pub(super) fn probe(&self, host: usize, words: &[&str]) -> Result<Command> {
+        let mut probe = self.hosts.host(host)?.probe(POSTGRES, HOME, "timeout")?;
+        let seconds = testkit::slowed(COMMAND_TIMEOUT).as_secs().to_string();
+        probe.args(["--verbose", "-k", "5", &seconds]).args(words);
+        Ok(probe)
+    }
+
+    /// The probe of [`Self::sql`].
+    pub(super) fn psql(&self, host: usize, database: &str, statements: &str) -> Result<Command> {
+        let psql = format!("{}/psql", programs(OLD));
+        self.probe(host, &[&psql, "-XqAt", "-d", database, "-c", statements])
+    }
+
     /// The standard output of a script that is no part of the transcript.
     pub(super) fn ask(&self, host: usize, user: &str, script: &str) -> Result<String> {
         trimmed_output(&mut self.shell(host, user, script)?).with_context(|| format!("on db{host}: {script}"))
@@ -195,10 +226,7 @@ impl Deployment<'_> {
 
     /// The result of statements of the superuser's. `database` may be a connection string.
     pub(super) fn sql(&self, host: usize, database: &str, statements: &str) -> Result<String> {
-        let psql = format!("{}/psql -XqAt -d \"$DATABASE\" -c \"$SQL\"", programs(OLD));
-        let mut shell = self.shell(host, POSTGRES, &psql)?;
-        shell.envs([("DATABASE", database), ("SQL", statements)]);
-        trimmed_output(&mut shell).with_context(|| format!("on db{host}, in {database}: {statements:.300}"))
+        trimmed_output(&mut self.psql(host, database, statements)?).with_context(|| format!("on db{host}"))
     }
 
     /// Waits until a query's result is true.
@@ -241,8 +269,9 @@ impl Deployment<'_> {
     }
 
     pub(super) fn await_writes(&self) -> Result<()> {
-        self.clients()
-            .try_for_each(|client| client.await_progress(TIMEOUT))
+        let goals = Vec::from_iter(self.clients().map(Client::goal));
+        let mut clients = self.clients().zip(goals);
+        clients.try_for_each(|(client, goal)| client.await_commits(goal, TIMEOUT))
     }
 
     /// The groups that run.
@@ -262,12 +291,8 @@ impl Deployment<'_> {
             self.group.members.len()
         );
         let primary = eventually("the group is whole", || {
-            let views = self
-                .group
-                .members
-                .iter()
-                .map(|it| self.sql(it.host, "shop", &query));
-            let views = views.collect::<Result<Vec<_>>>()?;
+            let members = self.group.members.iter();
+            let views = outputs(members.map(|it| self.psql(it.host, "shop", &query)))?;
             ensure!(
                 views.iter().all(|view| !view.is_empty() && *view == views[0]),
                 "the members that see all at work have these primaries: {views:?}"

@@ -11,6 +11,7 @@ mod generator;
 mod import;
 mod manual;
 mod operations;
+mod pairs;
 mod report;
 mod restores;
 mod setup;
@@ -18,12 +19,9 @@ mod step;
 mod steps;
 mod upgrades;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
@@ -38,18 +36,22 @@ const fn journey(name: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario 
     guide(name, story, run).needs(&[Need::Debian, Need::Packages, Need::Extensions, Need::From15To17])
 }
 
+/// Another attempt would draw other steps.
+const fn drawn(name: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
+    journey(name, run).named_only().without_second_attempt()
+}
+
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    journey("journey_fixed_plain", |stage| fixed(stage, Variant::Plain)).named_only(),
-    journey("journey_fixed_witness", |stage| fixed(stage, Variant::Witness)).named_only(),
+    journey("journey_fixed_plain", |stage| fixed(stage, Variant::Plain)),
+    journey("journey_fixed_witness", |stage| fixed(stage, Variant::Witness)),
     journey("journey_fixed_peer", |stage| fixed(stage, Variant::Peer)),
     journey("journey_fixed_german", |stage| fixed(stage, Variant::German)),
-    journey("journey_drawn_plain", |stage| run(stage, Variant::Plain, None)).named_only(),
-    journey("journey_drawn_witness", |stage| {
+    drawn("journey_drawn_plain", |stage| run(stage, Variant::Plain, None)),
+    drawn("journey_drawn_witness", |stage| {
         run(stage, Variant::Witness, None)
-    })
-    .named_only(),
-    journey("journey_drawn_peer", |stage| run(stage, Variant::Peer, None)).named_only(),
-    journey("journey_drawn_german", |stage| run(stage, Variant::German, None)).named_only(),
+    }),
+    drawn("journey_drawn_peer", |stage| run(stage, Variant::Peer, None)),
+    drawn("journey_drawn_german", |stage| run(stage, Variant::German, None)),
 ];
 
 /// Together these lists have each step.
@@ -73,36 +75,36 @@ fn fixed(stage: &Stage, variant: Variant) -> Result<()> {
     run(stage, variant, Some(fixed_list(variant)))
 }
 
-/// The steps of the journeys that have failed in this run. The runner's second attempt must not draw others.
-static FAILED: Mutex<BTreeMap<&str, String>> = Mutex::new(BTreeMap::new());
-
-/// The file of the pairs that have passed, which all journeys share.
-fn pairs_file() -> PathBuf {
-    let chosen = std::env::var_os("PG_HA_JOURNEY_PAIRS");
-    chosen.map_or_else(|| testkit::cache_directory().join("journey-pairs"), PathBuf::from)
-}
-
-fn covered_pairs() -> String {
-    fs::read_to_string(pairs_file()).unwrap_or_default()
+/// The number in an environment variable, if that is set.
+fn number(variable: &str) -> Result<Option<u32>> {
+    let text = std::env::var(variable).ok();
+    let number = text.map(|text| text.parse()).transpose();
+    number.with_context(|| format!("{variable} is no number"))
 }
 
 /// Where the steps come from.
 enum Plan {
     List(std::vec::IntoIter<&'static Step>),
-    Drawn { length: usize, random: fastrand::Rng },
+    Drawn {
+        length: usize,
+        /// After it, only the closing drills begin.
+        deadline: Option<Instant>,
+        random: fastrand::Rng,
+    },
 }
 
 impl Plan {
     fn new(stage: &Stage, variant: Variant, list: Option<&str>) -> Result<Self> {
         // A replay draws this too, so that its steps then choose the same members.
         let random = fastrand::Rng::with_seed(stage.random(0..u64::MAX));
-        let failed = FAILED.lock().unwrap_or_else(PoisonError::into_inner);
         let given = std::env::var(replay_variable(stage)).ok();
-        let again = failed.get(stage.name).map(String::as_str);
-        let Some(list) = given.as_deref().or(list).or(again) else {
-            let length = std::env::var("PG_HA_JOURNEY_STEPS").map_or(Ok(30), |text| text.parse());
-            let length = length.context("PG_HA_JOURNEY_STEPS is no number")?;
-            return Ok(Plan::Drawn { length, random });
+        let Some(list) = given.as_deref().or(list) else {
+            let seconds = number("PG_HA_JOURNEY_SECONDS")?;
+            return Ok(Plan::Drawn {
+                length: number("PG_HA_JOURNEY_STEPS")?.unwrap_or(30) as usize,
+                deadline: seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds.into())),
+                random,
+            });
         };
         let steps = generator::parse(list)?;
         let mut route = Route::new(variant);
@@ -113,7 +115,16 @@ impl Plan {
     fn next(&mut self, route: &Route) -> Option<&'static Step> {
         match self {
             Plan::List(steps) => steps.next(),
-            Plan::Drawn { length, random } => route.draw(*length, &Coverage::parse(&covered_pairs()), random),
+            Plan::Drawn {
+                length,
+                deadline,
+                random,
+            } => {
+                if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                    *length = 0;
+                }
+                route.draw(*length, &Coverage::parse(&pairs::passed_or_claimed()), random)
+            }
         }
     }
 }
@@ -140,16 +151,13 @@ fn run(stage: &Stage, variant: Variant, list: Option<&str>) -> Result<()> {
     }
     let steps = journey.route.list();
     if journey.faults.is_empty() {
-        let missing = Coverage::parse(&covered_pairs()).missing();
+        let missing = Coverage::parse(&pairs::passed()).missing();
         stage.measured(format!(
             "{steps}\n{missing} pairs are not yet in {}",
-            pairs_file().display()
+            pairs::file().display()
         ));
         return Ok(());
     }
-    let mut failed = FAILED.lock().unwrap_or_else(PoisonError::into_inner);
-    failed.insert(stage.name, steps.clone());
-    drop(failed);
     bail!(
         "{}\nTo replay: {}={steps} cargo verify --only {} --seed {}\nAll commands and their output are in {}{}",
         journey.faults.join("\n"),
@@ -168,24 +176,33 @@ struct Journey<'a> {
 }
 
 impl Journey<'_> {
-    /// Goes on after a fault as long as the deployment works, so that one run finds several.
+    /// Goes on after a fault as long as the deployment works, so that one run finds several. Two steps with faults in a row
+    /// end it: the first fault has probably stayed.
     fn travel(&mut self, mut plan: Plan) -> Result<()> {
         self.deployment.set_up()?;
         let faults = checks::after_step(&mut self.deployment, Errors::None)?;
         self.add_faults(faults);
+        let mut last_had_faults = false;
         while let Some(step) = plan.next(&self.route) {
             let pair = self.route.pair_with(step);
+            pair.iter().try_for_each(|pair| pairs::claim(pair))?;
             self.route.push(step)?;
             self.deployment.note(&format!("==== {}", step.name));
             let started = Instant::now();
             let faults = self.take(step)?;
-            if faults.is_empty() {
+            let has_faults = !faults.is_empty();
+            self.add_faults(faults);
+            if has_faults && last_had_faults {
+                break;
+            }
+            last_had_faults = has_faults;
+            if !has_faults {
                 let seconds = started.elapsed().as_secs_f64();
                 self.deployment
                     .note(&format!("==== {} has passed in {seconds:.0} s", step.name));
-                pair.iter().try_for_each(|pair| self.record(pair))?;
+                let variant = self.deployment.variant;
+                pair.iter().try_for_each(|pair| pairs::record(pair, variant))?;
             }
-            self.add_faults(faults);
         }
         Ok(())
     }
@@ -213,13 +230,6 @@ impl Journey<'_> {
             self.deployment.note(&format!("==== {fault}"));
             self.faults.push(fault);
         }
-    }
-
-    /// Appends one line with one call, so that those of several journeys do not mix.
-    fn record(&self, pair: &str) -> Result<()> {
-        let mut file = File::options().create(true).append(true).open(pairs_file())?;
-        let line = format!("{pair} {:?}\n", self.deployment.variant);
-        Ok(file.write_all(line.as_bytes())?)
     }
 }
 

@@ -62,7 +62,8 @@ pub(super) fn reboot_all(deployment: &mut Deployment<'_>) -> Result<()> {
 }
 
 pub(super) fn reinstall(deployment: &mut Deployment<'_>) -> Result<()> {
-    let script = "apt install --reinstall postgresql-15 ./postgresql-15-pg-ha_*.deb ./pg-ha_*.deb";
+    let script = "apt install --reinstall /var/cache/apt/archives/postgresql-15_*.deb \
+                  ./postgresql-15-pg-ha_*.deb ./pg-ha_*.deb";
     deployment.hosts.run_at_once(&deployment.group.hosts(), script)
 }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use testkit::account::POSTGRES;
 use testkit::booted_host::BootedHost;
-use testkit::command::run;
+use testkit::command::{run, trimmed_output};
 
 use super::super::machines::Machines;
 use super::super::package_hosts::{DEBIAN, PackageHosts, share_17};
@@ -44,14 +44,16 @@ pub(super) fn address(host: usize) -> String {
     format!("10.1.0.{}", 10 + host)
 }
 
-/// Gives a host that is off the shared storage, the new version, and this machine's pg_cron and pgaudit.
+/// Gives a host that is off the shared storage, the new version, and this machine's pg_cron and pgaudit. It loses apt's
+/// lists of packages, which take most of an installation's time.
 fn equip(host: &mut BootedHost, backups: &Path) -> Result<()> {
     host.share_writable(backups, Path::new(BACKUPS));
     share_17(host)?;
     let script = format!(
         "for name in pg_cron pgaudit; do
              cp --parents /usr/lib/postgresql/{OLD}/lib/$name.so /usr/share/postgresql/{OLD}/extension/$name* \"$0\"
-         done"
+         done
+         rm \"$0\"/var/lib/apt/lists/*_*"
     );
     run(Command::new("sh").args(["-ec", &script]).arg(host.path("/"))).map(drop)
 }
@@ -141,7 +143,7 @@ impl<'a> Deployment<'a> {
     pub(super) fn create_tables(&self, host: usize, database: &str) -> Result<String> {
         let tables = format!("{} {}", all_types::in_one_table(), application::TABLE);
         self.sql(host, database, &format!("SET ROLE {database}; {tables}"))?;
-        checks::dump(self, host, OLD, database)
+        trimmed_output(&mut checks::dump(self, host, OLD, database)?)
     }
 
     /// Starts the database's client behind the application's router.
