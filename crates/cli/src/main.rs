@@ -11,8 +11,6 @@ mod help;
 mod host;
 mod setup;
 
-use std::process::ExitCode;
-
 use clap::CommandFactory;
 use pg_ha_model::Conninfo;
 
@@ -28,17 +26,15 @@ use crate::setup::options::ServerOptions;
 use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
 
-fn main() -> ExitCode {
+fn main() {
     let arguments = help::arguments_or_exit();
     interrupt::install();
-    match run(&arguments) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            output::step(&error.to_string());
-            ExitCode::FAILURE
-        }
+    let outcome = run(&arguments);
+    if let Err(error) = &outcome {
+        output::step(&error.to_string());
     }
+    // Nothing waits for the threads that ask other members.
+    pg_ha_router::exit(if matches!(outcome, Ok(true)) { 0 } else { 1 })
 }
 
 /// Runs the subcommand. Returns false if it worked, but found something.

@@ -25,15 +25,15 @@ mod watch;
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::ExitCode;
 
+pub use libpq::exit;
 use postmaster::Postmaster;
 
 const USAGE: &str = "pg_ha_router is started by the pg_ha extension. Set ha.router or ha.http in postgresql.conf, \
                      or run \"pg_ha router\" on a host without a server.";
 
-/// The program `pg_ha_router`.
-pub fn run_beside_server() -> ExitCode {
+/// The program `pg_ha_router`. Returns its exit status.
+pub fn run_beside_server() -> u8 {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let parsed = match arguments.as_slice() {
         [mode, directory, pid, rest @ ..] => pid.to_str().and_then(|pid| pid.parse().ok()).map(|pid| {
@@ -51,21 +51,21 @@ pub fn run_beside_server() -> ExitCode {
             if let Err(error) = keeper::run(directory, &postmaster) {
                 eprintln!("{error}");
             }
-            ExitCode::SUCCESS
+            0
         }
         Some((Some("serve"), directory, postmaster, last_failure)) => {
             let last_failure = last_failure.map(|text| text.to_string_lossy().into_owned());
             match app::run(directory, postmaster, last_failure) {
-                Ok(()) => ExitCode::SUCCESS,
+                Ok(()) => 0,
                 Err(error) => {
                     eprintln!("{error}");
-                    ExitCode::FAILURE
+                    1
                 }
             }
         }
         _ => {
             eprintln!("pg_ha_router {}\n{USAGE}", env!("CARGO_PKG_VERSION"));
-            ExitCode::from(2)
+            2
         }
     }
 }

@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_int};
+use std::io::Write;
 use std::ptr::{NonNull, null};
 
 use pg_ha_model::session::{self, SESSION};
@@ -89,5 +90,42 @@ impl Drop for Connection {
     fn drop(&mut self) {
         // SAFETY: freed once.
         unsafe { PQfinish(self.0.as_ptr()) };
+    }
+}
+
+/// Ends a process in which another thread may be inside libpq. The C library's exit handlers do not run: OpenSSL's would
+/// free the locks that such a thread is about to take.
+pub fn exit(status: u8) -> ! {
+    _ = std::io::stdout().flush();
+    // SAFETY: it has no preconditions.
+    unsafe { nix::libc::_exit(status.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    const CHILD: &str = "PG_HA_TEST_EXIT";
+
+    extern "C" fn crash() {
+        std::process::abort();
+    }
+
+    #[test]
+    fn an_exit_runs_no_handler_and_loses_no_output() {
+        if std::env::var_os(CHILD).is_some() {
+            // SAFETY: the handler has the right signature.
+            unsafe { nix::libc::atexit(crash) };
+            std::io::Write::write_all(&mut std::io::stdout(), b"no end of line").unwrap();
+            super::exit(7);
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child
+            .arg("an_exit_runs_no_handler")
+            .env(CHILD, "")
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(7));
+        assert!(output.stdout.ends_with(b"no end of line"));
     }
 }

@@ -1,6 +1,6 @@
 //! `pg_ha_router`: the router and the HTTP server of a pg_ha node. The extension starts it, configures it and ends it.
 //! It is a separate program so that its clients stay connected while the server restarts.
 
-fn main() -> std::process::ExitCode {
-    pg_ha_router::run_beside_server()
+fn main() {
+    pg_ha_router::exit(pg_ha_router::run_beside_server())
 }
