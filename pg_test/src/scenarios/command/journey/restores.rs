@@ -114,9 +114,13 @@ pub(super) fn group(deployment: &mut Deployment<'_>) -> Result<()> {
         "pg_ha init -D {data} --name {} --host db{}.example.com --dbname shop --backup-to {}",
         first.name, first.host, deployment.group.backups
     );
-    deployment.rehearsed(first.host, "root", &init)?;
+    let output = deployment.rehearsed(first.host, "root", &init)?;
     for member in others {
         deployment.add_member(member, major, first.host)?;
+    }
+    // The base backup may be older than pg_ha's certificates.
+    if let Ok(command) = advice::after(&output, "To change that:") {
+        deployment.run(first.host, POSTGRES, command)?;
     }
     for name in deployment.databases.keys().filter(|name| **name != "shop") {
         deployment.operate(&format!("pg_ha database add {name}"))?;
