@@ -414,7 +414,8 @@ fn report_finished(old: &str, new: &str, options: &UpgradeOptions) -> Result<boo
     }
     say!(
         "The upgrade is finished: group \"{old}\" has left the cluster. Its routers lead to group \"{new}\" for as long as \
-         its servers run.\nPoint the applications at the members of \"{new}\", and then stop the old servers."
+         its servers run.\nPoint the applications at the members of \"{new}\", and then stop the old servers.\n\
+         Restart each \"pg_ha router\" with those members in --from."
     );
     Ok(true)
 }

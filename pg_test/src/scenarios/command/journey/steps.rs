@@ -64,7 +64,8 @@ pub(super) static STEPS: &[Step] = &[
         .loses_slot(),
     Step::new("finish_online", Once, upgrades::finish_online)
         .needs(|state| state.version == Version::Online)
-        .changes(|state| state.version = Version::New),
+        .changes(|state| state.version = Version::New)
+        .announces(Errors::Disconnect),
     Step::new("consumer_leaves", Background, consumer::leave)
         .needs(|state| state.has_consumer)
         .changes(|state| state.has_consumer = false),
