@@ -16,7 +16,7 @@ use crate::cluster::{access, dormancy, roles, shard, superuser};
 use crate::host::password;
 use crate::setup::join;
 use crate::setup::options::parse_object_name;
-use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
 
 #[derive(Debug, clap::Subcommand)]
@@ -88,12 +88,9 @@ pub(crate) fn run(session: &Session, action: &DatabaseAction) -> Result<()> {
 /// A superuser's session with the primary of a group, in the same database.
 fn primary_of(session: &Session, group: &str) -> Result<Session> {
     let primary = session.move_to_group(group).and_then(Session::into_primary).map_err(|error| {
-        if error.cause == Cause::PasswordNeeded {
-            return error;
-        }
         Error::new(format!("could not reach the primary of group \"{group}\""))
-            .detail(error.message)
             .hint("The command needs every group. Remove one that is gone for good with \"pg_ha part --group --force\".")
+            .unless_locked_out(error)
     })?;
     superuser::require(&primary.connection)?;
     Ok(primary)

@@ -65,12 +65,12 @@ pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
                 return remove_group(session, &group, options);
             }
             Err(Error::new(format!("could not reach the primary of group \"{group}\""))
-                .detail(error.message)
                 .hint(format!(
                     "Only that primary can remove a member. If the whole group is gone for good, run: pg_ha part --group \
                      --force {}",
                     shell_word(&group)
-                )))
+                ))
+                .unless_locked_out(error))
         }
     }
 }

@@ -23,8 +23,8 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
         true => session,
         false => session.move_to(session.node(&name)?).map_err(|error| {
             Error::new(format!("could not reach node \"{name}\""))
-                .detail(error.message)
                 .hint("Start its server. If its data is gone, set it up again with \"pg_ha standby\".")
+                .unless_locked_out(error)
         })?,
     };
     let group = GroupView::read(&session.connection)?;

@@ -70,6 +70,15 @@ impl Error {
         self
     }
 
+    /// For an error that says that a server is out of reach, and what to do without it. A server that asks for a password
+    /// is there, so that error stays.
+    pub(crate) fn unless_locked_out(self, cause: Error) -> Error {
+        if cause.cause == Cause::PasswordNeeded {
+            return cause;
+        }
+        self.detail(cause.message)
+    }
+
     /// Says where it happened, such as in which group or database.
     pub(crate) fn within(mut self, place: &str) -> Error {
         self.message = format!("{place}: {}", self.message);
@@ -102,5 +111,23 @@ pub(crate) trait Context<T> {
 impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|error| Error::new(format!("{}: {error}", what())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_password_is_no_reason_to_remove_a_member() {
+        let unreachable = Error::new("could not reach node").hint("Remove it.");
+        let mut cause = Error::new("no login").hint("Give the password.");
+        assert_eq!(
+            unreachable.clone().unless_locked_out(cause.clone()).to_string(),
+            "pg_ha: error: could not reach node\npg_ha: detail: no login\npg_ha: hint: Remove it."
+        );
+        cause.cause = Cause::PasswordNeeded;
+        let error = unreachable.unless_locked_out(cause);
+        assert_eq!(error.hint.as_deref(), Some("Give the password."));
     }
 }

@@ -64,8 +64,8 @@ impl Cluster {
         for node in &session.nodes {
             let member = MemberConnection::open(session, node).map_err(|error| {
                 Error::new(format!("could not reach node \"{}\"", node.name))
-                    .detail(error.message)
                     .hint("The command needs every member. Start it, or remove it with \"pg_ha part\".")
+                    .unless_locked_out(error)
             })?;
             member.with(superuser::require)?;
             members.push(member);
