@@ -1,6 +1,7 @@
 //! The roles, databases and the extension on a member. Every function can be repeated.
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_routing::scram::Verifier;
 
 use super::citus;
 use super::connection::Connection;
@@ -13,6 +14,12 @@ pub(crate) fn exists(connection: &Connection, role: &str) -> Result<bool> {
 /// The stored form of a role's password.
 pub(crate) fn verifier(connection: &Connection, role: &str) -> Result<Option<String>> {
     connection.value("SELECT rolpassword FROM pg_authid WHERE rolname = $1", &[&role])
+}
+
+/// Whether `verifier` is of this password.
+pub(crate) fn fits(verifier: Option<&str>, password: &str) -> bool {
+    let verifier = verifier.and_then(Verifier::parse);
+    verifier.is_some_and(|verifier| verifier.check_password(password.as_bytes()).is_some())
 }
 
 /// Creates or alters a login role, in this group alone. The session's further DDL stays there too.

@@ -250,7 +250,16 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
         )
     };
     let superuser = connection.user();
-    if roles::verifier(&connection, &superuser)?.is_none() {
+    if let Some(verifier) = roles::verifier(&connection, &superuser)? {
+        // A restored server's password may be saved for another name of this host, or for a former member. Commands take
+        // the password for all members from the entry of their own.
+        let mut saved = password::saved_for_port(&local.port.to_string()).into_iter();
+        if let Some(entry) =
+            saved.find(|it| it.role == superuser && roles::fits(Some(&verifier), &it.password))
+        {
+            local.save_passwords(&[(superuser, entry.password)])?;
+        }
+    } else {
         let given = std::env::var("PGPASSWORD")
             .ok()
             .filter(|password| !password.is_empty());

@@ -117,13 +117,18 @@ impl Entry {
     }
 }
 
+/// The entries for this port, on whichever host.
+pub(crate) fn saved_for_port(port: &str) -> Vec<Entry> {
+    let text = raw_text::decode(&fs::read(file()).unwrap_or_default());
+    let entries = text.lines().filter_map(Entry::parse);
+    entries.filter(|entry| entry.port == port).collect()
+}
+
 /// The entries for exactly this address.
 pub(crate) fn saved_for(host: &str, port: &str) -> Vec<Entry> {
-    let text = raw_text::decode(&fs::read(file()).unwrap_or_default());
-    text.lines()
-        .filter_map(Entry::parse)
-        .filter(|entry| entry.host == host && entry.port == port)
-        .collect()
+    let mut entries = saved_for_port(port);
+    entries.retain(|entry| entry.host == host);
+    entries
 }
 
 /// Saves an application's password for these routers' ports on every host. Its connection string lists members that do not

@@ -4,7 +4,6 @@
 //! has always had it, undoes a newer password.
 
 use pg_ha_model::sql::quote_identifier;
-use pg_ha_routing::scram::Verifier;
 
 use super::log::log;
 use super::member::{Address, Login, Member};
@@ -62,12 +61,6 @@ pub(super) fn saved(member: &Member) -> Option<String> {
     )
 }
 
-/// Whether `verifier` is of this password.
-pub(super) fn fits(verifier: Option<&str>, password: &str) -> bool {
-    let verifier = verifier.and_then(Verifier::parse);
-    verifier.is_some_and(|verifier| verifier.check_password(password.as_bytes()).is_some())
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     InEffect,
@@ -80,8 +73,8 @@ enum State {
 /// `present` is the role's verifier, and `recorded` the one that it had when the variable was last in effect.
 fn state(password: &str, present: Option<&str>, recorded: Option<&str>) -> State {
     match recorded {
-        _ if fits(present, password) => State::InEffect,
-        Some(_) if !fits(recorded, password) => State::Changed,
+        _ if roles::fits(present, password) => State::InEffect,
+        Some(_) if !roles::fits(recorded, password) => State::Changed,
         _ => State::Differs,
     }
 }

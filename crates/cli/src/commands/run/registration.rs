@@ -4,7 +4,7 @@ use pg_ha_model::Conninfo;
 
 use super::log::log;
 use super::member::{Address, LONE_HOST, Member, Role};
-use super::{logins, private_server};
+use super::private_server;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::session::Session;
 use crate::cluster::{operations, roles, superuser};
@@ -113,7 +113,7 @@ fn accepts(server: &Connection, link: &Conninfo) -> Result<bool> {
         return Ok(true);
     };
     match roles::verifier(server, role)? {
-        Some(verifier) if verifier.starts_with("SCRAM") => Ok(logins::fits(Some(&verifier), password)),
+        Some(verifier) if verifier.starts_with("SCRAM") => Ok(roles::fits(Some(&verifier), password)),
         _ => roles::exists(server, role),
     }
 }
