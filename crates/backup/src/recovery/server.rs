@@ -78,6 +78,17 @@ pub(super) fn libraries(data: &Path) -> String {
     configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned())
 }
 
+/// The setting that limits the replication origins with a position, and a value that suffices for the original's. The
+/// control file does not have it, and it may have been raised since the backup.
+fn room_for_origins(data: &Path) -> Result<(&'static str, String)> {
+    let name = match process::major_version()? {
+        ..18 => "max_replication_slots",
+        _ => "max_active_replication_origins",
+    };
+    let original = configured(data, name).and_then(|value| value.parse::<u32>().ok());
+    Ok((name, original.unwrap_or_default().max(1000).to_string()))
+}
+
 /// Whether a list of libraries names Citus, with or without a path and a suffix.
 pub(super) fn has_citus(libraries: &str) -> bool {
     let mut paths = libraries
@@ -145,6 +156,7 @@ impl Server {
         let libraries = libraries(data);
         let library_path = configured(data, "dynamic_library_path").unwrap_or_else(|| "$libdir".to_owned());
         let has_citus = has_citus(&libraries);
+        let origins = room_for_origins(data)?;
         files::if_exists(fs::rename(data.join(AUTO_CONF), data.join(SAVED_AUTO_CONF)))?;
         let private = Temporary::new()?;
         let inside = |name: &str| private.path().join(name).to_string_lossy().into_owned();
@@ -158,6 +170,7 @@ impl Server {
                 format!("\"{}\"", private.path().display()),
             ),
             ("ha.state_directory", inside("state")),
+            origins,
         ];
         let isolated = [
             ("port", PORT),

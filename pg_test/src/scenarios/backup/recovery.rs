@@ -32,6 +32,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "backup_many_origins",
+        "a backup of a server with more than ten replication origins cannot be restored",
+        many_origins,
+    ),
+    Scenario::new(
         "backup_second_attempt",
         "a restore that failed or was killed blocks the next one",
         second_attempt,
@@ -77,6 +82,17 @@ fn before_drop(stage: &Stage) -> Result<()> {
     test.exec("DROP DATABASE victim")?;
     test.wait_archived()?;
     expect_victim(&test, &["--target-time", &time])
+}
+
+/// Each group that has ever joined leaves an origin in each database. PostgreSQL has room for ten by default.
+fn many_origins(stage: &Stage) -> Result<()> {
+    let test = Backed::with_backup(stage, DIRECTORY, plan(1))?;
+    test.exec("SELECT pg_replication_origin_create('o' || n) FROM generate_series(1, 15) n")?;
+    test.exec("SELECT pg_replication_origin_advance('o' || n, '0/1') FROM generate_series(1, 15) n")?;
+    create_victim(&test)?;
+    test.wait_archived()?;
+    expect_victim(&test, &[])?;
+    test.verify(&test.backup()?)
 }
 
 fn before_others(stage: &Stage) -> Result<()> {
