@@ -58,15 +58,19 @@ fn stop(deployment: &mut Deployment<'_>) -> Result<()> {
         .map(drop)
 }
 
-/// The consumer stops, and the group then writes and recycles twice its `max_wal_size`.
 pub(super) fn leave(deployment: &mut Deployment<'_>) -> Result<()> {
     stop(deployment)?;
-    let primary = deployment.group.primary();
-    for _ in 0..4 {
-        deployment.sql(primary, "shop", "CHECKPOINT; SELECT pg_switch_wal()")?;
+    outrun(deployment, None)
+}
+
+/// If the consumer is away, the group writes and recycles twice its `max_wal_size`. `lost` is a host that is off.
+pub(super) fn outrun(deployment: &Deployment<'_>, lost: Option<usize>) -> Result<()> {
+    if deployment.consumer.is_running {
+        return Ok(());
     }
-    for member in deployment.group.with_data() {
-        deployment.sql(member.host, "shop", "CHECKPOINT")?;
+    let statements = "CHECKPOINT; SELECT pg_switch_wal() WHERE NOT pg_is_in_recovery();".repeat(4);
+    for member in deployment.group.with_data().filter(|it| Some(it.host) != lost) {
+        deployment.sql(member.host, "shop", &statements)?;
     }
     Ok(())
 }

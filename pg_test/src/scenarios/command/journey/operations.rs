@@ -5,7 +5,7 @@ use testkit::account::POSTGRES;
 
 use super::super::guides::kill_postmaster;
 use super::deployment::{Deployment, Group, Member, OLD, Peer, data_directory};
-use super::{advice, manual, setup};
+use super::{advice, consumer, manual, setup};
 
 pub(super) fn switchover(deployment: &mut Deployment<'_>) -> Result<()> {
     let target = deployment.any_standby()?;
@@ -29,6 +29,7 @@ fn lose(deployment: &Deployment<'_>, host: usize) -> Result<()> {
     deployment.note(&format!("db{host} loses power"));
     deployment.hosts.cut_power(host)?;
     deployment.await_writes()?;
+    consumer::outrun(deployment, Some(host))?;
     deployment.hosts.power_on(&[host])
 }
 
