@@ -166,8 +166,8 @@ impl Connection {
         let Ok(connection) = Connection::begin(parameters, "", pq::PQconnectStart) else {
             return false;
         };
-        // libpq shows the code only if it is told so before the answer arrives. Unlike `PQconnectPoll`, the reset obeys
-        // `connect_timeout`.
+        // The error has the SQLSTATE only if the verbosity is set before the server answers. Unlike `PQconnectPoll`,
+        // `PQreset` obeys `connect_timeout`.
         // SAFETY: the connection is valid.
         unsafe {
             pq::PQsetErrorVerbosity(connection.raw, pq::PGVerbosity::PQERRORS_SQLSTATE);

@@ -9,7 +9,7 @@ use super::output::printable;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mark {
     Obstacle,
-    /// An obstacle that the user has told the command to ignore.
+    /// An obstacle that an option such as `--force` overrides.
     Overridden,
     Note,
 }
