@@ -226,9 +226,17 @@ fn shared_segments(pid: u32) -> Vec<PathBuf> {
 
 /// Waits until the processes have exited. A server's shared memory is free only then.
 pub fn wait_until_gone(pids: &[u32]) -> Result<()> {
-    let alive = || pids.iter().filter(|pid| is_alive(**pid)).collect::<Vec<_>>();
-    let gone = poll(SIGNAL_TIMEOUT, Duration::from_millis(2), || alive().is_empty());
-    ensure!(gone, "processes {:?} did not exit", alive());
+    let mut left = pids.to_vec();
+    // An id that has been free once is not looked at again: on a busy machine, another process soon gets it.
+    let gone = poll(SIGNAL_TIMEOUT, Duration::from_millis(2), || {
+        left.retain(|pid| is_alive(*pid));
+        left.is_empty()
+    });
+    ensure!(
+        gone,
+        "processes did not exit: {:?}",
+        left.into_iter().map(title).collect::<Vec<_>>()
+    );
     Ok(())
 }
 
