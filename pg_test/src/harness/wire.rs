@@ -239,6 +239,11 @@ impl Wire {
         );
         Ok(answer.lines.join("\n"))
     }
+
+    /// Begins a block that holds a backend. A router answers a bare `BEGIN` before it has taken one.
+    pub(crate) fn take_backend(&mut self) -> Result<()> {
+        self.run("BEGIN; SHOW port").map(drop)
+    }
 }
 
 /// Sends a cancel request and waits until it has been handled.

@@ -121,8 +121,7 @@ fn lockout(cluster: &Cluster, node: &Node, directory: &Directory) -> Result<()> 
             waiting.push(directory.connect(node, database)?);
         }
     }
-    busy.iter_mut()
-        .try_for_each(|client| client.run("BEGIN").map(drop))?;
+    busy.iter_mut().try_for_each(Wire::take_backend)?;
     directory.change_password();
     for client in &mut waiting {
         client.send(&[&query("SELECT 1")])?;

@@ -187,7 +187,7 @@ fn connection_limit(cluster: &Cluster, node: &Node) -> Result<()> {
     let shared = format!("{SHARED} AND usename = 'pair'");
     let mut client = open(&cluster.database, "LISTEN n")?;
     node.expect(&shared, "1")?;
-    let mut worker = open(&cluster.database, "BEGIN")?;
+    let mut worker = open(&cluster.database, "BEGIN; SELECT")?;
     works(&mut client, "beside the worker")?;
     worker.run("COMMIT")?;
     // With room for it, the shared listener takes over again, so that the client survives a switchover.
@@ -200,7 +200,7 @@ fn connection_limit(cluster: &Cluster, node: &Node) -> Result<()> {
 
     let mut worker = open(&cluster.database, "SELECT")?;
     let mut client = open(&cluster.database, "LISTEN n")?;
-    worker.run("BEGIN")?;
+    worker.take_backend()?;
     works(&mut client, "after the worker")?;
     // The free backend of a client that has left does not keep out the role's client of another database.
     drop(worker);
@@ -208,7 +208,7 @@ fn connection_limit(cluster: &Cluster, node: &Node) -> Result<()> {
         "SELECT count(*) FROM ha.status_router_clients WHERE role_name = 'pair'",
         "1",
     )?;
-    let _other = open("postgres", "BEGIN")?;
+    let _other = open("postgres", "BEGIN; SELECT")?;
     works(&mut client, "beside another database")
 }
 
@@ -275,7 +275,7 @@ fn unread(stage: &Stage) -> Result<()> {
         listener(&cluster, node, "LISTEN n")?,
     );
     let mut busy = listener(&cluster, node, "LISTEN n")?;
-    busy.run("BEGIN")?;
+    busy.take_backend()?;
     // Three times the limit for one client.
     for first in (0..COUNT).step_by(1000) {
         node.exec(&format!(

@@ -247,7 +247,7 @@ fn rights(pool: &Pool<'_>) -> Result<()> {
     administer("ALTER ROLE x SUPERUSER")?;
     pool.connect("x", &[("session_authorization", "app")])?;
     pool.connect("x", &[])?.run(ESCALATE)?;
-    warm.run("BEGIN")?;
+    warm.take_backend()?;
     administer("ALTER ROLE x NOSUPERUSER")?;
     let mut late = pool.connect("x", &[])?;
     late.send(&[&query(ESCALATE)])?;

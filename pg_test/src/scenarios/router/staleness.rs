@@ -47,7 +47,7 @@ fn scenario(stage: &Stage) -> Result<()> {
 fn raised_limit(node: &Node, role: &str, connect: impl Fn() -> Result<Wire>) -> Result<()> {
     node.exec(&format!("ALTER ROLE {role} SET ha.router_pool_limit = 1"))?;
     let mut long = connect()?;
-    long.run("BEGIN")?;
+    long.take_backend()?;
     node.exec(&format!("ALTER ROLE {role} SET ha.router_pool_limit = 5"))?;
     connect()?.check("SELECT 1", "1")?;
     long.run("COMMIT").map(drop)
@@ -57,7 +57,7 @@ fn reconnect(cluster: &Cluster, node: &Node) -> Result<()> {
     node.exec("CREATE ROLE stuck LOGIN; ALTER ROLE stuck SET ha.router_pool_limit = 1")?;
     let mut long = Wire::connect(node.router_port(), "stuck", &cluster.database, &[])?;
     let mut waiting = Wire::connect(node.router_port(), "stuck", &cluster.database, &[])?;
-    long.run("BEGIN")?;
+    long.take_backend()?;
     waiting.send(&[&query("SELECT 1")])?;
     node.exec("ALTER ROLE stuck SET ha.router_pool_limit = 2")?;
     Wire::connect(node.router_port(), "postgres", "pgbouncer", &[])?.run("RECONNECT")?;
@@ -97,7 +97,7 @@ fn reason(cluster: &Cluster, node: &Node) -> Result<()> {
     reconfigure(node, &[("ha.router_wait_timeout", "3s")])?;
     node.exec("CREATE ROLE locked LOGIN; ALTER ROLE locked SET ha.router_pool_limit = 1")?;
     let mut long = Wire::connect(node.router_port(), "locked", &cluster.database, &[])?;
-    long.run("BEGIN")?;
+    long.take_backend()?;
     let mut waiting = Wire::connect(node.router_port(), "locked", &cluster.database, &[])?;
     node.exec("ALTER ROLE locked NOLOGIN")?;
     waiting.check("SELECT 1", "ERROR 53300")?;

@@ -42,7 +42,7 @@ fn begin(router: &StandaloneRouter, count: usize) -> Result<Vec<Wire>> {
     let mut clients = Vec::new();
     for _ in 0..count {
         let mut client = connect(router)?;
-        client.run("BEGIN")?;
+        client.take_backend()?;
         clients.push(client);
     }
     Ok(clients)

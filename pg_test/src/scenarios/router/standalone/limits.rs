@@ -56,7 +56,7 @@ fn one_limit(node: &Node, [first, second]: &[StandaloneRouter; 2]) -> Result<()>
     node.exec("ALTER ROLE app CONNECTION LIMIT 2")?;
     let mut clients = [connect(first)?, connect(second)?];
     for client in &mut clients {
-        client.run("BEGIN")?;
+        client.take_backend()?;
     }
     for router in [first, second] {
         says(router, "", "too many connections for role")?;

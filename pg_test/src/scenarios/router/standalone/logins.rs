@@ -182,7 +182,7 @@ fn lockout(router: &StandaloneRouter, directory: &Directory) -> Result<()> {
         "LDAP authentication failed",
     )?;
     directory.expect_failures(1)?;
-    busy.run("BEGIN")?;
+    busy.take_backend()?;
     directory.change_password();
     for client in &mut waiting {
         client.send(&[&query("SELECT 1")])?;
