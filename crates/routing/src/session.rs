@@ -220,8 +220,6 @@ pub struct Session {
     names: Names,
     /// The time of its latest named Parse. No two have the same.
     parsed_at: u64,
-    /// The same as of its last prepared `BEGIN`.
-    parsed_before_begin: u64,
     unnamed: Unnamed,
     /// The shape that the backend is describing.
     described: Shape,
@@ -232,6 +230,8 @@ pub struct Session {
     status: u8,
     /// It is in a [lost block](lost_block).
     is_block_lost: bool,
+    /// The message of the error that has ended that block before its first statement ran, if no server was lost.
+    abort_cause: Option<Box<str>>,
     /// That block's backend would not have reported a session lock, so the connection ends in place of the next error.
     may_have_lost_lock: bool,
     /// The transaction of a request that it has not ended is lost, and its next message must fail.
@@ -281,10 +281,10 @@ impl Session {
             type_oids: TypeOids::default(),
             names: Names::default(),
             parsed_at: 0,
-            parsed_before_begin: 0,
             unnamed: Unnamed::default(),
             status: IDLE,
             is_block_lost: false,
+            abort_cause: None,
             may_have_lost_lock: false,
             is_implicit_transaction_lost: false,
             pending: VecDeque::new(),

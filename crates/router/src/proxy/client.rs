@@ -400,6 +400,7 @@ impl Client {
         if !self.is_blocked() && self.phase.is_login() {
             return welcome::begin_welcome(self, context).map(|()| true);
         }
+        deferral::stop_waiting_for_rollback(self, context);
         let has_work = !self.connection.input.is_empty() || deferral::is_due(self, context.now);
         if has_work && !self.is_blocked() {
             let input = std::mem::take(&mut self.connection.input);
@@ -444,7 +445,9 @@ impl Client {
         }
         let mut used = 0;
         let begins = !self.state.is_at(Stage::Running);
-        if begins && deferral::defer_begin(self, input, context) {
+        if begins
+            && (deferral::defer_begin(self, input, context) || deferral::drop_begin(self, input, context))
+        {
             return self.send_to_client(context).map(|()| (input.len(), true));
         }
         if begins {

@@ -6,7 +6,6 @@
 
 use pg_ha_router_api::backend::{BEGIN_ALONE, BEGIN_WITH_REQUEST};
 
-use super::IN_BLOCK;
 use crate::wire::{self, HEADER};
 
 /// No request that only begins a block is longer.
@@ -54,14 +53,24 @@ pub(super) fn completion(text: &[u8]) -> Option<&'static [u8]> {
     Some(tag)
 }
 
-/// A whole request that runs one statement without parameters.
+/// Whether a text is one `ROLLBACK` that begins no other block.
+pub(super) fn is_rollback(text: &[u8]) -> bool {
+    after(text, "rollback").is_some_and(|rest| {
+        let rest = after(rest, "transaction").or(after(rest, "work")).unwrap_or(rest);
+        matches!(rest.trim_ascii_end(), b"" | b";")
+    })
+}
+
+/// A whole request that runs one unnamed statement without parameters.
+///
+/// A named `BEGIN` goes to a backend. pgbench uses one, and blocks its thread while it prepares a later statement of the
+/// block. Without a backend of its own, it would wait there for its other connections.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Form<'a> {
     Query(&'a [u8]),
     Extended {
-        /// The text and the types of an unnamed Parse.
-        definition: Option<&'a [u8]>,
-        name: &'a [u8],
+        /// The text and the types of its Parse.
+        definition: &'a [u8],
         is_described: bool,
     },
 }
@@ -71,57 +80,48 @@ fn first_message(input: &[u8], wanted: u8) -> Option<(&[u8], &[u8])> {
     (tag == wanted).then(|| (body, &input[HEADER + body.len()..]))
 }
 
-impl Form<'_> {
+impl<'a> Form<'a> {
+    /// None if its Parse declares a parameter.
+    pub(super) fn text(&self) -> Option<&'a [u8]> {
+        match *self {
+            Form::Query(text) => Some(text),
+            Form::Extended { definition, .. } => definition.strip_suffix(b"\0\0\0"),
+        }
+    }
+
     /// Writes what a server would answer.
-    pub(super) fn put_answer(&self, tag: &[u8], to_client: &mut Vec<u8>) {
-        if let Form::Extended {
-            definition,
-            is_described,
-            ..
-        } = *self
-        {
-            if definition.is_some() {
-                wire::put(to_client, b'1', &[]);
-            }
+    pub(super) fn put_answer(&self, tag: &[u8], status: u8, to_client: &mut Vec<u8>) {
+        if let Form::Extended { is_described, .. } = *self {
+            wire::put(to_client, b'1', &[]);
             wire::put(to_client, b'2', &[]);
             if is_described {
                 wire::put(to_client, b'n', &[]);
             }
         }
         wire::put(to_client, b'C', &[tag]);
-        wire::put_ready(to_client, IN_BLOCK);
+        wire::put_ready(to_client, status);
     }
 
     /// None unless `input` is exactly one such request.
-    pub(super) fn read(input: &[u8]) -> Option<Form<'_>> {
+    pub(super) fn read(input: &'a [u8]) -> Option<Self> {
         if let Some((body, rest)) = first_message(input, b'Q') {
             return body
                 .strip_suffix(b"\0")
                 .filter(|_| rest.is_empty())
                 .map(Form::Query);
         }
-        let (definition, input) = match first_message(input, b'P') {
-            Some((body, rest)) => (Some(body.strip_prefix(b"\0")?), rest),
-            None => (None, input),
-        };
+        let (parse, input) = first_message(input, b'P')?;
+        let definition = parse.strip_prefix(b"\0")?;
         let (bind, rest) = first_message(input, b'B')?;
-        let (name, formats) = wire::string(bind.strip_prefix(b"\0")?)?;
+        let formats = bind.strip_prefix(b"\0\0")?;
         let has_no_parameters = matches!(formats, [0, 0, 0, 0, 0, 0] | [0, 0, 0, 0, 0, 1, 0, 0 | 1]);
         let is_described = rest.starts_with(DESCRIBE_PORTAL);
         let ends_there = rest.strip_prefix(DESCRIBE_PORTAL).unwrap_or(rest) == EXECUTE_AND_SYNC;
-        (has_no_parameters && ends_there && name.is_empty() == definition.is_some()).then_some(
-            Form::Extended {
-                definition,
-                name,
-                is_described,
-            },
-        )
+        (has_no_parameters && ends_there).then_some(Form::Extended {
+            definition,
+            is_described,
+        })
     }
-}
-
-/// The text of a statement's definition that declares no parameter.
-pub(super) fn plain_text(definition: &[u8]) -> Option<&[u8]> {
-    definition.strip_suffix(b"\0\0\0")
 }
 
 /// Writes the `BEGIN` for a backend. `input` is what the client has sent after it.
@@ -180,6 +180,22 @@ mod tests {
             "/* */ BEGIN",
         ] {
             assert_eq!(completion(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_plain_rollback_is_one() {
+        for text in ["ROLLBACK", "rollback;", "ROLLBACK WORK ;", "rollback transaction"] {
+            assert!(is_rollback(text.as_bytes()), "{text}");
+        }
+        for text in [
+            "ROLLBACKS",
+            "ROLLBACK TO s",
+            "ROLLBACK AND CHAIN",
+            "ROLLBACK; SELECT 1",
+            "ROLLBACK PREPARED 'x'",
+        ] {
+            assert!(!is_rollback(text.as_bytes()), "{text}");
         }
     }
 

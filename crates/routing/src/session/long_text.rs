@@ -1,7 +1,7 @@
 //! Long texts: a query or an unnamed statement that passes without being kept is scanned on its way.
 
+use super::Session;
 use super::lost_block::Ending;
-use super::{Session, lost_transaction};
 use crate::lexer::{Scanner, Statement, Syntax};
 
 /// What the statements of a long text are needed for.
@@ -62,7 +62,7 @@ impl Session {
         match text.purpose {
             Purpose::Query => {}
             Purpose::Parse(first) => self.unnamed.statement = first.unwrap_or_default(),
-            Purpose::LostBlock(ending) => self.fail(b'Q', &lost_transaction(), ending.is_commit(), out),
+            Purpose::LostBlock(ending) => self.fail(b'Q', &self.block_error(), ending.is_commit(), out),
         }
     }
 }

@@ -6,6 +6,9 @@
 //! A client that is undoing an ordinary error with a savepoint may finish that, and hears of the loss afterwards. Django
 //! would hide an error of those statements, and end the outer block with ROLLBACK as if it had succeeded. It also undoes the
 //! application's own exceptions so, of which only its savepoint's name tells.
+//!
+//! A block can also fail before a backend has run anything in it: its `BEGIN` was [deferred](super::begin), and the wait for
+//! a backend timed out or was canceled. Such an *aborted* block is answered as a server answers a failed one.
 
 use super::long_text::{LongText, Purpose};
 use super::requests::{Request, string};
@@ -55,7 +58,7 @@ impl Session {
     ) -> Result<Need, SqlError> {
         // As in a failed block, only a statement that ends the block can be prepared, bound and described.
         let statement = self.statement_in(request)?;
-        if request.tag == b'Q' && is_rollback_of_django(text_of(request.head)) {
+        if request.tag == b'Q' && self.abort_cause.is_none() && is_rollback_of_django(text_of(request.head)) {
             self.outstanding.undo_step = Some(Kind::RollbackTo);
         }
         if self.may_have_lost_lock && request.tag != b'C' {
@@ -74,7 +77,7 @@ impl Session {
                 wire::put(to_client, b'3', &[]);
             }
             _ if !(ends_block(statement.kind) || self.is_undo_step(statement.kind)) => {
-                self.fail(request.tag, &lost_transaction(), false, to_client)
+                self.fail(request.tag, &self.block_error(), false, to_client)
             }
             (b'P', head) => self.parse_locally(registry, head, statement, now, to_client)?,
             (b'B', head) => {
@@ -87,10 +90,36 @@ impl Session {
                 }
                 wire::put(to_client, b'n', &[]);
             }
-            _ if statement.kind.commits_block() => self.fail(b'E', &lost_transaction(), true, to_client),
-            _ => self.run_locally(statement.kind, to_client),
+            _ if self.effect(statement.kind).commits_block() => {
+                self.fail(b'E', &self.block_error(), true, to_client)
+            }
+            _ => self.run_locally(self.effect(statement.kind), to_client),
         }
         Ok(Need::Input)
+    }
+
+    /// Makes a block in which nothing has run an aborted one.
+    pub(super) fn abort_block(&mut self, cause: &SqlError) {
+        self.is_block_lost = true;
+        self.abort_cause = Some(cause.message.as_str().into());
+    }
+
+    /// The error for a statement that does not end the block.
+    pub(super) fn block_error(&self) -> SqlError {
+        self.abort_cause.as_ref().map_or_else(lost_transaction, |cause| {
+            let message = "current transaction is aborted, commands ignored until end of transaction block";
+            SqlError::new("25P02", message).detail(format!("It failed before any statement ran: {cause}."))
+        })
+    }
+
+    /// What a statement does in this block. A commit rolls an aborted one back.
+    fn effect(&self, kind: Kind) -> Kind {
+        match kind {
+            _ if self.abort_cause.is_none() => kind,
+            Kind::CommitAndChain => Kind::RollbackAndChain,
+            _ if kind.commits_block() => Kind::Rollback,
+            _ => kind,
+        }
     }
 
     /// The statement that a message of the extended protocol holds or names.
@@ -126,6 +155,7 @@ impl Session {
             Scanner::new(self.syntax()).feed(request.start, &mut add);
         }
         let is_alone = count == 1 && request.is_whole();
+        let first = first.map(|kind| if is_alone { self.effect(kind) } else { kind });
         match first.filter(|kind| kind.rolls_block_back() || is_alone && self.is_undo_step(*kind)) {
             Some(kind) if is_alone => {
                 self.run_locally(kind, to_client);
@@ -135,7 +165,7 @@ impl Session {
                 self.begin_empty_block();
                 return Need::Backend;
             }
-            None if request.is_whole() => self.fail(b'Q', &lost_transaction(), ending.is_commit(), to_client),
+            None if request.is_whole() => self.fail(b'Q', &self.block_error(), ending.is_commit(), to_client),
             None => {
                 let purpose = Purpose::LostBlock(Ending::default());
                 self.long_text = Some(LongText::new(HEADER, self.syntax(), purpose));
@@ -185,6 +215,7 @@ impl Session {
     pub(super) fn end_block(&mut self) {
         self.status = IDLE;
         self.is_block_lost = false;
+        self.abort_cause = None;
         self.outstanding.undo_step = None;
         self.portals.clear();
     }
@@ -193,6 +224,7 @@ impl Session {
     fn begin_empty_block(&mut self) {
         self.status = IN_BLOCK;
         self.is_block_lost = false;
+        self.abort_cause = None;
         self.outstanding.unsent_begin = Some(Box::from(&b"BEGIN"[..]));
     }
 
@@ -210,7 +242,7 @@ impl Session {
             self.unnamed.statement = statement;
             self.unnamed.definition.extend_from_slice(definition);
         } else if self.names.get(name).is_some() {
-            self.fail(b'P', &lost_transaction(), false, to_client);
+            self.fail(b'P', &self.block_error(), false, to_client);
             return Ok(());
         } else {
             let named = self.new_meaning(self.statement(registry, definition), now);

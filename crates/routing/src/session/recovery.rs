@@ -56,6 +56,9 @@ impl Session {
         if let Some(fatal) = own {
             if link.has_failed_begin && self.check_connection_can_stay(link).is_ok() {
                 self.fail_requests(link, &fatal, to_client);
+                if self.is_block_lost {
+                    self.abort_block(&fatal);
+                }
                 return Ok(Recovery::Done);
             }
             self.release_answer(to_client);

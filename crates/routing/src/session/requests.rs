@@ -7,7 +7,7 @@ use super::long_text::{LongText, Purpose};
 use super::lost_block::is_rollback_of_django;
 use super::statements::{PLACEHOLDER, text_of};
 use super::type_oids::TypeUse;
-use super::{Link, Registry, Remainder, Reply, Session, Undo, lost_transaction};
+use super::{Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -102,7 +102,7 @@ impl Session {
     ) -> Result<usize, SqlError> {
         if self.is_block_lost || self.is_implicit_transaction_lost {
             // The client has got a backend, and then canceled the request for which it wanted that.
-            return Err(lost_transaction());
+            return Err(self.block_error());
         }
         self.type_oids.enter(link.catalog)?;
         self.restore(link, input, to_server);

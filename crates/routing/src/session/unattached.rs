@@ -91,50 +91,54 @@ impl Session {
         let Some(form) = Form::read(input) else {
             return false;
         };
-        let text = match form {
-            Form::Query(text) => Some(text),
-            Form::Extended {
-                definition: Some(definition),
-                ..
-            } => begin::plain_text(definition),
-            Form::Extended { name, .. } => self
-                .names
-                .get(name)
-                .and_then(|named| begin::plain_text(&named.statement.definition)),
-        };
-        let Some((text, tag)) = text.and_then(|text| Some((text, begin::completion(text)?))) else {
+        let Some((text, tag)) = form
+            .text()
+            .and_then(|text| Some((text, begin::completion(text)?)))
+        else {
             return false;
         };
-        let text: Box<[u8]> = text.into();
-        if self.listens() || self.prepares_as_it_goes(&form) {
+        if self.listens() {
             return false;
         }
-        match form {
-            Form::Query(_) => self.unnamed.clear(),
-            Form::Extended { definition: None, .. } => {}
-            Form::Extended {
-                definition: Some(definition),
-                ..
-            } => {
-                self.unnamed.clear();
-                self.unnamed.statement = Statement::of(Kind::Begin);
-                self.unnamed.definition.extend_from_slice(definition);
-            }
-        }
-        form.put_answer(tag, to_client);
         self.status = IN_BLOCK;
+        self.answer_control(&form, Kind::Begin, tag, to_client);
         self.outstanding.begin.clear();
-        wire::put(&mut self.outstanding.begin, b'Q', &[&text, b"\0"]);
-        self.outstanding.unsent_begin = Some(text);
-        self.progress.queries += 1;
+        wire::put(&mut self.outstanding.begin, b'Q', &[text, b"\0"]);
+        self.outstanding.unsent_begin = Some(text.into());
         true
     }
 
-    /// Whether a prepared `BEGIN` follows a new statement. pgbench then prepares the block's other statements, and blocks
-    /// its thread meanwhile. If that needed a backend, it could wait for its own other connections.
-    fn prepares_as_it_goes(&mut self, form: &Form<'_>) -> bool {
-        matches!(form, Form::Extended { definition: None, .. })
-            && std::mem::replace(&mut self.parsed_before_begin, self.parsed_at) != self.parsed_at
+    /// Whether all of `input` is a `ROLLBACK` of a block that no backend has begun.
+    pub fn rolls_back_unsent_begin(&self, input: &[u8]) -> bool {
+        self.has_unsent_begin()
+            && self.is_between_requests()
+            && Form::read(input)
+                .and_then(|form| form.text())
+                .is_some_and(begin::is_rollback)
+    }
+
+    /// Answers such a `ROLLBACK`, and returns whether it has. It must neither wait for a backend nor fail, since no driver
+    /// sends a second one.
+    pub fn drop_unsent_begin(&mut self, input: &[u8], to_client: &mut Vec<u8>) -> bool {
+        let form = self.rolls_back_unsent_begin(input).then(|| Form::read(input));
+        let Some(form) = form.flatten() else {
+            return false;
+        };
+        self.outstanding.end(IDLE);
+        self.end_block();
+        self.answer_control(&form, Kind::Rollback, b"ROLLBACK\0", to_client);
+        self.progress.transactions += 1;
+        true
+    }
+
+    fn answer_control(&mut self, form: &Form<'_>, kind: Kind, tag: &[u8], to_client: &mut Vec<u8>) {
+        self.unnamed.clear();
+        if let Form::Extended { definition, .. } = form {
+            self.unnamed.statement = Statement::of(kind);
+            self.unnamed.definition.extend_from_slice(definition);
+        }
+        form.put_answer(tag, self.status, to_client);
+        self.progress.queries += 1;
     }
 
     /// Whether its next backend would get a `BEGIN`, even without a request.
@@ -147,16 +151,20 @@ impl Session {
         self.pending.back().is_some_and(|last| last.reply == Reply::Begin) && self.is_between_requests()
     }
 
-    /// Answers a message with the error of [`Session::refuse`]. A block that no backend has begun yet is lost then.
+    /// Answers a message with the error of [`Session::refuse`]. That aborts a block which no backend has begun yet.
     fn answer_refused(&mut self, request: &Request<'_>, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        self.is_block_lost |= self.outstanding.unsent_begin.is_some();
+        let has_unsent_begin = self.outstanding.unsent_begin.is_some();
         self.outstanding.end(FAILED);
         let kind = match request.tag {
             b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),
             _ => self.statement_in(request)?.kind,
         };
         if let Some(error) = self.refusal.take() {
-            self.fail(request.tag, &error, kind.commits_block(), to_client);
+            if has_unsent_begin && !self.is_block_lost {
+                self.abort_block(&error);
+            }
+            let ends_block = kind.commits_block() || has_unsent_begin && kind.rolls_block_back();
+            self.fail(request.tag, &error, ends_block, to_client);
         }
         Ok(())
     }

@@ -34,6 +34,7 @@ fn deferred_begin(stage: &Stage) -> Result<()> {
     keeps_its_modes(&mut client)?;
     stops_its_request(node, &mut client, &points)?;
     waits_for_a_full_pool(&cluster, node, &mut client)?;
+    prepared_begin_takes_a_backend(&cluster, node, &mut client)?;
 
     reconfigure(node, &[("ha.router_defer_begin", "0")])?;
     wait::until("BEGIN reaches the server at once", TIMEOUT, || {
@@ -78,7 +79,7 @@ fn stops_its_request(node: &Node, client: &mut Wire, points: &Points) -> Result<
             let answer = client.expect("ERROR XX000")?;
             ensure!(answer.status == Some('E'), "{answer:?}");
         }
-        client.check("COMMIT", "ERROR 40001")?;
+        is_aborted(client)?;
     }
 
     let pause = points.pause(POINT)?;
@@ -115,7 +116,56 @@ fn waits_for_a_full_pool(cluster: &Cluster, node: &Node, client: &mut Wire) -> R
     wire::cancel(node.router_port(), &holder.key)?;
     let answer = holder.expect("ERROR 57014")?;
     ensure!(answer.status == Some('E'), "{answer:?}");
-    holder.run("ROLLBACK")?;
+    is_aborted(&mut holder)?;
+    rolls_back_without_a_backend(node, &mut holder)?;
     client.run("ROLLBACK")?;
     node.expect("SELECT count(*) FROM t", "0")
+}
+
+/// The client is answered as in a server's failed block, and hears of no lost server.
+fn is_aborted(client: &mut Wire) -> Result<()> {
+    client.check("SELECT 1", "ERROR 25P02")?;
+    let answer = client.check("COMMIT", "")?;
+    ensure!(
+        answer.completion == "ROLLBACK" && answer.status == Some('I'),
+        "{answer:?}"
+    );
+    Ok(())
+}
+
+/// The pool is full. The `ROLLBACK` comes while the `BEGIN` is kept, and then while that waits.
+fn rolls_back_without_a_backend(node: &Node, client: &mut Wire) -> Result<()> {
+    let extended = [&parse("", "ROLLBACK"), &execute(""), wire::SYNC].concat();
+    for (request, waits) in [
+        (query("ROLLBACK"), false),
+        (query("rollback;"), true),
+        (extended, true),
+    ] {
+        client.run("BEGIN")?;
+        if waits {
+            node.eventually(WAITING, "1")?;
+        }
+        let answer = client.ask(&[&request])?;
+        ensure!(
+            answer.completion == "ROLLBACK" && answer.status == Some('I'),
+            "{answer:?}"
+        );
+        node.eventually(WAITING, "0")?;
+    }
+    Ok(())
+}
+
+/// pgbench prepares a statement when it first reaches it, and serves none of its other clients meanwhile.
+fn prepared_begin_takes_a_backend(cluster: &Cluster, node: &Node, client: &mut Wire) -> Result<()> {
+    client.check_batch(&[&parse("begin", "BEGIN")], "1Z", "")?;
+    client.check_batch(&[&execute("begin")], "2CZ", "")?;
+    client.run("COMMIT")?;
+    let mut other = checked_client(cluster, node)?;
+    client.check_batch(&[&execute("begin")], "2CZ", "")?;
+    other.send(&[&query("BEGIN; SELECT 1")])?;
+    client.check_batch(&[&parse("later", "SELECT 'not prepared before'")], "1Z", "")?;
+    node.eventually(WAITING, "1")?;
+    client.run("COMMIT")?;
+    other.expect("1")?;
+    other.run("COMMIT").map(drop)
 }

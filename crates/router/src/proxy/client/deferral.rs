@@ -3,6 +3,7 @@
 use pg_ha_routing::client::{Stage, State};
 
 use super::connected::Client;
+use super::queue;
 use crate::proxy::context::Context;
 
 /// Answers the input if it is such a `BEGIN`, and sets the time at which that is sent by itself. Returns whether it has.
@@ -22,6 +23,26 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
     client.begin_answered_at = Some(context.now);
     context.deferred_begins.push_back((due, client.peer.address.fd));
     true
+}
+
+/// Answers the input if it rolls back a block whose `BEGIN` is still kept. Returns whether it has.
+pub(super) fn drop_begin(client: &mut Client, input: &[u8], context: &mut Context) -> bool {
+    if client.begin_due.is_none() || !client.session.drop_unsent_begin(input, &mut context.to_client) {
+        return false;
+    }
+    client.begin_due = None;
+    client.begin_answered_at = None;
+    queue::stand_down(client, context);
+    true
+}
+
+/// Leaves the queue if the client has sent such a `ROLLBACK` while its `BEGIN` waited for a backend.
+#[inline]
+pub(super) fn stop_waiting_for_rollback(client: &mut Client, context: &mut Context) {
+    let waits = client.begin_due.is_some() && client.state.wait().is_some();
+    if waits && client.session.rolls_back_unsent_begin(&client.connection.input) {
+        queue::stop_waiting(client, context);
+    }
 }
 
 fn has_primary(client: &Client, context: &Context) -> bool {
