@@ -23,7 +23,7 @@ pub(crate) struct BenchArguments {
     /// Use a tenth of the data, to test a benchmark itself
     #[arg(long)]
     pub(crate) small: bool,
-    /// Rounds of each workload
+    /// Exactly so many rounds of each workload [default: until its ratios are settled]
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<usize>,
     /// Size of the TPC-B backlog

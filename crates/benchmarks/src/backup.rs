@@ -14,9 +14,10 @@ use testkit::instance::group::{Group, MemberLocation};
 use testkit::instance::{Instance, free_port};
 use testkit::server;
 
-use super::figures::{HEADER, Row, Samples};
+use super::figures::{Row, section};
 use super::mesh::LIMIT;
-use super::report::{self, Page, Section};
+use super::report::{Page, Section};
+use super::site::Rounds;
 use super::{DATABASE, Site, cpu};
 
 const SCALE: usize = 50;
@@ -53,37 +54,36 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     group.wait_until_complete(LIMIT)?;
     let bench = Bench { site, primary };
     step.progress("loading");
-    // Once, since a load takes longer than all the rest of a round.
-    let once = Site { rounds: 1, ..*site };
-    let [load, behind] = once.alternate(DRIVERS, |driver, _| bench.with_repository(driver, Bench::load))?;
-    let [backup, restore, megabytes, mut share] = site.alternate(DRIVERS, |driver, round| {
+    let site = site.with_rounds(Rounds::up_to(5));
+    let [load] = site.alternate(DRIVERS, |driver, _| bench.with_repository(driver, Bench::load))?;
+    let [backup, restore, megabytes, share] = site.alternate(DRIVERS, |driver, round| {
         step.progress(&format!("round {round}, {driver}"));
         bench.with_repository(driver, Bench::back_up_and_restore)
     })?;
     step.done("");
-    // pgBackRest's processes are no children of the postmaster, and its backup does not run on a standby.
-    share.theirs.clear();
-    let row = |work, unit, samples: Samples| Row::new(work, unit, "pgBackRest", samples).cells();
-    Ok(Section {
-        page: Page::Backup,
-        name: "backup".to_owned(),
-        title: "The driver `directory` against pgBackRest".to_owned(),
-        preface: "`cargo bench-peers --parts backup`: pgbench scale 50 on a primary with one standby. Both drivers \
-                  compress the backup with zstd at level 3 in one process. `directory` backs up the standby and \
-                  pgBackRest the primary. A restore ends when the server accepts writes. The load is one run; the \
-                  other figures are medians of alternating rounds."
-            .to_owned(),
-        header: report::strings(HEADER),
-        rows: vec![
-            row("Full backup", "s", backup),
-            row("Restore", "s", restore),
-            row("Size of the backup", "MB", megabytes),
-            row("CPU of the primary during the backup", "% of a core", share),
-            row("Bulk load with archiving", "s", load),
-            row("From the end of the load until its WAL is archived", "s", behind),
-        ],
-        names: 0,
-    })
+    let row = |work, unit, samples| Row::new(work, unit, "pgBackRest", samples);
+    let rows = [
+        row("Full backup", "s", backup),
+        row("Restore", "s", restore),
+        row("Size of the backup", "MB", megabytes),
+        // pgBackRest's processes are no children of the postmaster, and its backup does not run on a standby.
+        row(
+            "CPU of the primary during the backup",
+            "% of a core",
+            share.without_peer(),
+        ),
+        row("Bulk load, until its WAL is archived", "s", load),
+    ];
+    let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 in one \
+                  process. `directory` backs up the standby and pgBackRest the primary. A restore ends when the server accepts \
+                  writes.";
+    Ok(section(
+        Page::Backup,
+        "backup",
+        "The driver `directory` against pgBackRest",
+        method,
+        &rows,
+    ))
 }
 
 fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
@@ -124,8 +124,8 @@ impl Bench<'_> {
         self.primary.wait_for(DATABASE, "the archive", &archived, LIMIT)
     }
 
-    /// The seconds of the load, and those that the archive is behind at its end.
-    fn load(&self) -> Result<[f64; 2]> {
+    /// The seconds of the load, until its WAL is archived.
+    fn load(&self) -> Result<[f64; 1]> {
         let mut pgbench = self.primary.client("pgbench");
         pgbench.args([
             "--initialize",
@@ -139,7 +139,7 @@ impl Bench<'_> {
         let replayed = "SELECT bool_and(replay_lsn >= sent_lsn) FROM pg_stat_replication";
         self.sql("CHECKPOINT")?;
         self.primary.wait_for(DATABASE, "the standby", replayed, LIMIT)?;
-        Ok([load, behind])
+        Ok([load + behind])
     }
 
     /// The seconds of both, the backup's size, and the primary's share of a core during the backup.

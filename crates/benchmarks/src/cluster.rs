@@ -8,22 +8,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use devkit::apt;
-use devkit::console::Step;
 use devkit::process;
 use testkit::application::{self, Application};
 use testkit::group::literal;
 use testkit::instance::Instance;
 
-use super::figures::{HEADER, Row, Samples};
+use super::figures::{Row, section};
 use super::kind::Kind;
-use super::report::{self, Page, Section, median};
+use super::report::{Page, Section, median};
 use super::session::Session;
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, Site};
 
-const STATEMENTS: usize = 50;
+const STATEMENTS: usize = 20;
 const DRAWS: usize = 1_000_000;
-const NEXTVAL_ROUNDS: usize = 15;
-const SCALE: usize = 50;
+const NEXTVAL_RUNS: usize = 5;
+const SCALE: usize = 20;
+const PLAIN: &str = "plain server";
+const DUMP: &str = "pg_dump, pg_restore";
 
 pub(super) fn start(site: &Site<'_>, kind: Kind, name: &str) -> Result<Instance> {
     let server = site.start(kind, name, "")?;
@@ -82,19 +84,14 @@ fn ddl_visible(servers: &[&Instance], statements: usize) -> Result<f64> {
     Ok(median(times.into_iter()) * 1e3)
 }
 
-/// Nanoseconds per call in the best round, on both servers in turn.
-fn nextval(servers: [&Instance; 2], draws: usize) -> Result<[f64; 2]> {
-    let mut best = [f64::INFINITY; 2];
-    let mut sessions = Vec::new();
-    for server in servers {
-        server.sql(DATABASE, "CREATE SEQUENCE drawn")?;
-        sessions.push(Session::open(server, DATABASE)?);
-    }
+/// Nanoseconds per call in the best of several runs.
+fn nextval(server: &Instance, draws: usize) -> Result<f64> {
+    server.sql(DATABASE, "CREATE SEQUENCE drawn")?;
+    let mut session = Session::open(server, DATABASE)?;
     let draw = format!("SELECT max(nextval('drawn')) FROM (SELECT generate_series(1, {draws})) s");
-    for _ in 0..NEXTVAL_ROUNDS {
-        for (session, best) in sessions.iter_mut().zip(&mut best) {
-            *best = best.min(seconds(|| session.query(&draw).map(drop))? * 1e9 / draws as f64);
-        }
+    let mut best = f64::INFINITY;
+    for _ in 0..NEXTVAL_RUNS {
+        best = best.min(seconds(|| session.query(&draw).map(drop))? * 1e9 / draws as f64);
     }
     Ok(best)
 }
@@ -141,97 +138,89 @@ fn dump_and_restore(from: &Instance, to: &Instance) -> Result<()> {
     restored.map(drop)
 }
 
-/// Makes the cluster. Returns the seconds that the copy and the last join took, and the longest commits meanwhile.
-fn grow(site: &Site<'_>, plain: &Instance, [first, second, third]: [&Instance; 3]) -> Result<[[f64; 2]; 2]> {
-    let copy = start(site, Kind::Native, "copy")?;
-    let scale = site.size(SCALE).to_string();
-    for server in [plain, first] {
-        server.sql(DATABASE, "CREATE TABLE written (id bigserial PRIMARY KEY)")?;
-        process::trimmed_output(
-            server
-                .client("pgbench")
-                .args(["-i", "-q", "-s", &scale, DATABASE]),
-        )?;
-    }
-    let dsn = literal(&first.dsn(DATABASE));
-    first.sql(
-        DATABASE,
-        &format!("SELECT ha.cluster_create('{}', {dsn})", first.name),
-    )?;
-    join(second, first)?;
-    for server in [plain, first, second] {
+/// The seconds that `copy` takes to fill `target`, and the longest commit on `servers` meanwhile.
+fn copy_under_writes(
+    servers: &[&Instance],
+    target: &Instance,
+    copy: impl FnOnce() -> Result<()>,
+) -> Result<[f64; 2]> {
+    for server in servers {
         server.sql(DATABASE, "CHECKPOINT")?;
     }
-    let mut times = [0.0; 2];
-    let dumping = longest_write(&[plain], || {
-        seconds(|| dump_and_restore(plain, &copy)).map(|time| times[0] = time)
-    })?;
-    copy.sql(DATABASE, "CHECKPOINT")?;
-    let joining = longest_write(&[first, second], || {
-        seconds(|| join(third, first)).map(|time| times[1] = time)
-    })?;
-    third.sql(DATABASE, "CHECKPOINT")?;
+    let mut time = 0.0;
+    let longest = longest_write(servers, || seconds(copy).map(|seconds| time = seconds))?;
+    target.sql(DATABASE, "CHECKPOINT")?;
     let accounts = "SELECT count(*) FROM pgbench_accounts";
     ensure!(
-        third.sql(DATABASE, accounts)? == copy.sql(DATABASE, accounts)?,
-        "the new node lacks rows"
+        target.sql(DATABASE, accounts)? == servers[0].sql(DATABASE, accounts)?,
+        "{} lacks rows",
+        target.name
     );
-    Ok([times, [dumping, joining]])
+    Ok([time, longest])
+}
+
+/// The figures of [`run`], on new servers: a cluster of three, or a plain server and the target of its dump.
+fn measure(site: &Site<'_>, wagtail: &Application, kind: Kind, round: usize) -> Result<[f64; 5]> {
+    let count = if kind == Kind::PgHa { 3 } else { 2 };
+    let node = |number| start(site, kind, &format!("{}_r{round}_{number}", kind.name()));
+    let servers: Vec<Instance> = (1..=count).map(node).collect::<Result<_>>()?;
+    let first = &servers[0];
+    first.sql(DATABASE, "CREATE TABLE written (id bigserial PRIMARY KEY)")?;
+    let scale = site.size(SCALE).to_string();
+    process::trimmed_output(first.client("pgbench").args(["-i", "-q", "-s", &scale, DATABASE]))?;
+    let mut writable = vec![first];
+    let [copy, pause] = if let [_, second, third] = &servers[..] {
+        let dsn = literal(&first.dsn(DATABASE));
+        first.sql(
+            DATABASE,
+            &format!("SELECT ha.cluster_create('{}', {dsn})", first.name),
+        )?;
+        join(second, first)?;
+        writable.extend([second, third]);
+        copy_under_writes(&[first, second], third, || join(third, first))?
+    } else {
+        copy_under_writes(&[first], &servers[1], || dump_and_restore(first, &servers[1]))?
+    };
+    // The first run compiles Python's modules.
+    testkit::command::run(
+        wagtail
+            .python(&first.dsn(DATABASE))
+            .args(["manage.py", "showmigrations"]),
+    )?;
+    Ok([
+        ddl_visible(&writable, site.size(STATEMENTS))?,
+        nextval(first, site.size(DRAWS))?,
+        seconds(|| wagtail.migrate(&first.dsn(DATABASE)))?,
+        copy,
+        pause,
+    ])
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     if !application::is_available() {
         apt::install(&[application::PACKAGE])?;
     }
-    let mut step = Step::begin("a cluster of three groups beside a plain server");
+    let site = &site.with_rounds(Rounds::up_to(5));
     let wagtail = Application::wagtail(&site.directory.join("site"))?;
-    let plain = start(site, Kind::Native, "plain")?;
-    // The first run compiles Python's modules.
-    testkit::command::run(
-        wagtail
-            .python(&plain.dsn(DATABASE))
-            .args(["manage.py", "showmigrations"]),
-    )?;
-    let node = |name| start(site, Kind::PgHa, name);
-    let groups = [&node("c1")?, &node("c2")?, &node("c3")?];
-
-    step.progress("join");
-    let [joins, pauses] = grow(site, &plain, groups)?;
-    step.progress("DDL");
-    let statements = site.size(STATEMENTS);
-    let ddl = [
-        ddl_visible(&[&plain], statements)?,
-        ddl_visible(&groups, statements)?,
-    ];
-    step.progress("nextval");
-    let draws = nextval([&plain, groups[0]], site.size(DRAWS))?;
-    step.progress("Wagtail");
-    let migrate = |server: &Instance| seconds(|| wagtail.migrate(&server.dsn(DATABASE)));
-    let migrations = [migrate(&plain)?, migrate(groups[0])?];
-    step.done("");
-
-    let (server, dump) = ("plain server", "pg_dump, pg_restore");
-    #[rustfmt::skip]
+    let [ddl, draws, migrations, joins, pauses] = site
+        .alternate([Kind::Native, Kind::PgHa], |kind, round| {
+            measure(site, &wagtail, kind, round)
+        })?;
     let rows = [
-        ("`ADD COLUMN` until it is visible everywhere", "ms", server, ddl),
-        ("`nextval`", "ns", server, draws),
-        ("Wagtail's migrations", "s", server, migrations),
-        ("Join of the third group", "s", dump, joins),
-        ("Longest commit during the join", "ms", dump, pauses),
+        Row::new("`ADD COLUMN` until it is visible everywhere", "ms", PLAIN, ddl),
+        Row::new("`nextval`", "ns", PLAIN, draws),
+        Row::new("Wagtail's migrations", "s", PLAIN, migrations),
+        Row::new("Join of the third group", "s", DUMP, joins),
+        Row::new("Longest commit during the join", "ms", DUMP, pauses),
     ];
-    let cells =
-        rows.map(|(work, unit, peer, figures)| Row::new(work, unit, peer, Samples::once(figures)).cells());
-    Ok(Section {
-        page: Page::Cluster,
-        name: "cluster".to_owned(),
-        title: "An application on three writable groups".to_owned(),
-        preface: "`cargo bench-peers --parts cluster`: three groups in schema mode `automatic`, beside one server without \
-                  the extension. DDL is the median of 50 statements, `nextval` the best of 15 rounds, and the rest one run. \
-                  The join copies pgbench's tables of scale 50 while the other two groups each insert up to 100 rows a \
-                  second; the plain server runs `pg_dump` piped into `pg_restore` instead."
-            .to_owned(),
-        header: report::strings(HEADER),
-        rows: cells.to_vec(),
-        names: 0,
-    })
+    let method = "three groups in schema mode `automatic`, beside one server without the extension. In a round, DDL is the median \
+                  of 20 statements, and `nextval` the best of 5 runs. The join copies pgbench's tables of scale 20 while the other \
+                  two groups each insert up to 100 rows a second; the plain server runs `pg_dump` piped into `pg_restore` instead.";
+    Ok(section(
+        Page::Cluster,
+        "cluster",
+        "An application on three writable groups",
+        method,
+        &rows,
+    ))
 }

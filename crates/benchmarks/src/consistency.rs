@@ -1,9 +1,9 @@
 //! The consistency benchmark (`--parts consistency`): what strict tables, advisory locks and commits that wait for
-//! another group cost, on loopback and between distant groups.
+//! another group cost between distant groups.
 
 pub(super) mod synchronous;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -13,24 +13,23 @@ use devkit::process;
 use testkit::group::literal;
 
 use super::cluster::seconds;
-use super::figures::{HEADER, Row, Samples};
-use super::region::{DISTANCE, Region};
-use super::report::{self, Page, Section, median};
+use super::figures::{Row, Samples, section, tps};
+use super::region::Region;
+use super::report::{Page, Section, median};
 use super::session::Session;
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, Site};
 
 const INSERT: &str = "INSERT INTO written DEFAULT VALUES RETURNING id";
-const SECONDS: usize = 10;
-const STATEMENTS: usize = 20;
+const SECONDS: usize = 5;
+const STATEMENTS: usize = 10;
 /// Longer than a group keeps a token that it has just received.
 const IDLE: Duration = Duration::from_millis(300);
 
 /// A run of pgbench's TPC-B that logs each transaction.
-struct Load<'a> {
+struct Load {
     pgbench: Child,
-    directory: &'a Path,
-    name: &'static str,
-    seconds: usize,
+    logs: PathBuf,
 }
 
 struct Pair<'a> {
@@ -39,8 +38,8 @@ struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    fn start(site: &'a Site<'a>, name: &str, round_trip: Duration) -> Result<Pair<'a>> {
-        let region = |number| Region::start(site, &format!("{name}{number}"), round_trip);
+    fn start(site: &'a Site<'a>, name: &str) -> Result<Pair<'a>> {
+        let region = |number| Region::start(site, &format!("{name}{number}"));
         let (first, second) = (region(1)?, region(2)?);
         let scale = site.size(10).to_string();
         process::trimmed_output(
@@ -49,9 +48,7 @@ impl<'a> Pair<'a> {
                 .client("pgbench")
                 .args(["-i", "-q", "-s", &scale, DATABASE]),
         )?;
-        first.sql(
-            "CREATE TABLE written (id bigserial PRIMARY KEY); CREATE TABLE other (id integer PRIMARY KEY)",
-        )?;
+        first.sql("CREATE TABLE written (id bigserial PRIMARY KEY)")?;
         first.create_cluster()?;
         second.join(&first)?;
         Ok(Pair {
@@ -72,8 +69,10 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    fn load(&self, name: &'static str, dsn: &str, clients: usize) -> Result<Load<'a>> {
-        let (directory, seconds) = (self.site.directory, self.site.size(SECONDS));
+    fn load(&self, name: &str, dsn: &str, clients: usize) -> Result<Load> {
+        let logs = self.site.directory.join(format!("{name}-logs"));
+        std::fs::create_dir(&logs)?;
+        self.site.user.chown(&logs)?;
         let mut pgbench = self.regions[0].server.client("pgbench");
         pgbench
             .args([
@@ -81,17 +80,17 @@ impl<'a> Pair<'a> {
                 "-l",
                 "-c",
                 &clients.to_string(),
+                // With a thread each, the clients connect at once.
+                &format!("-j{clients}"),
                 "-T",
-                &seconds.to_string(),
+                &SECONDS.to_string(),
                 "--log-prefix",
             ])
-            .arg(directory.join(name))
+            .arg(logs.join("pgbench"))
             .arg(dsn);
         Ok(Load {
-            pgbench: pgbench.stdout(Stdio::null()).spawn()?,
-            directory,
-            name,
-            seconds,
+            pgbench: pgbench.stdout(Stdio::piped()).spawn()?,
+            logs,
         })
     }
 
@@ -141,102 +140,87 @@ impl<'a> Pair<'a> {
         Ok(medians.fold(0.0, f64::max))
     }
 
-    fn rows(&self, place: &str, step: &mut Step) -> Result<Vec<Row>> {
+    fn rows(&self) -> Result<Vec<Row>> {
         const EVENTUAL: &str = "SELECT ha.set_consistency('eventual')";
-        let is_distant = self.regions[0].link.is_some();
-        let row = |work: &str, unit, peer, samples| Row::new(format!("{place}: {work}"), unit, peer, samples);
         let round_trip = self.latency(Region::far, "", "SELECT 1", "SELECT 1")?;
-        let in_round_trips = |work, ours| row(work, "ms", "round trip", Samples::once([round_trip, ours]));
-        let mut rows = Vec::new();
-
-        step.progress(&format!("{place}: one region"));
-        if !is_distant {
-            let other = |level| format!("SELECT ha.table_set_consistency('other', '{level}')");
-            let rates = self.one_region([&other("eventual"), &other("strict")])?;
-            rows.push(row(
-                "eventual tables beside a strict one",
-                "tps",
-                "no strict table",
-                rates,
-            ));
-        }
-        let rates = self.one_region([EVENTUAL, "SELECT ha.set_consistency('strict')"])?;
-        rows.push(row(
-            "strict tables, one region writes",
-            "tps",
-            "eventual tables",
-            rates,
-        ));
-
-        step.progress(&format!("{place}: two regions"));
+        let in_round_trips =
+            |work, ours| Row::new(work, "ms", "round trip", Samples::once([round_trip, ours]));
+        let alone = self.one_region([EVENTUAL, "SELECT ha.set_consistency('strict')"])?;
         let [rates, tails] = self.two_regions()?;
-        rows.push(row(
-            "two regions write, the remote one's rate",
-            "tps",
-            "one primary",
-            rates,
-        ));
-        rows.push(in_round_trips(
-            "two regions write, 99th percentile",
-            tails.medians()[1],
-        ));
-
-        step.progress(&format!("{place}: single statements"));
+        let tails = Samples {
+            theirs: vec![round_trip],
+            ..tails
+        };
+        let mut rows = vec![
+            Row::new(
+                "Strict tables, one region writes",
+                "tps",
+                "eventual tables",
+                alone,
+            ),
+            Row::new(
+                "Two regions write: the remote one's rate",
+                "tps",
+                "one primary",
+                rates,
+            ),
+            Row::new("Two regions write: 99th percentile", "ms", "round trip", tails),
+        ];
         self.prepare("SELECT")?;
         let fetch = self.latency(Region::near, "", INSERT, "SELECT 1")?;
-        rows.push(in_round_trips("a write that fetches an idle token", fetch));
+        rows.push(in_round_trips("A write that fetches an idle token", fetch));
         let lock = self.latency(
             Region::near,
             "",
             "SELECT pg_advisory_lock(1)",
             "SELECT pg_advisory_unlock(1)",
         )?;
-        rows.push(in_round_trips("an uncontended advisory lock", lock));
+        rows.push(in_round_trips("An uncontended advisory lock", lock));
         self.prepare(EVENTUAL)?;
         let commit = self.latency(Region::near, "SET ha.commit_groups = 'one'", INSERT, "SELECT 1")?;
-        rows.push(in_round_trips("a commit that waits for one group", commit));
+        rows.push(in_round_trips("A commit that waits for one group", commit));
         Ok(rows)
     }
 }
 
-impl Load<'_> {
+impl Load {
     /// Transactions per second, and the 99th percentile of their milliseconds.
-    fn finish(mut self) -> Result<(f64, f64)> {
-        ensure!(self.pgbench.wait()?.success(), "pgbench failed");
-        let log = self
-            .directory
-            .join(format!("{}.{}", self.name, self.pgbench.id()));
-        let microseconds = |line: &str| line.split(' ').nth(2)?.parse::<u32>().ok();
-        let times: Option<Vec<u32>> = std::fs::read_to_string(&log)?.lines().map(microseconds).collect();
-        let mut times = times.context("pgbench logged a failed transaction")?;
-        std::fs::remove_file(log)?;
+    fn finish(self) -> Result<(f64, f64)> {
+        let output = self.pgbench.wait_with_output()?;
+        ensure!(output.status.success(), "pgbench failed");
+        let mut times: Vec<u32> = Vec::new();
+        // Each thread has a log.
+        for log in std::fs::read_dir(&self.logs)? {
+            for line in std::fs::read_to_string(log?.path())?.lines() {
+                let microseconds = line.split(' ').nth(2).and_then(|field| field.parse::<u32>().ok());
+                times.push(microseconds.context("pgbench logged a failed transaction")?);
+            }
+        }
+        std::fs::remove_dir_all(&self.logs)?;
         times.sort_unstable();
         let tail = times
             .get(times.len() * 99 / 100)
             .context("pgbench ran no transaction")?;
-        Ok((times.len() as f64 / self.seconds as f64, f64::from(*tail) / 1e3))
+        Ok((
+            tps(&String::from_utf8_lossy(&output.stdout))?,
+            f64::from(*tail) / 1e3,
+        ))
     }
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
-    let mut step = Step::begin("two groups, near and distant");
-    let mut rows = Pair::start(site, "near", Duration::ZERO)?.rows("Loopback", &mut step)?;
-    rows.extend(Pair::start(site, "far", DISTANCE)?.rows("80 ms", &mut step)?);
+    let site = &site.with_rounds(Rounds::up_to(11));
+    let step = Step::begin("two distant groups");
+    let rows = Pair::start(site, "far")?.rows()?;
     step.done("");
-    for row in &rows {
-        say!("{}", row.rounds());
-    }
-    Ok(Section {
-        page: Page::Consistency,
-        name: "consistency".to_owned(),
-        title: "Two groups".to_owned(),
-        preface: "`cargo bench-peers --parts consistency`: two groups of one server, on loopback and behind a proxy that \
-                  adds 80 ms to a round trip. Rates are medians of alternating runs of pgbench's TPC-B at scale 10 for \
-                  10 s, with 4 clients in one region or 16 in each. For the peer \"one primary\", the remote clients \
-                  connect to the other group. A single statement is the median of 20 on the slower group."
-            .to_owned(),
-        header: report::strings(HEADER),
-        rows: rows.iter().map(Row::cells).collect(),
-        names: 0,
-    })
+    let method = "rates are those of pgbench's TPC-B at scale 10 for 5 s, with 4 clients in one region or 16 in each. For the \
+                  peer \"one primary\", the remote clients connect to the other group. A single statement is the median of 10 \
+                  on the slower group.";
+    Ok(section(
+        Page::Consistency,
+        "consistency",
+        "Two groups",
+        method,
+        &rows,
+    ))
 }

@@ -3,82 +3,64 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use devkit::console::Step;
 use devkit::process;
 
-use super::cpu;
+use super::arguments::BenchArguments;
+use super::figures::section;
 use super::kind::Kind;
-use super::pair::Pair;
-use super::replication::Measure;
+use super::pair::{self, Pair};
+use super::report::{Page, Section};
 use super::session::Session;
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, Site};
 
-const BIG_ROWS: usize = 5_000_000;
-const SMALL_ROWS: usize = 1000;
+const ROWS: usize = 2_000_000;
+const SET: &str = "big";
+const CONTENTS: &str = "SELECT count(*), sum(id) FROM big";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TableSet {
-    Big,
-    /// So many small tables.
-    Many(usize),
-}
-
-impl TableSet {
-    fn set(self) -> &'static str {
-        match self {
-            Self::Big => "big",
-            Self::Many(_) => "many",
-        }
-    }
-
-    fn limit(self) -> Duration {
-        match self {
-            Self::Big => LIMIT,
-            Self::Many(_) => super::mesh::LIMIT,
-        }
-    }
-
-    fn rows(self) -> usize {
-        match self {
-            Self::Big => BIG_ROWS,
-            Self::Many(tables) => tables * SMALL_ROWS,
-        }
-    }
+pub(super) fn run(site: &Site<'_>, arguments: &BenchArguments) -> Result<Section> {
+    let site = site.with_rounds(Rounds::up_to(11));
+    let rows = pair::compare(
+        &site,
+        arguments,
+        prepare,
+        [("One table of 2,000,000 rows", "s")],
+        measure,
+    )?;
+    let method =
+        "from an empty database until its table replicates. Native replication gets the schema from pg_dump.";
+    Ok(section(
+        Page::Replication,
+        "copy",
+        "The initial copy",
+        method,
+        &rows,
+    ))
 }
 
 /// A provider with the rows, and a subscriber without.
-pub(super) fn prepare(site: &Site<'_>, kind: Kind, what: TableSet) -> Result<Pair> {
-    let mut step = Step::begin(&format!("preparing rows to copy for {}", kind.name()));
-    let pair = Pair::start(site, kind, &format!("{}_", what.set()))?;
+fn prepare(site: &Site<'_>, kind: Kind) -> Result<Pair> {
+    let step = Step::begin(&format!("preparing rows to copy for {}", kind.name()));
+    let pair = Pair::start(site, kind, "big_")?;
     let provider = &pair.provider;
     provider.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
-    step.progress("");
-    let fill = match what {
-        TableSet::Big => format!(
-            "CREATE TABLE big (id bigint PRIMARY KEY, part integer NOT NULL, filler text); \
-             INSERT INTO big SELECT i, i % 1000, repeat('x', 40) FROM generate_series(1, {BIG_ROWS}) i"
-        ),
-        TableSet::Many(tables) => format!(
-            "DO $$ BEGIN FOR t IN 1..{tables} LOOP \
-               EXECUTE format('CREATE TABLE small_%s (id integer PRIMARY KEY, part integer NOT NULL, filler text)', t); \
-               EXECUTE format('INSERT INTO small_%s SELECT i, i %% 7, repeat(''x'', 40) \
-                                 FROM generate_series(1, {SMALL_ROWS}) i', t); \
-             END LOOP; END $$"
-        ),
-    };
+    let fill = format!(
+        "CREATE TABLE big (id bigint PRIMARY KEY, part integer NOT NULL, filler text); \
+         INSERT INTO big SELECT i, i % 1000, repeat('x', 40) FROM generate_series(1, {}) i",
+        site.size(ROWS)
+    );
     provider.sql(DATABASE, &fill)?;
     provider.sql(DATABASE, "VACUUM ANALYZE")?;
     provider.sql(DATABASE, "CHECKPOINT")?;
     kind.join(provider, DATABASE)?;
-    let tables = "(SELECT array_agg(oid::regclass) FROM pg_class \
-                   WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace)";
-    kind.publish(provider, DATABASE, what.set(), tables)?;
+    kind.publish(provider, DATABASE, SET, "ARRAY['big'::regclass]")?;
     step.done("");
     Ok(pair)
 }
 
-pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> {
+fn measure(pair: &Pair, round: usize) -> Result<[f64; 1]> {
     let mut step = Step::begin(&format!("{}: copying", pair.kind.name()));
     let (provider, subscriber) = (&pair.provider, &pair.subscriber);
     let database = format!("copy{round}");
@@ -90,22 +72,21 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
             "SELECT count(*) = 1 FROM pg_stat_activity \
              WHERE datname = '{database}' AND backend_type LIKE 'pglogical manager%' AND wait_event = 'Extension'"
         );
-        subscriber.wait_for(&database, "pglogical's manager", &waits, what.limit())?;
+        subscriber.wait_for(&database, "pglogical's manager", &waits, LIMIT)?;
     }
     for server in [provider, subscriber] {
         server.sql("postgres", "CHECKPOINT")?;
     }
     step.progress("");
     let mut session = Session::open(subscriber, &database)?;
-    let before = cpu::server(provider)? + cpu::server(subscriber)?;
     let started = Instant::now();
     if pair.kind == Kind::Native {
         copy_structure(pair, &database)?;
     }
     pair.kind
-        .subscribe_with_rows(subscriber, &database, &provider.dsn(DATABASE), what.set())?;
+        .subscribe_with_rows(subscriber, &database, &provider.dsn(DATABASE), SET)?;
     session
-        .wait_for(pair.kind.is_copied(), Duration::from_millis(20), what.limit())
+        .wait_for(pair.kind.is_copied(), Duration::from_millis(20), LIMIT)
         .with_context(|| {
             format!(
                 "the copy on {} did not end:\n{}",
@@ -114,15 +95,17 @@ pub(super) fn run(pair: &Pair, what: TableSet, round: usize) -> Result<Measure> 
             )
         })?;
     let seconds = started.elapsed().as_secs_f64();
-    let used = cpu::server(provider)? + cpu::server(subscriber)? - before;
     step.erase();
-    check(pair, what, &database)?;
+    ensure!(
+        subscriber.sql(&database, CONTENTS)? == provider.sql(DATABASE, CONTENTS)?,
+        "{}: the subscriber lacks rows",
+        pair.kind.name()
+    );
     drop(session);
     pair.kind.leave(subscriber, &database, provider)?;
     // Not the database: pglogical's manager would not let it go.
     subscriber.sql(&database, "DROP SCHEMA public CASCADE")?;
-    let rows = what.rows() as f64;
-    Ok(Measure(vec![seconds, rows / seconds, used / rows * 1e6]))
+    Ok([seconds])
 }
 
 fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
@@ -140,24 +123,5 @@ fn copy_structure(pair: &Pair, database: &str) -> Result<()> {
             .args(["-X", "-q", "-d", database, "-f"])
             .arg(&script),
     )?;
-    Ok(())
-}
-
-fn check(pair: &Pair, what: TableSet, database: &str) -> Result<()> {
-    let question = match what {
-        TableSet::Big => "SELECT count(*) = 5000000 AND sum(id) = 12500002500000 FROM big".to_owned(),
-        TableSet::Many(tables) => format!(
-            "SELECT count(*) = {tables} AND bool_and((xpath('/row/c/text()', query_to_xml( \
-               format('SELECT count(*) AS c FROM %s', oid::regclass), false, true, '')))[1]::text = '{SMALL_ROWS}') \
-               FROM pg_class WHERE relkind = 'r' AND relname LIKE 'small%'"
-        ),
-    };
-    if pair.subscriber.sql(database, &question)? != "t" {
-        bail!(
-            "{}: the subscriber does not have all {} rows",
-            pair.kind.name(),
-            what.rows()
-        );
-    }
     Ok(())
 }

@@ -31,11 +31,6 @@ pub(super) fn threads(pid: u32) -> f64 {
         .sum()
 }
 
-/// The CPU seconds so far of all threads of a process and of its living children.
-pub(super) fn family(parent: u32) -> f64 {
-    threads(parent) + process::children(parent).into_iter().map(threads).sum::<f64>()
-}
-
 /// The CPU seconds of a whole server so far.
 pub(super) fn server(server: &Server) -> Result<f64> {
     Ok(server.processor_time()?.as_secs_f64())

@@ -1,4 +1,4 @@
-//! The servers of the overhead benchmarks: members as the `pg_ha` command sets them up, and plain servers to compare.
+//! Members as the `pg_ha` command sets them up, and plain servers to compare.
 
 use std::path::Path;
 
@@ -32,7 +32,11 @@ pub(super) fn plain(site: &Site<'_>, name: &str, wal_level: &str) -> Result<Inst
 
 /// A plain primary whose commits wait for one of its two standbys, and then those. They replicate over TLS, with a
 /// certificate file that includes its key.
-pub(super) fn plain_group(site: &Site<'_>, certificate: &Path) -> Result<Vec<Instance>> {
+pub(super) fn plain_group(
+    site: &Site<'_>,
+    certificate: &Path,
+    standby_settings: &str,
+) -> Result<Vec<Instance>> {
     let mut servers = vec![plain(site, "stock1", "replica")?];
     let file = certificate.display();
     servers[0].configure(&format!(
@@ -45,7 +49,7 @@ pub(super) fn plain_group(site: &Site<'_>, certificate: &Path) -> Result<Vec<Ins
             &format!("SELECT pg_create_physical_replication_slot('{name}', true)"),
         )?;
         let follows = format!(
-            "primary_conninfo = '{} sslmode=require'\nprimary_slot_name = '{name}'\n",
+            "primary_conninfo = '{} sslmode=require'\nprimary_slot_name = '{name}'\n{standby_settings}",
             servers[0].dsn(DATABASE)
         );
         let mut standby = servers[0].copy(site.user, name, &follows)?;

@@ -7,88 +7,59 @@ use anyhow::{Context, Result};
 use devkit::console::Step;
 use devkit::process;
 
+use super::arguments::BenchArguments;
 use super::cpu::Meter;
-use super::memory::Sampler;
-use super::pair::Pair;
-use super::replication::Measure;
+use super::figures::section;
+use super::pair::{self, Pair};
+use super::report::{Page, Section};
 use super::session::Session;
-use super::{DATABASE, LIMIT, MARKER};
+use super::{DATABASE, LIMIT, MARKER, Site};
 
-/// Transactions of one row each.
-pub(super) const ROWS: usize = 200_000;
-
-const TPCB_CLIENTS: usize = 4;
+const TRANSACTIONS: usize = 30_000;
+const CLIENTS: usize = 4;
 /// Three updates and an insert.
-const TPCB_ROWS: usize = 4;
+const ROWS_PER_TRANSACTION: usize = 4;
+const CONTENTS: &str =
+    "SELECT (SELECT count(*) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts)";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Backlog {
-    Tpcb { transactions: usize },
-    Inserts,
-    Updates,
-}
-
-/// Commits `statement` for each `i` up to `count` on the provider. Returns `count`.
-pub(super) fn one_by_one(pair: &Pair, count: usize, statement: &str) -> Result<usize> {
-    // Only to have it sooner: what lands in the WAL is the same.
-    let all = format!(
-        "DO $$ BEGIN PERFORM set_config('synchronous_commit', 'off', false); \
-         FOR i IN 1..{count} LOOP {statement}; COMMIT; END LOOP; END $$"
+pub(super) fn run(site: &Site<'_>, arguments: &BenchArguments) -> Result<Section> {
+    let transactions = arguments.transactions.unwrap_or(site.size(TRANSACTIONS));
+    let figures = [
+        ("Speed", "rows/s"),
+        ("CPU of the sender", "µs/row"),
+        ("CPU of the subscriber's workers", "µs/row"),
+    ];
+    let rows = pair::compare(site, arguments, Pair::streaming, figures, |pair, _| {
+        measure(pair, transactions)
+    })?;
+    let method = format!(
+        "{transactions} TPC-B transactions (scale 10, four row changes each) commit while the subscription is disabled. \
+         They are timed from the start of the stream until the last row is visible."
     );
-    pair.provider.sql(DATABASE, &all).map(|_| count)
+    Ok(section(Page::Replication, "drain", "A backlog", &method, &rows))
 }
 
-impl Backlog {
-    /// Returns the number of rows.
-    pub(super) fn make(self, pair: &Pair, round: usize) -> Result<usize> {
-        match self {
-            Self::Tpcb { transactions } => {
-                let each = transactions / TPCB_CLIENTS;
-                let mut pgbench = pair.provider.client("pgbench");
-                pgbench.env("PGOPTIONS", "-c synchronous_commit=off");
-                process::trimmed_output(pgbench.args([
-                    "-n",
-                    "-M",
-                    "prepared",
-                    "-c",
-                    &TPCB_CLIENTS.to_string(),
-                    "-t",
-                    &each.to_string(),
-                    DATABASE,
-                ]))?;
-                Ok(each * TPCB_CLIENTS * TPCB_ROWS)
-            }
-            Self::Inserts => one_by_one(
-                pair,
-                ROWS,
-                &format!(
-                    "INSERT INTO bench_inserts VALUES ({round}::bigint * 10000000 + i, {round}, repeat('x', 40))"
-                ),
-            ),
-            Self::Updates => one_by_one(
-                pair,
-                ROWS,
-                &format!("UPDATE bench_updates SET part = {round} WHERE id = i"),
-            ),
-        }
-    }
-
-    fn progress_query(self) -> &'static str {
-        match self {
-            Self::Tpcb { .. } => {
-                "SELECT (SELECT count(*) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts)"
-            }
-            Self::Inserts => "SELECT count(*), sum(id) FROM bench_inserts",
-            Self::Updates => "SELECT count(*), sum(part) FROM bench_updates",
-        }
-    }
+/// Commits TPC-B transactions on the provider, and returns the number of their row changes.
+pub(super) fn tpcb(pair: &Pair, transactions: usize) -> Result<usize> {
+    let each = transactions / CLIENTS;
+    let mut pgbench = pair.provider.client("pgbench");
+    pgbench.env("PGOPTIONS", "-c synchronous_commit=off");
+    pgbench.args([
+        "-n",
+        "-Mprepared",
+        &format!("-c{CLIENTS}"),
+        &format!("-t{each}"),
+        DATABASE,
+    ]);
+    process::trimmed_output(&mut pgbench)?;
+    Ok(each * CLIENTS * ROWS_PER_TRANSACTION)
 }
 
-pub(super) fn run(pair: &Pair, backlog: Backlog, round: usize) -> Result<Measure> {
+fn measure(pair: &Pair, transactions: usize) -> Result<[f64; 3]> {
     let mut step = Step::begin(&format!("{}: making the backlog", pair.kind.name()));
     pair.enable(false)?;
     pair.wait_for_stream(false)?;
-    let rows = backlog.make(pair, round)? as f64;
+    let rows = tpcb(pair, transactions)? as f64;
     let marker = pair.provider.sql(
         DATABASE,
         &format!("INSERT INTO {MARKER} SELECT count(*) + 1 FROM {MARKER} RETURNING id"),
@@ -102,7 +73,6 @@ pub(super) fn run(pair: &Pair, backlog: Backlog, round: usize) -> Result<Measure
     let meter = Meter::start(&[]);
     pair.enable(true)?;
     pair.wait_for_stream(true)?;
-    let memory = Sampler::start(pair.senders()?, pair.appliers()?);
     session
         .wait_for(
             &format!("SELECT EXISTS (SELECT FROM {MARKER} WHERE id = {marker})"),
@@ -122,14 +92,7 @@ pub(super) fn run(pair: &Pair, backlog: Backlog, round: usize) -> Result<Measure
         .context("the stream ended before the backlog was drained")?;
     let sender = meter.used_by(&pair.senders()?)?;
     let applier = meter.used_by(&pair.appliers()?)?;
-    let (sender_memory, applier_memory) = memory.peaks();
     step.erase();
-    pair.check(backlog.progress_query())?;
-    Ok(Measure(vec![
-        rows / seconds,
-        sender / rows * 1e6,
-        applier / rows * 1e6,
-        sender_memory,
-        applier_memory,
-    ]))
+    pair.check(CONTENTS)?;
+    Ok([rows / seconds, sender / rows * 1e6, applier / rows * 1e6])
 }

@@ -1,8 +1,11 @@
 //! Rows that put a figure of pg_ha beside its peer's.
 
+use anyhow::{Context, Result};
+
+use super::ratio::Ratio;
 use super::report::{Page, Section, median, strings};
 
-pub(super) const HEADER: [&str; 5] = ["work", "peer", "peer's figure", "pg_ha", "ratio"];
+const HEADER: [&str; 6] = ["work", "peer", "peer's figure", "pg_ha", "ratio", "rounds"];
 
 /// The values of one figure, one per round.
 #[derive(Debug, Default, Clone)]
@@ -25,6 +28,18 @@ impl Samples {
             theirs: Vec::new(),
             ours: vec![ours],
         }
+    }
+
+    /// For a figure that says nothing about the peer.
+    pub(super) fn without_peer(self) -> Self {
+        Self {
+            theirs: Vec::new(),
+            ..self
+        }
+    }
+
+    pub(super) fn ratio(&self) -> Option<Ratio> {
+        Ratio::of(&self.ours, &self.theirs)
     }
 
     /// The peer's and ours.
@@ -56,7 +71,7 @@ impl Row {
     }
 
     /// The cells under [`HEADER`].
-    pub(super) fn cells(&self) -> Vec<String> {
+    fn cells(&self) -> Vec<String> {
         let [theirs, ours] = self.samples.medians();
         // A figure without a unit is a count.
         let with_unit = |value: f64, text: String| match self.unit {
@@ -70,12 +85,13 @@ impl Row {
             or_dash(has_peer, self.peer.to_owned()),
             or_dash(has_peer, with_unit(theirs, figure(theirs))),
             with_unit(ours, figure(ours)),
-            or_dash(theirs > 0.0, format!("{:.2}", ours / theirs)),
+            self.samples.ratio().map_or_else(|| "-".to_owned(), Ratio::text),
+            self.samples.ours.len().to_string(),
         ]
     }
 
     /// Every round's value, which shows how much the medians can be trusted.
-    pub(super) fn rounds(&self) -> String {
+    fn rounds(&self) -> String {
         let list = |values: &[f64]| values.iter().copied().map(figure).collect::<Vec<_>>().join(" ");
         format!(
             "{} ({}): {} {}, pg_ha {}",
@@ -102,6 +118,13 @@ pub(super) fn section(page: Page, name: &str, title: &str, method: &str, rows: &
     }
 }
 
+/// The transactions a second in pgbench's report.
+pub(super) fn tps(report: &str) -> Result<f64> {
+    let mut lines = report.lines();
+    let rate = lines.find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
+    rate.with_context(|| format!("no rate in:\n{report}"))
+}
+
 /// About three significant digits.
 pub(super) fn figure(value: f64) -> String {
     let digits = usize::from(value < 100.0) + usize::from(value < 10.0);
@@ -121,20 +144,20 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_is_that_of_the_medians() {
+    fn a_row_has_the_medians_and_the_range_of_the_ratio() {
         assert_eq!(
-            cells("s", &[4.0, 400.0, 40.0], &[50.0]),
-            "w|native|40.0 s|50.0 s|1.25"
+            cells("s", &[4.0, 400.0, 40.0], &[4.4, 520.0, 50.0]),
+            "w|native|40.0 s|50.0 s|1.25 (1.10–1.30)|3"
         );
     }
 
     #[test]
     fn a_count_has_no_decimals() {
-        assert_eq!(cells("", &[8.0], &[2.0]), "w|native|8|2|0.25");
+        assert_eq!(cells("", &[8.0], &[2.0]), "w|native|8|2|0.25|1");
     }
 
     #[test]
     fn a_figure_without_a_peer_has_no_ratio() {
-        assert_eq!(cells("s", &[], &[0.3]), "w|-|-|0.30 s|-");
+        assert_eq!(cells("s", &[], &[0.3]), "w|-|-|0.30 s|-|1");
     }
 }

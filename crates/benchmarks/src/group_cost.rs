@@ -6,20 +6,21 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use devkit::console::Step;
 use testkit::command::trimmed_output;
 use testkit::process::{children, started_by_children, time_with_reaped_children, title};
 
-use super::figures::{Row, Samples, section};
+use super::figures::{Row, section, tps};
 use super::managed::{Cluster, Manager, Member};
 use super::report::{Page, Section};
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, Site, cpu, default_setup};
 
 const SCALE: usize = 10;
 const CLIENTS: &str = "16";
 /// Long enough for several rounds of the standbys' feedback.
-const SECONDS: u64 = 15;
+const SECONDS: u64 = 12;
 const SMALL_SECONDS: u64 = 8;
 /// CPU is not counted this close to the ends of a run, where pgbench's sessions start and exit.
 const MARGIN: Duration = Duration::from_secs(2);
@@ -28,8 +29,12 @@ const MARGIN: Duration = Duration::from_secs(2);
 const HAS_RECYCLED: &str =
     "SELECT min(name) >= (pg_control_checkpoint()).redo_wal_file FROM pg_ls_waldir() WHERE length(name) = 24";
 
-/// The options of `pg_ha init`; None for plain PostgreSQL.
-const SUBJECTS: [Option<&[&str]>; 3] = [None, Some(&[]), Some(&["--failover-only"])];
+#[derive(Debug, Clone, Copy)]
+enum Subject {
+    /// Plain PostgreSQL, with further settings for its standbys.
+    Plain(&'static str),
+    PgHa,
+}
 
 /// The CPU seconds so far of a member's helper processes, by process id. Those that have exited count for the postmaster.
 fn helper_times(member: &Member) -> Result<BTreeMap<u32, f64>> {
@@ -65,21 +70,21 @@ fn helper_shares(members: &[Member], time: Duration) -> Result<Vec<f64>> {
     Ok(before.iter().zip(&after).map(share).collect())
 }
 
-/// Transactions a second, and the shares of the members. Each run has new servers, so that no others are idling beside it.
-fn measure(site: &Site<'_>, options: Option<&'static [&'static str]>) -> Result<(f64, Vec<f64>)> {
+/// Transactions a second, and the share of the busiest member's helper processes. Each run has new servers, so that no
+/// others are idling beside it.
+fn measure(site: &Site<'_>, subject: Subject) -> Result<[f64; 2]> {
     let mut cluster = Cluster::start(site, Manager::Unsharded, &[])?;
     let directory = cluster.directory.clone();
     let mut plain = Vec::new();
-    if let Some(options) = options {
-        cluster.init_options = options;
-        cluster.add_group(3)?;
-    } else {
+    if let Subject::Plain(settings) = subject {
         cluster.make_certificate()?;
         let site = Site {
             directory: &directory,
             ..*site
         };
-        plain = default_setup::plain_group(&site, &cluster.certificate())?;
+        plain = default_setup::plain_group(&site, &cluster.certificate(), settings)?;
+    } else {
+        cluster.add_group(3)?;
     }
     let members = cluster.groups.first().map_or(&[][..], Vec::as_slice);
     let mut ports: Vec<u16> = plain.iter().map(|server| server.port).collect();
@@ -145,51 +150,33 @@ fn measure(site: &Site<'_>, options: Option<&'static [&'static str]>) -> Result<
         "pgbench failed: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let speed = String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-    Ok((speed.context("pgbench reported no tps")?, shares?))
+    let speed = tps(&String::from_utf8_lossy(&output.stdout))?;
+    Ok([speed, shares?.into_iter().fold(0.0, f64::max)])
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
-    let (mut speeds, mut primary, mut standby) =
-        ([const { Vec::new() }; SUBJECTS.len()], Vec::new(), Vec::new());
-    for round in 0..site.rounds {
-        let step = Step::begin(&format!("TPC-B on groups of three, round {}", round + 1));
-        // The order changes, because a later run finds a warmer machine.
-        for index in (0..SUBJECTS.len()).map(|turn| (round + turn) % SUBJECTS.len()) {
-            let (speed, shares) = measure(site, SUBJECTS[index])?;
-            speeds[index].push(speed);
-            if let [first, second, third] = shares[..] {
-                primary.push(first);
-                standby.push(second.max(third));
-            }
-        }
-        let latest = speeds
-            .iter()
-            .filter_map(|speeds| Some(format!("{:.0}", speeds.last()?)));
-        step.done(&format!("{} tps", latest.collect::<Vec<_>>().join(", ")));
-    }
-    let [plain, default, failover_only] = speeds;
-    let speed = |work: &str, ours| {
-        let theirs = plain.clone();
-        Row::new(work, "tps", "plain with TLS", Samples { theirs, ours })
-    };
-    let share = |work: &str, ours| {
-        let theirs = Vec::new();
-        Row::new(work, "%", "", Samples { theirs, ours })
-    };
+    let site = &site.with_rounds(Rounds::up_to(11));
+    let peers = [Subject::Plain(""), Subject::Plain("hot_standby_feedback = on\n")];
+    let results = site.rotate(&peers, Subject::PgHa, |subject, round| {
+        let step = Step::begin(&format!("TPC-B on a group of three, round {round}"));
+        measure(site, subject).inspect(|_| step.erase())
+    })?;
+    let [without_feedback, share] = results[0].clone();
+    let [with_feedback, _] = results[1].clone();
     let rows = [
-        speed("After `pg_ha init`", default),
-        speed("After `pg_ha init --failover-only`", failover_only),
-        share("CPU of the primary's helper processes", primary),
-        share("CPU of a standby's helper processes", standby),
+        Row::new("TPC-B", "tps", "plain", without_feedback),
+        Row::new("TPC-B", "tps", "plain with `hot_standby_feedback`", with_feedback),
+        Row::new(
+            "CPU of a member's own processes, at most",
+            "% of a core",
+            "",
+            share.without_peer(),
+        ),
     ];
-    let method = "pgbench's TPC-B (scale 10, 16 clients on the Unix socket, prepared statements, 15 s) on a primary whose \
-                  commits wait for one of two standbys. The plain servers have `wal_level = replica`, data checksums and no \
-                  `hot_standby_feedback`. The helper processes are pg_ha's workers, the router, the other controllers' \
-                  sessions, and the postmaster with the sessions that it starts for checks. Their CPU is in percent of a \
-                  core. Medians of alternating rounds.";
+    let method = "pgbench's TPC-B (scale 10, 16 clients on the Unix socket, prepared statements, 12 s) on a primary whose \
+                  commits wait for one of two standbys. All replicate over TLS and have data checksums. The plain servers \
+                  have `wal_level = replica`; pg_ha is as `pg_ha init` sets it up, with `hot_standby_feedback`. Its own \
+                  processes are the workers, the router, the other controllers' sessions and the postmaster.";
     Ok(section(
         Page::Failover,
         "group_cost",

@@ -1,12 +1,14 @@
 //! Write capacity (`--parts groups`): the CPU that a transaction costs in the whole cluster, as groups are added.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use testkit::command::run as run_command;
 
 use super::figures::figure;
 use super::kind::Kind;
 use super::mesh::Mesh;
-use super::report::{Page, Section, median, strings};
+use super::ratio::Ratio;
+use super::report::{Page, Section, strings};
+use super::site::Rounds;
 use super::{DATABASE, Site, cpu};
 
 const PREFACE: &str = "`cargo bench-peers --parts groups`: each group runs an equal share of transactions like TPC-B's, \
@@ -34,18 +36,22 @@ COMMIT;
 const SETTINGS: &str = "synchronous_commit = off\nha.apply_workers = 1\n";
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    let site = &site.with_rounds(Rounds::exactly(5));
     let plain = Mesh::start(site, Kind::Native, "alone", 1, SETTINGS, SCHEMA)?;
     let mut rows = Vec::new();
     for (groups, word) in [(3, "three"), (5, "five"), (8, "eight")] {
         let ours = Mesh::start(site, Kind::PgHa, word, groups, SETTINGS, SCHEMA)?;
         let [cost] = site.alternate([&plain, &ours], |mesh, _| Ok([microseconds(site, mesh)?]))?;
-        let capacities = cost
-            .theirs
-            .iter()
-            .zip(&cost.ours)
-            .map(|(alone, all)| groups as f64 * alone / all);
+        let available: Vec<f64> = cost.theirs.iter().map(|alone| groups as f64 * alone).collect();
+        let capacity = Ratio::of(&available, &cost.ours).context("the groups have used no CPU")?;
         let [alone, all] = cost.medians().map(figure);
-        rows.push(vec![groups.to_string(), alone, all, figure(median(capacities))]);
+        rows.push(vec![
+            groups.to_string(),
+            alone,
+            all,
+            capacity.text(),
+            cost.ours.len().to_string(),
+        ]);
     }
     Ok(Section {
         page: Page::MultiMaster,
@@ -57,6 +63,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             "plain server, µs/transaction",
             "all groups, µs/transaction",
             "capacity",
+            "rounds",
         ]),
         rows,
         names: 0,

@@ -10,6 +10,7 @@ use testkit::instance::Instance;
 use testkit::writer::{self, Writer};
 
 use super::figures::figure;
+use super::ratio::Ratio;
 use super::report::{Page, Section, median, strings};
 use super::site::Site;
 use super::{DATABASE, default_setup};
@@ -57,13 +58,13 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
             let mut row = vec![
                 scale.to_string(),
                 (*name).to_owned(),
-                site.rounds.to_string(),
+                own.len().to_string(),
                 copy,
                 pause,
             ];
             for peer in &samples[..2] {
-                let ratios = own.iter().zip(peer).map(|(own, peer)| own[0] / peer[0]);
-                row.push(format!("{:.2}", median(ratios)));
+                let ratio = Ratio::of(&copy_times(own), &copy_times(peer));
+                row.push(ratio.context("a copy has taken no time")?.text());
             }
             rows.push(row);
         }
@@ -74,8 +75,8 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
         title: "Moving a database in".to_owned(),
         preface: format!(
             "`cargo bench-peers --parts import`: pgbench's tables with four more indexes on `pgbench_accounts`, from an \
-             idle server into a new group of one on the same host. Each round runs every method, and the order rotates. \
-             The figures are medians, and each ratio is of the copies of one round. `--only 10` measures one scale.\n\n\
+             idle server into a new group of one on the same host. The ratios are those of the copy. \
+             `--only 10` measures one scale.\n\n\
              - The peers run {JOBS} jobs, and the dump is not compressed. They follow no changes, so their whole copy is \
              the pause.\n\
              - The copy of `pg_ha import` is the first command, with its rehearsal, indexes and statistics. A client \
@@ -97,12 +98,16 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
     })
 }
 
+fn copy_times(samples: &[[f64; 2]]) -> Vec<f64> {
+    samples.iter().map(|[copy, _]| *copy).collect()
+}
+
 /// Each method's results, one for each round.
 fn measure(site: &Site<'_>, scale: usize) -> Result<[Vec<[f64; 2]>; METHODS.len()]> {
     let source = source(site, scale)?;
     let expected = source.sql(DATABASE, CONTENTS)?;
     let mut samples = METHODS.map(|_| Vec::new());
-    for round in 0..site.rounds {
+    for round in 0..site.rounds.fewest {
         for turn in 0..METHODS.len() {
             let number = (round + turn) % METHODS.len();
             let (name, method) = METHODS[number];

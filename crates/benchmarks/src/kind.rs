@@ -203,23 +203,21 @@ impl Kind {
 /// The tables of the pair that drains backlogs, as an array of regclass.
 pub(super) fn stream_tables() -> String {
     format!(
-        "ARRAY['pgbench_accounts', 'pgbench_branches', 'pgbench_tellers', 'bench_inserts', 'bench_updates', \
-               'bench_big', 'bench_latency', '{MARKER}']::regclass[]"
+        "ARRAY['pgbench_accounts', 'pgbench_branches', 'pgbench_tellers', 'bench_latency', '{MARKER}']::regclass[]"
     )
 }
 
-/// Which kinds take part.
-pub(super) fn chosen(only: Option<&str>, major: u16) -> Result<Vec<Kind>> {
-    if let Some(names) = only {
-        return names.split(',').map(Kind::named).collect();
-    }
-    let mut kinds = Kind::ALL.to_vec();
-    if major != 15 {
+/// The peers that take part. pg_ha always does.
+pub(super) fn peers(only: Option<&str>, major: u16) -> Result<Vec<Kind>> {
+    let mut kinds = match only {
+        Some(names) => names.split(',').map(Kind::named).collect::<Result<_>>()?,
         // Debian 12 has pglogical for its own release of the server.
-        kinds.retain(|kind| *kind != Kind::Pglogical);
-    }
+        None if major == 15 => Kind::ALL.to_vec(),
+        None => vec![Kind::Native],
+    };
+    kinds.retain(|kind| *kind != Kind::PgHa);
     if kinds.is_empty() {
-        bail!("no kind of replication is selected");
+        bail!("--only names no peer to compare with");
     }
     Ok(kinds)
 }

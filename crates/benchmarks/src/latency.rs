@@ -5,60 +5,42 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use devkit::console::Step;
 
-use super::pair::Pair;
-use super::replication::Measure;
+use super::arguments::BenchArguments;
+use super::figures::section;
+use super::pair::{self, Pair};
+use super::report::{Page, Section};
 use super::session::Session;
-use super::{DATABASE, LIMIT};
+use super::site::Rounds;
+use super::{DATABASE, LIMIT, Site};
 
-const TRANSACTIONS: usize = 1000;
+/// Few, because a machine's speed changes by more within seconds than the kinds differ.
+const TRANSACTIONS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// So many on one pair, then the next pair has its turn: a machine's speed changes by more within seconds than kinds differ.
-const BATCH_SIZE: usize = 50;
-
-/// One round of all pairs.
-pub(super) fn run(pairs: &[Pair], round: usize) -> Result<Vec<Measure>> {
-    let mut step = Step::begin("latency");
-    let mut sessions = Vec::new();
-    for pair in pairs {
-        let open = |server| Session::open(server, DATABASE);
-        sessions.push((open(&pair.provider)?, open(&pair.subscriber)?, Vec::new()));
-    }
-    for first in (0..TRANSACTIONS).step_by(BATCH_SIZE) {
-        for (writer, reader, latencies) in &mut sessions {
-            let mut next = Instant::now();
-            for number in first..first + BATCH_SIZE {
-                let id = round * 1_000_000 + number;
-                writer.query(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
-                let acknowledged = Instant::now();
-                reader.wait_for(
-                    &format!("SELECT EXISTS (SELECT FROM bench_latency WHERE id = {id})"),
-                    Duration::ZERO,
-                    LIMIT,
-                )?;
-                latencies.push(acknowledged.elapsed().as_secs_f64() * 1e3);
-                next += PAUSE;
-                sleep(next.saturating_duration_since(Instant::now()));
-            }
-            step.progress("");
-        }
-    }
-    step.erase();
-    Ok(sessions
-        .into_iter()
-        .map(|(_, _, latencies)| percentiles(latencies))
-        .collect())
+pub(super) fn run(site: &Site<'_>, arguments: &BenchArguments) -> Result<Section> {
+    let site = site.with_rounds(Rounds { fewest: 10, most: 25 });
+    let figures = [("Median", "ms"), ("95th percentile", "ms")];
+    let rows = pair::compare(&site, arguments, Pair::streaming, figures, measure)?;
+    let method = "from an acknowledged commit until its row is visible on the subscriber. A round has 100 inserts in a second.";
+    Ok(section(Page::Replication, "latency", "Latency", method, &rows))
 }
 
-fn percentiles(mut latencies: Vec<f64>) -> Measure {
+fn measure(pair: &Pair, round: usize) -> Result<[f64; 2]> {
+    let mut writer = Session::open(&pair.provider, DATABASE)?;
+    let mut reader = Session::open(&pair.subscriber, DATABASE)?;
+    reader.query("SELECT count(*) FROM bench_latency")?;
+    let mut latencies = Vec::new();
+    let mut next = Instant::now();
+    for id in round * TRANSACTIONS..(round + 1) * TRANSACTIONS {
+        writer.query(&format!("INSERT INTO bench_latency VALUES ({id}) RETURNING id"))?;
+        let acknowledged = Instant::now();
+        let is_visible = format!("SELECT EXISTS (SELECT FROM bench_latency WHERE id = {id})");
+        reader.wait_for(&is_visible, Duration::ZERO, LIMIT)?;
+        latencies.push(acknowledged.elapsed().as_secs_f64() * 1e3);
+        next += PAUSE;
+        sleep(next.saturating_duration_since(Instant::now()));
+    }
     latencies.sort_by(f64::total_cmp);
-    let at = |share: usize| {
-        latencies
-            .get(TRANSACTIONS * share / 100)
-            .copied()
-            .unwrap_or(f64::NAN)
-    };
-    Measure(vec![at(50), at(99)])
+    Ok([50, 95].map(|percent| latencies[TRANSACTIONS * percent / 100]))
 }

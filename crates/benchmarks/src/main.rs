@@ -12,122 +12,105 @@ mod backup;
 mod budgets;
 mod callgrind;
 mod cluster;
-mod compare;
-mod conflicts;
 mod consistency;
 mod copy;
 mod cpu;
 mod default_setup;
-mod distance;
 mod drain;
 mod failover;
 mod figures;
 mod group_cost;
 mod groups;
-mod idle;
-mod idle_cluster;
 mod import;
-mod instructions;
 mod kind;
-mod large;
 mod latency;
 mod managed;
-mod memory;
-mod merge;
 mod mesh;
 mod multi_master;
-mod overhead;
 mod pair;
 mod parallel;
 mod product;
+mod ratio;
 mod region;
 mod rejoin;
-mod replication;
 mod report;
 mod router;
-mod saturation;
 mod session;
 mod sharding;
 mod site;
 mod sites;
-mod size;
-mod soak;
-mod traffic;
 mod usage;
 mod wal;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use devkit::apt;
+use devkit::console::{bold, red};
 use devkit::extension::{self, Profile};
 use devkit::layout::RunDirectory;
 use devkit::process::ServerUser;
+use testkit::cleanup::{self, Resource};
 
 use arguments::BenchArguments;
 use kind::Kind;
 use report::{Report, Section};
-use site::Site;
+use site::{Rounds, Site};
 
 const DATABASE: &str = "bench";
 const MARKER: &str = "bench_marker";
-const ROUNDS: usize = 3;
+const ROUNDS: Rounds = Rounds::up_to(15);
 /// After so long without the rows something is broken.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Stands for all of [`multi_master::names`].
-const MULTI_MASTER: &str = "multi_master";
+/// Names that stand for several parts. "targets" is the released name of "multi_master".
+const SETS: [(&str, &[&str]); 3] = [
+    ("replication", REPLICATION),
+    ("multi_master", MULTI_MASTER),
+    ("targets", MULTI_MASTER),
+];
+const REPLICATION: &[&str] = &["drain", "latency", "copy"];
+const MULTI_MASTER: &[&str] = &["writes", "deletes", "streaming"];
 
+/// Sets up its own servers, and measures one table.
 type Part = fn(&Site<'_>, &BenchArguments) -> Result<Section>;
 
-/// The parts that set up their own servers for one table.
-const STANDALONE: [(&str, Part); 32] = [
+const PARTS: &[(&str, Part)] = &[
     ("failover", |site, arguments| {
         failover::run(site, arguments.only.as_deref(), arguments.jobs.unwrap_or(1))
     }),
     ("switchover", |site, _| failover::switchover(site)),
-    ("overhead", |site, arguments| {
-        let rounds = arguments.rounds.unwrap_or(overhead::ROUNDS);
-        overhead::run(site, rounds)
+    ("lease", |site, _| failover::lease::run(site)),
+    ("rejoin", |site, _| rejoin::run(site)),
+    ("sites", |site, arguments| {
+        sites::run(site, arguments.only.as_deref())
     }),
     ("group_cost", |site, _| group_cost::run(site)),
-    ("rejoin", |site, _| rejoin::run(site)),
-    ("instructions", |site, _| instructions::run(site)),
     ("budgets", |site, _| budgets::run(site)),
-    ("idle", |site, _| {
-        idle::run(site.prefix, site.user, site.directory)
-    }),
-    ("conflicts", |site, _| conflicts::run(site)),
-    ("merge", |site, _| merge::run(site)),
-    ("parallel", |site, _| parallel::run(site)),
+    ("sysbench", |site, _| product::sysbench(site)),
+    ("crash", |site, _| product::crash(site)),
+    ("round_trips", |site, _| router::round_trips::run(site)),
     ("router", |site, _| router::run(site)),
     ("logins", |site, _| router::logins::run(site)),
-    ("idle_cluster", |site, _| idle_cluster::run(site)),
-    ("groups", |site, _| groups::run(site)),
-    ("soak", |site, _| soak::run(site)),
     ("backup", |site, _| backup::run(site)),
+    ("drain", drain::run),
+    ("latency", latency::run),
+    ("copy", copy::run),
+    ("writes", |site, _| multi_master::writes::run(site)),
+    ("deletes", |site, _| multi_master::deletes::run(site)),
+    ("deletes_mesh", |site, _| multi_master::deletes::in_a_mesh(site)),
+    ("streaming", |site, _| multi_master::large::run(site)),
+    ("parallel", |site, _| parallel::run(site)),
+    ("groups", |site, _| groups::run(site)),
     ("cluster", |site, _| cluster::run(site)),
     ("import", |site, arguments| {
         import::run(site, arguments.only.as_deref())
     }),
     ("consistency", |site, _| consistency::run(site)),
     ("synchronous", |site, _| consistency::synchronous::run(site)),
-    ("size", |site, _| size::run(site)),
-    ("distance", |site, _| distance::run(site)),
-    ("traffic", |site, _| traffic::run(site)),
-    ("sites", |site, arguments| {
-        sites::run(site, arguments.only.as_deref())
-    }),
-    ("sysbench", |site, _| product::sysbench(site)),
-    ("crash", |site, _| product::crash(site)),
-    ("lease", |site, _| failover::lease::run(site)),
-    ("saturation", |site, _| saturation::run(site)),
     ("sharding", |site, _| sharding::against_patroni(site)),
     ("shard_growth", |site, _| sharding::growth(site)),
-    ("compare", |site, _| {
-        compare::run(site.prefix, site.user, site.directory, site.rounds)
-    }),
 ];
 
 fn main() -> ExitCode {
@@ -135,10 +118,8 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &BenchArguments) -> Result<()> {
-    let rounds = arguments.rounds.unwrap_or(ROUNDS);
-    let transactions = arguments.transactions.unwrap_or(replication::TRANSACTIONS);
     ensure!(
-        rounds > 0 && transactions >= 100,
+        arguments.rounds != Some(0) && arguments.transactions.is_none_or(|count| count >= 100),
         "at least one round of at least a hundred transactions"
     );
     ensure!(
@@ -146,20 +127,12 @@ fn run(arguments: &BenchArguments) -> Result<()> {
         "--write cannot be combined with --debug or --small, whose figures say nothing about the product"
     );
     let parts = chosen(arguments.parts.as_deref())?;
-    let of_replication = parts
-        .iter()
-        .any(|part| replication::names().any(|name| name == *part));
     let server = arguments.build.server.prepare()?;
-    let kinds = if of_replication {
-        kind::chosen(arguments.only.as_deref(), server.major.number())?
-    } else {
-        Vec::new()
-    };
-    // Before the server is copied. Without it only the measurements that need it fail.
-    if (kinds.contains(&Kind::Pglogical) || parts.contains(&multi_master::COPY_MANY))
-        && let Err(error) = apt::install(&[format!("postgresql-{}-pglogical", server.major)])
+    // It must be there before the server is copied.
+    if parts.iter().any(|(name, _)| REPLICATION.contains(name))
+        && kind::peers(arguments.only.as_deref(), server.major.number())?.contains(&Kind::Pglogical)
     {
-        say!("{error:#}");
+        apt::install(&[format!("postgresql-{}-pglogical", server.major)])?;
     }
     let user = ServerUser::find()?;
     let library = extension::build_unless(arguments.no_build, &server, arguments.profile())?;
@@ -169,60 +142,98 @@ fn run(arguments: &BenchArguments) -> Result<()> {
         prefix: &extension::private_copy(&server, &library, &directory.path.join("server"))?,
         user: &user,
         directory: &directory.path,
-        rounds,
+        rounds: arguments.rounds.map_or(ROUNDS, Rounds::exactly),
+        rounds_are_chosen: arguments.rounds.is_some(),
         small: arguments.small,
     };
     let report = Report::new(&server.version, arguments.write)?;
-    if of_replication {
-        replication::run(&site, &parts, &kinds, transactions, &report)?;
+    let mut failed = Vec::new();
+    for (name, part) in parts {
+        ensure!(!cleanup::interrupted(), "interrupted");
+        say!("{}", bold(name));
+        let began = Instant::now();
+        match in_own_directory(&site, name, part, arguments) {
+            Ok(section) => report.publish(&section)?,
+            Err(error) => {
+                say!("{} {error:#}", red("✗"));
+                failed.push(name);
+            }
+        }
+        say!("{name} took {} s\n", began.elapsed().as_secs());
     }
-    for (_, part) in STANDALONE.iter().filter(|(name, _)| parts.contains(name)) {
-        report.publish(&part(&site, arguments)?)?;
-    }
-    multi_master::run(&site, &parts, &report)
+    ensure!(failed.is_empty(), "no result from --parts {}", failed.join(","));
+    Ok(())
 }
 
-/// The parts to run. By default these are the workloads that compare native replication, pglogical and pg_ha.
-fn chosen(names: Option<&[String]>) -> Result<Vec<&'static str>> {
-    let Some(names) = names else {
-        return Ok(replication::names().chain([multi_master::COPY_MANY]).collect());
+/// The files of one part must not fill the disk or the cache of the next.
+fn in_own_directory(site: &Site<'_>, name: &str, part: Part, arguments: &BenchArguments) -> Result<Section> {
+    let directory = site.directory.join(name);
+    std::fs::create_dir(&directory)?;
+    let _directory = cleanup::guard(Resource::Directory(directory.clone()));
+    site.user.chown(&directory)?;
+    let site = Site {
+        directory: &directory,
+        ..*site
     };
-    let known: Vec<&str> = replication::names()
-        .chain([MULTI_MASTER])
-        .chain(multi_master::names())
-        .chain(STANDALONE.map(|(name, _)| name))
-        .collect();
-    // "targets" is its released name.
-    let names: Vec<&str> = names
-        .iter()
-        .map(|name| if name == "targets" { MULTI_MASTER } else { name })
-        .collect();
-    for name in &names {
-        ensure!(
-            known.contains(name),
-            "no part {name:?}; there are {}",
-            known.join(", ")
-        );
+    part(&site, arguments)
+}
+
+/// The parts to run, in the order of their names.
+fn chosen(names: Option<&[String]>) -> Result<Vec<(&'static str, Part)>> {
+    let Some(names) = names else {
+        return REPLICATION.iter().map(|name| named(name)).collect();
+    };
+    let mut parts = Vec::new();
+    for name in names {
+        match SETS.iter().find(|(set, _)| set == name) {
+            Some((_, members)) => parts.extend(members.iter().map(|member| named(member))),
+            None => parts.push(named(name)),
+        }
     }
-    let named = |part: &str| names.contains(&part);
-    let wanted =
-        |part: &&str| named(part) || (named(MULTI_MASTER) && multi_master::names().any(|name| name == *part));
-    Ok(known.into_iter().filter(wanted).collect())
+    parts.into_iter().collect()
+}
+
+fn named(name: &str) -> Result<(&'static str, Part)> {
+    let part = PARTS.iter().find(|(known, _)| *known == name);
+    part.copied().with_context(|| {
+        let known: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
+        format!("no part {name:?}; there are {}", known.join(", "))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn names(list: &str) -> Result<Vec<&'static str>> {
+        let list: Vec<String> = list.split(',').map(str::to_owned).collect();
+        Ok(chosen(Some(&list))?.into_iter().map(|(name, _)| name).collect())
+    }
+
     #[test]
-    fn multi_master_stands_for_its_measurements_and_each_can_be_named() {
-        let parts = |name: &str| chosen(Some(&[name.to_owned()]));
-        let all = parts(MULTI_MASTER).unwrap();
-        for name in multi_master::names() {
-            assert!(all.contains(&name));
-            assert_eq!(parts(name).unwrap(), [name]);
+    fn a_set_stands_for_its_parts() {
+        assert_eq!(
+            names("router,targets").unwrap(),
+            ["router", "writes", "deletes", "streaming"]
+        );
+        assert_eq!(names("replication").unwrap(), REPLICATION);
+        assert!(names("fast").is_err());
+    }
+
+    #[test]
+    fn the_manual_has_a_table_for_each_part_and_no_other() {
+        let directory = devkit::layout::repository().join("docs/benchmarks");
+        let mut tables = Vec::new();
+        for page in std::fs::read_dir(directory).unwrap() {
+            let text = std::fs::read_to_string(page.unwrap().path()).unwrap();
+            let marks = text
+                .lines()
+                .filter_map(|line| line.strip_prefix("<!-- bench-peers "));
+            tables.extend(marks.filter_map(|mark| Some(mark.split_once(": begin")?.0.to_owned())));
         }
-        assert!(!all.contains(&"router"));
-        assert!(parts("fast").is_err());
+        let mut parts: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
+        tables.sort();
+        parts.sort_unstable();
+        assert_eq!(tables, parts);
     }
 }

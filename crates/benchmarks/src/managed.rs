@@ -328,11 +328,6 @@ impl<'a> Cluster<'a> {
         started
     }
 
-    pub(super) fn revive(&mut self, group: usize, member: usize) -> Result<()> {
-        self.start_member(group, member)?;
-        self.await_standbys(group)
-    }
-
     /// Returns when the group has another primary.
     pub(super) fn switch_over(&self, group: usize) -> Result<()> {
         let old = &self.groups[group][self.primary(group)?];

@@ -60,13 +60,30 @@ impl Mesh {
     ) -> Result<Self> {
         let mut mesh = Self::unlinked(site, kind, purpose, nodes, settings, schema)?;
         mesh.subscribe(|link| kind == Kind::PgHa || link.provider == 0)?;
+        mesh.settle()?;
         Ok(mesh)
     }
 
-    /// pg_ha nodes that replicate both ways with the first, but not with each other.
-    pub(super) fn star(site: &Site<'_>, purpose: &str, nodes: usize, schema: &str) -> Result<Self> {
-        let mut mesh = Self::unlinked(site, Kind::PgHa, purpose, nodes, "", schema)?;
-        mesh.subscribe(|link| link.provider == 0 || link.subscriber == 0)?;
+    /// Nodes with native replication that all subscribe to each other. It needs PostgreSQL 16.
+    pub(super) fn native_both_ways(
+        site: &Site<'_>,
+        purpose: &str,
+        nodes: usize,
+        schema: &str,
+    ) -> Result<Self> {
+        let mut mesh = Self::unlinked(site, Kind::Native, purpose, nodes, "", schema)?;
+        mesh.subscribe(|_| true)?;
+        for link in &mesh.links {
+            let filter = format!("ALTER SUBSCRIPTION {} SET (origin = none)", link.name());
+            mesh.nodes[link.subscriber].sql(DATABASE, &filter)?;
+        }
+        // A worker restarts for the option. Until then it would send changes back.
+        for link in &mesh.links {
+            for on in [false, true] {
+                mesh.enable_link(*link, on)?;
+            }
+        }
+        mesh.settle()?;
         Ok(mesh)
     }
 
@@ -110,23 +127,17 @@ impl Mesh {
                 }
             }
         }
-        self.settle()
+        Ok(())
     }
 
     /// Starts or stops a node's subscription to the first node, and waits until the stream runs or has ended.
     pub(super) fn enable(&self, node: usize, on: bool) -> Result<()> {
-        self.enable_links(&[Link::from_first(node)], on)?;
-        self.wait_for_stream(Link::from_first(node), on)
+        self.enable_link(Link::from_first(node), on)
     }
 
-    /// Starts or stops subscriptions of one node together, without waiting.
-    pub(super) fn enable_links(&self, links: &[Link], on: bool) -> Result<()> {
-        let node = &self.nodes[links.first().context("no subscription")?.subscriber];
-        let statements: Vec<String> = links
-            .iter()
-            .map(|link| self.kind.enable(&link.name(), on))
-            .collect();
-        node.sql(DATABASE, &statements.join("; ")).map(drop)
+    fn enable_link(&self, link: Link, on: bool) -> Result<()> {
+        self.nodes[link.subscriber].sql(DATABASE, &self.kind.enable(&link.name(), on))?;
+        self.wait_for_stream(link, on)
     }
 
     /// Runs `work` while no walsender runs. Unlike disabled subscriptions, this costs no new connections afterwards.

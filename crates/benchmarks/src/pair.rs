@@ -7,6 +7,8 @@ use devkit::console::Step;
 use devkit::process;
 use testkit::instance::Instance;
 
+use super::arguments::BenchArguments;
+use super::figures::Row;
 use super::kind::{self, Kind};
 use super::{DATABASE, MARKER, Site};
 
@@ -42,12 +44,7 @@ impl Pair {
                 DATABASE,
                 &format!(
                     "CREATE TABLE {MARKER} (id integer PRIMARY KEY); \
-                     CREATE TABLE bench_inserts (id bigint PRIMARY KEY, part integer NOT NULL, filler text); \
-                     CREATE TABLE bench_big (LIKE bench_inserts INCLUDING ALL); \
-                     CREATE TABLE bench_latency (id integer PRIMARY KEY); \
-                     CREATE TABLE bench_updates (LIKE bench_inserts INCLUDING ALL); \
-                     INSERT INTO bench_updates SELECT i, 0, repeat('x', 40) FROM generate_series(1, {}) i",
-                    super::drain::ROWS
+                     CREATE TABLE bench_latency (id integer PRIMARY KEY)"
                 ),
             )?;
             server.sql(DATABASE, "VACUUM ANALYZE")?;
@@ -110,7 +107,31 @@ impl Pair {
     }
 }
 
-pub(super) fn pids(text: &str) -> Result<Vec<u32>> {
+/// Measures a pair of each kind in turn. `figures` has the name and the unit of each value that `measure` returns.
+pub(super) fn compare<const N: usize>(
+    site: &Site<'_>,
+    arguments: &BenchArguments,
+    prepare: fn(&Site<'_>, Kind) -> Result<Pair>,
+    figures: [(&str, &'static str); N],
+    measure: impl FnMut(&Pair, usize) -> Result<[f64; N]>,
+) -> Result<Vec<Row>> {
+    let kinds = kind::peers(arguments.only.as_deref(), site.server.major.number())?;
+    let peers: Vec<Pair> = kinds
+        .iter()
+        .map(|kind| prepare(site, *kind))
+        .collect::<Result<_>>()?;
+    let ours = prepare(site, Kind::PgHa)?;
+    let results = site.rotate(&peers.iter().collect::<Vec<_>>(), &ours, measure)?;
+    let mut rows = Vec::new();
+    for (place, (work, unit)) in figures.into_iter().enumerate() {
+        for (kind, samples) in kinds.iter().zip(&results) {
+            rows.push(Row::new(work, unit, kind.name(), samples[place].clone()));
+        }
+    }
+    Ok(rows)
+}
+
+fn pids(text: &str) -> Result<Vec<u32>> {
     text.lines()
         .map(|line| {
             line.parse()

@@ -5,98 +5,54 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use testkit::instance::Instance;
 
-use super::cpu::Meter;
-use super::drain::{Backlog, one_by_one};
-use super::figures::{self, Row, Samples};
+use super::drain::tpcb;
+use super::figures::{self, Row};
 use super::kind::Kind;
-use super::pair::{Pair, pids};
+use super::multi_master::one_by_one;
+use super::pair::Pair;
 use super::report::{Page, Section};
 use super::session::Session;
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, MARKER, Site};
 
 const METHOD: &str = "transactions per second while a backlog is applied that has been received already, so that no \
     walsender takes a core. The number is that of `ha.apply_workers`. The wait is a `pg_sleep()` in an index function \
-    of the subscriber. For the lag, one session writes to that table for 20 s, at twice the rate of one writer.";
+    of the subscriber. For the lag, one session writes to that table for 10 s, at twice the rate of one writer.";
 
 const SLOW_INDEX: &str = "
     CREATE FUNCTION paused(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.0009); RETURN $1; END';
     CREATE INDEX ON bench_latency (paused(id))";
 const SLOW_INSERT: &str = "INSERT INTO bench_latency VALUES (nextval('bench_ids'))";
-const CHECK: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts), (SELECT count(*) FROM bench_latency), \
-                            (SELECT sum(part) FROM bench_updates)";
-
-/// The name of a workload, its writers, its transactions, and the statement of each unless it is TPC-B.
-const WORKLOADS: [(&str, u32, usize, Option<&str>); 4] = [
-    ("TPC-B", 2, 40_000, None),
-    (
-        "Single updates",
-        2,
-        100_000,
-        Some("UPDATE bench_updates SET part = part + 1 WHERE id = i"),
-    ),
-    ("1 ms of wait per row", 8, 16_000, Some(SLOW_INSERT)),
-    (
-        "One hot row",
-        4,
-        100_000,
-        Some("UPDATE bench_updates SET part = part + 1 WHERE id = 1"),
-    ),
-];
+const CHECK: &str =
+    "SELECT (SELECT sum(abalance) FROM pgbench_accounts), (SELECT count(*) FROM bench_latency)";
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    let site = &site.with_rounds(Rounds::up_to(9));
     let pair = Pair::streaming(site, Kind::PgHa)?;
     pair.provider.sql(DATABASE, "CREATE SEQUENCE bench_ids")?;
     pair.subscriber.sql(DATABASE, SLOW_INDEX)?;
     set(&pair.subscriber, "ha.receiver_queue_size", "64MB")?;
-    let (mut rows, mut leader, mut slow_rate) = (Vec::new(), Samples::default(), 0.0);
-    for (name, writers, transactions, statement) in WORKLOADS {
-        let transactions = if site.small {
-            transactions / 20
-        } else {
-            transactions
-        };
-        let make = || match statement {
-            Some(statement) => one_by_one(&pair, transactions, statement),
-            None => Backlog::Tpcb { transactions }.make(&pair, 0),
-        };
-        let mut rates = Samples::default();
-        for _ in 0..site.rounds {
-            for (count, rates, cpu) in [
-                (1, &mut rates.theirs, &mut leader.theirs),
-                (writers, &mut rates.ours, &mut leader.ours),
-            ] {
-                let (elapsed, used) = drain(&pair, count, &make)?;
-                rates.push(transactions as f64 / elapsed);
-                cpu.extend(statement.is_none().then_some(used * 1e6 / transactions as f64));
-            }
-        }
-        if statement == Some(SLOW_INSERT) {
-            slow_rate = rates.medians()[0];
-        }
-        rows.push(Row::new(
-            format!("{name}, {writers} writers"),
-            "/s",
-            "1 writer",
-            rates,
-        ));
-    }
-    rows.push(Row::new(
-        "TPC-B: CPU of the applier itself",
-        "µs",
-        "1 writer",
-        leader,
-    ));
+    let transactions = site.size(20_000);
+    let [busy] = site.alternate([1, 2], |writers, _| {
+        let seconds = drain(&pair, writers, &|| tpcb(&pair, transactions).map(drop))?;
+        Ok([transactions as f64 / seconds])
+    })?;
+    let transactions = site.size(8_000);
+    let inserts = one_by_one(SLOW_INSERT, 1, transactions);
+    let [waiting] = site.alternate([1, 8], |writers, _| {
+        let seconds = drain(&pair, writers, &|| {
+            pair.provider.sql(DATABASE, &inserts).map(drop)
+        })?;
+        Ok([transactions as f64 / seconds])
+    })?;
     set(&pair.subscriber, "ha.apply_workers", "1")?;
-    let lags = [
-        worst_lag(&pair, "0", slow_rate)?,
-        worst_lag(&pair, "2s", slow_rate)?,
+    let [capacity, _] = waiting.medians();
+    let [lags] = site.alternate(["0", "2s"], |limit, _| Ok([worst_lag(&pair, limit, capacity)?]))?;
+    let rows = [
+        Row::new("TPC-B, 2 writers", "/s", "1 writer", busy),
+        Row::new("1 ms of wait per row, 8 writers", "/s", "1 writer", waiting),
+        Row::new("Longest lag, `ha.max_lag = 2s`", "s", "no limit", lags),
     ];
-    rows.push(Row::new(
-        "Longest lag, `ha.max_lag = 2s`",
-        "s",
-        "no limit",
-        Samples::once(lags),
-    ));
     Ok(figures::section(
         Page::MultiMaster,
         "parallel",
@@ -119,8 +75,8 @@ fn reached(pair: &Pair, column: &str) -> Result<String> {
     ))
 }
 
-/// Queues a backlog behind a lock, in a new stream. Returns the seconds until it is applied, and the applier's CPU time.
-fn drain(pair: &Pair, writers: u32, make: &dyn Fn() -> Result<usize>) -> Result<(f64, f64)> {
+/// Queues a backlog behind a lock, in a new stream. Returns the seconds until it is applied.
+fn drain(pair: &Pair, writers: u32, make: &dyn Fn() -> Result<()>) -> Result<f64> {
     const POLL: Duration = Duration::from_millis(20);
     set(&pair.subscriber, "ha.apply_workers", &writers.to_string())?;
     for on in [false, true] {
@@ -136,13 +92,12 @@ fn drain(pair: &Pair, writers: u32, make: &dyn Fn() -> Result<usize>) -> Result<
     make()?;
     let is_applied = reached(pair, "applied_lsn")?;
     session.wait_for(&reached(pair, "received_lsn")?, POLL, LIMIT)?;
-    let applier = pids(&session.query("SELECT applier_pid FROM ha.subscription_states()")?)?;
-    let (meter, started) = (Meter::start(&applier), Instant::now());
+    let started = Instant::now();
     session.query("COMMIT; SELECT 1")?;
     session.wait_for(&is_applied, POLL, LIMIT)?;
-    let measured = (started.elapsed().as_secs_f64(), meter.used_by(&applier)?);
+    let seconds = started.elapsed().as_secs_f64();
     pair.check(CHECK)?;
-    Ok(measured)
+    Ok(seconds)
 }
 
 /// The longest time from a commit to its apply, while a session tries to write at twice `capacity`.
@@ -161,7 +116,7 @@ fn worst_lag(pair: &Pair, max_lag: &str, capacity: f64) -> Result<f64> {
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             let started = Instant::now();
-            while started.elapsed() < Duration::from_secs(20) {
+            while started.elapsed() < Duration::from_secs(10) {
                 let next = Instant::now() + STEP;
                 writer.query(&insert)?;
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));

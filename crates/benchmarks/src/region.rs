@@ -17,19 +17,18 @@ pub(super) const DISTANCE: Duration = Duration::from_millis(80);
 /// A group of one, and the link over which the other group reaches it.
 pub(super) struct Region {
     pub(super) server: Instance,
-    pub(super) link: Option<Proxy>,
+    link: Proxy,
 }
 
 impl Region {
-    pub(super) fn start(site: &Site<'_>, name: &str, round_trip: Duration) -> Result<Region> {
+    pub(super) fn start(site: &Site<'_>, name: &str) -> Result<Region> {
         let server = start(site, Kind::PgHa, name)?;
         let link = Link {
-            latency: round_trip / 2,
+            latency: DISTANCE / 2,
             bytes_per_second: u64::MAX,
         };
-        let link = (!round_trip.is_zero()).then(|| Proxy::start(server.port, link));
         Ok(Region {
-            link: link.transpose()?,
+            link: Proxy::start(server.port, link)?,
             server,
         })
     }
@@ -39,8 +38,7 @@ impl Region {
     }
 
     pub(super) fn far(&self) -> String {
-        let port = self.link.as_ref().map_or(self.server.port, |link| link.port);
-        format!("{} port={port}", self.near())
+        format!("{} port={}", self.near(), self.link.port)
     }
 
     pub(super) fn sql(&self, sql: &str) -> Result<String> {

@@ -1,5 +1,5 @@
-//! The rejoin benchmark (`--parts rejoin`): a busy primary crashes under pg_ha and under Patroni, at two sizes. It measures
-//! the write gap, and the time until the group is whole again.
+//! The rejoin benchmark (`--parts rejoin`): a busy primary crashes under pg_ha and under Patroni. It measures the write gap,
+//! and the time until the group is whole again.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,11 @@ use super::figures::{Row, section};
 use super::managed::{Cluster, Manager, PASSWORD, dsn};
 use super::report::{Page, Section};
 use super::sharding::await_writes;
+use super::site::Rounds;
 use super::{DATABASE, LIMIT, Site};
 
-/// pgbench's scales. `--small` runs a tenth of the first.
-const SCALES: [usize; 2] = [10, 100];
+/// pgbench's scale.
+const SCALE: usize = 50;
 /// For each unit of the scale: `shared_buffers` in MB, mostly idle connections, and the transactions between the last
 /// checkpoint and the crash.
 const BUFFERS: usize = 30;
@@ -135,28 +136,27 @@ fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     apt::install(&PATRONI_PACKAGES)?;
-    let mut rows = Vec::new();
-    for scale in SCALES.into_iter().take(if site.small { 1 } else { SCALES.len() }) {
-        let scale = site.size(scale);
-        let [gap, whole] = site.alternate(
-            [Manager::UnshardedPatroni, Manager::Unsharded],
-            |manager, round| {
-                let step = Step::begin(&format!("a crash at scale {scale}, {manager:?}, round {round}"));
-                crash(site, manager, scale).inspect(|_| step.done(""))
-            },
-        )?;
-        rows.push(Row::new(format!("Write gap, scale {scale}"), "s", "Patroni", gap));
-        rows.push(Row::new(
-            format!("Whole group, scale {scale}"),
-            "s",
-            "Patroni",
-            whole,
-        ));
-    }
-    let method = "a primary with two standbys, four busy TPC-B writers and the client of the failover benchmark. For each \
-                  unit of pgbench's scale, a server has 30 MB of `shared_buffers` and 3 mostly idle connections, and 400 transactions follow the last \
-                  checkpoint. Then all processes of the primary are killed. It is started again once the clients are back, \
-                  and the group is whole when it has been rewound and has caught up with the load. Patroni runs in its \
-                  synchronous mode, and both replicate over TLS. Medians of alternating rounds.";
-    Ok(section(Page::Scale, "rejoin", "A crash at size", method, &rows))
+    let site = &site.with_rounds(Rounds::exactly(3));
+    let [gap, whole] = site.alternate(
+        [Manager::UnshardedPatroni, Manager::Unsharded],
+        |manager, round| {
+            let step = Step::begin(&format!("a crash under {manager:?}, round {round}"));
+            crash(site, manager, site.size(SCALE)).inspect(|_| step.done(""))
+        },
+    )?;
+    let rows = [
+        Row::new("Write gap", "s", "Patroni", gap),
+        Row::new("Until the group is whole", "s", "Patroni", whole),
+    ];
+    let method = "a primary with two standbys, pgbench's scale 50, 1.5 GB of `shared_buffers`, 150 mostly idle connections and \
+                  four busy TPC-B writers. All its processes are killed 20,000 transactions after a checkpoint. It is started \
+                  again once the clients are back, and the group is whole when it has been rewound and has caught up with the \
+                  load. Patroni runs in its synchronous mode, and both replicate over TLS.";
+    Ok(section(
+        Page::Failover,
+        "rejoin",
+        "A crash at size",
+        method,
+        &rows,
+    ))
 }

@@ -45,11 +45,7 @@ fn machine(version: &str) -> Result<String> {
         .map_or_else(String::new, |kilobytes| {
             format!(", {} GB memory", (kilobytes + 524_288) / 1_048_576)
         });
-    let kernel = process::trimmed_output(Command::new("uname").args(["-s", "-r"]))?;
-    let rustc = process::trimmed_output(Command::new("rustc").arg("--version"))?;
-    Ok(format!(
-        "{model}, {cores} cores{memory}, {kernel}, PostgreSQL {version}, {rustc}"
-    ))
+    Ok(format!("PostgreSQL {version}, {model}, {cores} cores{memory}"))
 }
 
 /// A page of the manual with figures.
@@ -63,7 +59,6 @@ pub(super) enum Page {
     Consistency,
     Backup,
     Sharding,
-    Scale,
     Product,
 }
 
@@ -77,7 +72,6 @@ impl Page {
             Self::Cluster => "docs/benchmarks/cluster.md",
             Self::Consistency => "docs/benchmarks/consistency.md",
             Self::Backup => "docs/benchmarks/backup.md",
-            Self::Scale => "docs/benchmarks/scale.md",
             Self::Product => "docs/benchmarks/product.md",
             Self::Sharding => "docs/benchmarks/sharding.md",
         }
@@ -112,7 +106,7 @@ impl Report {
     pub(super) fn new(version: &str, writes: bool) -> Result<Self> {
         let date = process::trimmed_output(Command::new("date").args(["-u", "+%Y-%m-%d"]))?;
         let release = env!("CARGO_PKG_VERSION");
-        let footer = format!("{date}, pg_ha {release}: {}", machine(version)?);
+        let footer = format!("{date}, pg_ha {release}, {}", machine(version)?);
         say!("{footer}");
         Ok(Self { footer, writes })
     }
@@ -123,7 +117,7 @@ impl Report {
     }
 
     /// With `--write`, replaces the section in its page, or adds it.
-    pub(super) fn write(&self, section: &Section) -> Result<()> {
+    fn write(&self, section: &Section) -> Result<()> {
         if self.writes {
             let path = layout::repository().join(section.page.path());
             let old = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -144,10 +138,7 @@ pub(super) fn show(section: &Section) {
 }
 
 fn with_section(page: &str, section: &Section, footer: &str) -> String {
-    let begin = format!(
-        "<!-- bench-peers {0}: begin; written by `cargo bench-peers --parts {0} --write` -->",
-        section.name
-    );
+    let begin = format!("<!-- bench-peers {}: begin -->", section.name);
     let end = format!("<!-- bench-peers {}: end -->", section.name);
     let old = page
         .split_once(&begin)

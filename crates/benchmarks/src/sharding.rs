@@ -1,7 +1,6 @@
 //! The sharding benchmarks: pg_ha against Patroni, both with Citus (`--parts sharding`), and the cost of a transaction as
 //! shard groups are added (`--parts shard_growth`). Citus must be installed in the system's PostgreSQL.
 
-use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -9,22 +8,21 @@ use anyhow::{Context, Result, ensure};
 use devkit::apt;
 use devkit::console::Step;
 use testkit::command::trimmed_output;
-use testkit::service::Service;
 use testkit::writer::{self, Writer};
 use testkit::{process, server};
 
 use super::failover::PATRONI_PACKAGES;
-use super::figures::{HEADER, Row, figure};
+use super::figures::{Row, figure, section};
 use super::managed::{Cluster, Manager, Member};
 use super::report::{Page, Section, median, strings};
-use super::site::Site;
+use super::site::{Rounds, Site};
 
 const SCALE: &str = "4";
 const CLIENTS: usize = 4;
-const TRANSACTIONS: usize = 4000;
+const TRANSACTIONS: usize = 2000;
 /// The group whose primary fails.
 const SHARD: usize = 1;
-/// Writes that have not resumed after this long are reported with this gap.
+/// Writes that have not resumed after this long fail the run.
 const MAX_GAP: Duration = Duration::from_secs(120);
 
 /// pgbench's scripts. The first writes one shard, and the second as a rule several, with a two-phase commit.
@@ -112,102 +110,69 @@ pub(super) fn await_writes(writer: &Writer) -> bool {
     })
 }
 
-/// The failed reads and writes in a switchover of the shard group, and the write gap.
-fn switchover(site: &Site<'_>, cluster: &Cluster<'_>) -> Result<[f64; 2]> {
+/// The write gap in a switchover of the shard group.
+fn switchover(site: &Site<'_>, cluster: &Cluster<'_>) -> Result<f64> {
     let writer = start_writer(site, cluster, true)?;
-    let script = site.directory.join("reads.sql");
-    fs::write(
-        &script,
-        "SELECT FROM acknowledged WHERE id = 0; SELECT pg_sleep(0.005);\n".repeat(50_000),
-    )?;
-    let mut psql = cluster.program("psql");
-    psql.args(["-X", "-q", "-t", "-d", &cluster.client_dsn(), "-f"])
-        .arg(&script);
-    let reader = Service::spawn(&mut psql, &script.with_extension("log"))?;
     cluster.switch_over(SHARD)?;
     ensure!(await_writes(&writer), "writes do not resume after a switchover");
-    let errors = writer.take_errors() + reader.stop()?.matches("ERROR:").count();
     let gap = writer.take_longest_gap();
     cluster.await_standbys(SHARD)?;
-    Ok([errors as f64, gap.as_secs_f64()])
+    Ok(gap.as_secs_f64())
 }
 
-/// The write gap when the shard group's primary is killed or frozen. It is killed in the end, and its number returned.
-fn failover(site: &Site<'_>, cluster: &Cluster<'_>, freezes: bool) -> Result<(f64, usize)> {
+/// The write gap when the shard group's primary is killed.
+fn failover(site: &Site<'_>, cluster: &Cluster<'_>) -> Result<f64> {
     let writer = start_writer(site, cluster, cluster.manager == Manager::PgHa)?;
-    let primary = cluster.primary(SHARD)?;
-    if freezes {
-        for root in cluster.groups[SHARD][primary].roots()? {
-            process::freeze_tree(root);
-        }
-    } else {
-        cluster.kill(SHARD, primary)?;
-    }
-    let has_resumed = await_writes(&writer);
-    let gap = writer.take_longest_gap().min(MAX_GAP);
+    cluster.kill(SHARD, cluster.primary(SHARD)?)?;
+    ensure!(await_writes(&writer), "writes do not resume after a failover");
+    let gap = writer.take_longest_gap();
     let acknowledged = writer.stop();
-    if freezes {
-        cluster.kill(SHARD, primary)?;
-    }
-    if has_resumed {
-        let stored: usize = cluster.sql(&writer::count(&acknowledged))?.parse()?;
-        ensure!(
-            stored == acknowledged.len(),
-            "{:?} has lost acknowledged rows",
-            cluster.manager
-        );
-    }
-    Ok((gap.as_secs_f64(), primary))
+    let stored: usize = cluster.sql(&writer::count(&acknowledged))?.parse()?;
+    ensure!(
+        stored == acknowledged.len(),
+        "{:?} has lost acknowledged rows",
+        cluster.manager
+    );
+    Ok(gap.as_secs_f64())
 }
 
 pub(super) fn against_patroni(site: &Site<'_>) -> Result<Section> {
     require_citus(site)?;
     apt::install(&PATRONI_PACKAGES)?;
     let mut version = String::new();
-    let [cpu, errors, switch, kill, freeze] =
-        site.alternate([Manager::Patroni, Manager::PgHa], |manager, round| {
-            let step = Step::begin(&format!("{manager:?}, round {round}"));
-            let mut cluster = Cluster::start(site, manager, &[2, 3])?;
-            version = cluster.sql("SELECT split_part(citus_version(), ' ', 2)")?;
-            load(&cluster)?;
-            let cpu = cost(site, &cluster, SCRIPTS[1])?.iter().flatten().sum();
-            cluster.sql(writer::TABLE)?;
-            cluster.sql("SELECT create_distributed_table('acknowledged', 'id')")?;
-            let [errors, switch] = switchover(site, &cluster)?;
-            // A member that has just changed its role is no candidate yet.
-            sleep(Duration::from_secs(5));
-            let (kill, killed) = failover(site, &cluster, false)?;
-            cluster.revive(SHARD, killed)?;
-            sleep(Duration::from_secs(5));
-            let (freeze, _) = failover(site, &cluster, true)?;
-            step.done("");
-            Ok([cpu, errors, switch, kill, freeze])
-        })?;
+    let site = &site.with_rounds(Rounds::exactly(3));
+    let [cpu, switch, kill] = site.alternate([Manager::Patroni, Manager::PgHa], |manager, round| {
+        let step = Step::begin(&format!("{manager:?}, round {round}"));
+        let cluster = Cluster::start(site, manager, &[2, 3])?;
+        version = cluster.sql("SELECT split_part(citus_version(), ' ', 2)")?;
+        load(&cluster)?;
+        let cpu = cost(site, &cluster, SCRIPTS[1])?.iter().flatten().sum();
+        cluster.sql(writer::TABLE)?;
+        cluster.sql("SELECT create_distributed_table('acknowledged', 'id')")?;
+        let switch = switchover(site, &cluster)?;
+        // A member that has just changed its role is no candidate yet.
+        sleep(Duration::from_secs(5));
+        let kill = failover(site, &cluster)?;
+        step.done("");
+        Ok([cpu, switch, kill])
+    })?;
     let rows = [
-        ("Write gap, a shard's primary killed", "s", kill),
-        ("Write gap, a shard's primary frozen", "s", freeze),
-        ("Write gap in its switchover", "s", switch),
-        ("Failed reads and writes in its switchover", "", errors),
-        ("CPU of all servers per TPC-B transaction", "µs", cpu),
-    ]
-    .map(|(work, unit, samples)| Row::new(work, unit, "Patroni", samples));
-    rows.iter().for_each(|row| say!("{}", row.rounds()));
-    Ok(Section {
-        page: Page::Sharding,
-        name: "sharding".to_owned(),
-        title: "Against Patroni with Citus".to_owned(),
-        preface: format!(
-            "Citus {version} on loopback: a coordinator with one standby and a shard group with two, all with synchronous \
-             commits. Patroni has its default timeouts, and the CPU of its own processes and of etcd is not counted. pgbench \
-             connects to the coordinator's server; the other clients use pg_ha's router. A gap is cut off at {} s. Medians \
-             of alternating rounds; rounds: {}.",
-            MAX_GAP.as_secs(),
-            site.rounds
-        ),
-        header: strings(HEADER),
-        rows: rows.iter().map(Row::cells).collect(),
-        names: 0,
-    })
+        Row::new("Write gap, a shard's primary killed", "s", "Patroni", kill),
+        Row::new("Write gap in its switchover", "s", "Patroni", switch),
+        Row::new("CPU of all servers per TPC-B transaction", "µs", "Patroni", cpu),
+    ];
+    let method = format!(
+        "Citus {version} with a coordinator that has one standby and a shard group that has two, all with synchronous commits. \
+         Patroni has its default timeouts, and the CPU of its own processes and of etcd is not counted. pgbench connects to \
+         the coordinator's server; the writer uses pg_ha's router."
+    );
+    Ok(section(
+        Page::Sharding,
+        "sharding",
+        "Against Patroni with Citus",
+        &method,
+        &rows,
+    ))
 }
 
 /// One row per script: the CPU of the coordinator's primary, and of the shard groups' busiest primary and all together.
@@ -215,7 +180,7 @@ fn growth_rows(site: &Site<'_>, cluster: &Cluster<'_>) -> Result<Vec<Vec<String>
     load(cluster)?;
     let row = |script: &&str| {
         let mut rounds = Vec::new();
-        for _ in 0..site.rounds {
+        for _ in 0..site.rounds.fewest {
             let primaries: Vec<f64> = cost(site, cluster, script)?
                 .iter()
                 .map(|group| group[0])
@@ -258,10 +223,10 @@ pub(super) fn growth(site: &Site<'_>) -> Result<Section> {
         name: "shard_growth".to_owned(),
         title: "CPU per transaction as groups are added".to_owned(),
         preface: format!(
-            "Microseconds of CPU on the primaries. pgbench at scale {SCALE} with {CLIENTS} clients and prepared statements, \
+            "`cargo bench-peers --parts shard_growth`: microseconds of CPU on the primaries. pgbench at scale {SCALE} with {CLIENTS} clients and prepared statements, \
              without the router; each group has one standby. `simple-update` writes one shard, and `tpcb-like` several. \
-             Medians; rounds: {}, each of {} transactions.",
-            site.rounds,
+             Medians of {} rounds of {} transactions.",
+            site.rounds.fewest,
             site.size(TRANSACTIONS)
         ),
         header: strings([

@@ -98,7 +98,7 @@ fn count_plain(site: &Site<'_>) -> Result<u64> {
         directory: &cluster.directory,
         ..*site
     };
-    let servers = default_setup::plain_group(&within, &cluster.certificate())?;
+    let servers = default_setup::plain_group(&within, &cluster.certificate(), "")?;
     let server = &servers[0];
     server.sql(DATABASE, TABLES)?;
     let _postmaster = callgrind::restart(site, server, &callgrind::dumping(site))?;

@@ -9,7 +9,7 @@ use devkit::console::Step;
 use super::{IDLE, INSERT, Pair, STATEMENTS};
 use crate::cluster::seconds;
 use crate::figures::{self, Row, Samples};
-use crate::region::{DISTANCE, Region};
+use crate::region::Region;
 use crate::report::{Page, Section, median};
 use crate::session::Session;
 use crate::{DATABASE, LIMIT, Site};
@@ -131,15 +131,14 @@ fn rows(pair: &Pair<'_>) -> Result<Vec<Row>> {
 
 pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
     let step = Step::begin("two distant synchronous groups");
-    let rows = rows(&Pair::start(site, "synchronous", DISTANCE)?)?;
+    let rows = rows(&Pair::start(site, "synchronous")?)?;
     step.done("");
     Ok(figures::section(
         Page::Consistency,
         "synchronous",
         "The level synchronous",
-        "two groups of one server, behind a proxy that adds 80 ms to a round trip, and one client in autocommit. A read \
-         finds a row by its key in the group without the token, and is the median of alternating runs of 5,000. A write is \
-         the median of 20, and a page of 5. The slowest commit is that of five kills.",
+        "one client in autocommit. A read finds a row by its key in the group without the token, and a round has 5,000. A \
+         write is the median of 10, and a page of 5. The slowest commit is that of five kills.",
         &rows,
     ))
 }

@@ -11,7 +11,7 @@ use testkit::writer::{self, Writer};
 
 use super::ours::Ours;
 use super::standing::{Site, Testbed};
-use super::{Fault, LIMIT, network, site};
+use super::{LIMIT, network, site};
 use crate::figures::{Row, section};
 use crate::managed::ROUTER_OFFSET;
 use crate::report::{Page, Section};
@@ -20,7 +20,7 @@ use crate::sharding::await_writes;
 /// The primary measures for ten seconds, and its last long lease must end.
 const WARM_UP: Duration = Duration::from_secs(13);
 
-fn write_gap(site: &Site, fault: Fault, shortest_lease: &str) -> Result<[f64; 1]> {
+fn write_gap(site: &Site, shortest_lease: &str) -> Result<[f64; 1]> {
     let directory = site.directory.join("lease");
     site.create_directory(&directory)?;
     let settings = format!("ha.router = transaction\nha.min_lease_duration = '{shortest_lease}'\n");
@@ -35,10 +35,7 @@ fn write_gap(site: &Site, fault: Fault, shortest_lease: &str) -> Result<[f64; 1]
     ensure!(await_writes(&writer), "the router accepts no writes");
     sleep(WARM_UP);
     writer.take_longest_gap();
-    match fault {
-        Fault::Partition => network(&testbed)?.connect(0, false)?,
-        _ => drop(testbed.freeze(0)),
-    }
+    network(&testbed)?.connect(0, false)?;
     let has_resumed = await_writes(&writer);
     let (gap, acknowledged) = (writer.take_longest_gap(), writer.stop());
     let old_primary = testbed.roots(0).into_iter().flat_map(process::kill_tree);
@@ -63,15 +60,15 @@ pub(crate) fn run(bench: &crate::Site<'_>) -> Result<Section> {
     );
     apt::install(&["iproute2"])?;
     let site = site(bench, 0, true)?;
-    let row = |fault, work| {
-        let [gaps] = bench.alternate(["0", "700ms"], |shortest, _| write_gap(&site, fault, shortest))?;
-        anyhow::Ok(Row::new(work, "s", "fixed lease", gaps))
-    };
-    let rows = [
-        row(Fault::Freeze, "Write gap, primary frozen")?,
-        row(Fault::Partition, "Write gap, primary cut off")?,
-    ];
-    let method = "a group of three on a quiet machine, with `ha.min_lease_duration = 700ms` and without. A client writes a row \
-                  every 5 ms through a standby's router. No acknowledged row may be lost. Medians of alternating rounds.";
-    Ok(section(Page::Product, "lease", "A silent primary", method, &rows))
+    let [gaps] = bench.alternate(["0", "700ms"], |shortest, _| write_gap(&site, shortest))?;
+    let rows = [Row::new("Write gap", "s", "fixed lease", gaps)];
+    let method = "a group of three with `ha.min_lease_duration = 700ms` and without, whose primary is cut off. A client writes \
+                  a row every 5 ms through a standby's router. No acknowledged row may be lost.";
+    Ok(section(
+        Page::Failover,
+        "lease",
+        "A silent primary",
+        method,
+        &rows,
+    ))
 }

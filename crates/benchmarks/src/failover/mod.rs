@@ -94,7 +94,7 @@ struct Line {
 }
 
 pub(super) fn run(bench: &super::Site<'_>, only: Option<&str>, jobs: usize) -> Result<Section> {
-    let rounds = bench.rounds;
+    let rounds = bench.rounds.fewest;
     let managers = chosen(only)?;
     let major = bench.server.major.to_string();
     if managers.contains(&HaManager::Patroni) {
@@ -138,8 +138,8 @@ pub(super) fn run(bench: &super::Site<'_>, only: Option<&str>, jobs: usize) -> R
         line.outcomes = measure(&sites[0], line.manager, line.fault, rounds)?;
     }
     let header = [
-        "",
-        "",
+        "fault",
+        "system",
         "write gap s",
         "longest",
         "streams again s",
@@ -197,8 +197,7 @@ pub(super) fn switchover(bench: &super::Site<'_>) -> Result<Section> {
         switch(index, number).map_err(|error| with_logs(error, &directory(manager), manager))
     })?;
     let rows = [Row::new("Write gap", "s", "Patroni", gaps)];
-    let method = "a primary with two standbys on an idle machine, and the client of the failover benchmark. Medians of \
-                  alternating rounds.";
+    let method = "a primary with two standbys on an idle machine, and the client of the failover benchmark.";
     Ok(section(Page::Failover, "switchover", "Switchover", method, &rows))
 }
 

@@ -1,64 +1,70 @@
 //! The cost of single-row deletes outside the session: WAL on the writing node, and CPU of the workers that apply them.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
-use super::{COLUMNS, Row, insert, one_by_one};
+use super::{COLUMNS, insert, one_by_one};
+use crate::figures::{Row, section};
 use crate::kind::Kind;
 use crate::mesh::Mesh;
+use crate::report::{Page, Section};
 use crate::{DATABASE, Site, usage, wal};
 
-pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
-    let rows = site.size(30_000);
-    let (mut wal_rows, mut cpu_rows) = (Vec::new(), Vec::new());
-    // With one peer, an applied delete needs no tombstone.
-    for (nodes, word) in [(2, "two"), (3, "three")] {
-        let start = |kind| Mesh::start(site, kind, word, nodes, "", &format!("CREATE TABLE t {COLUMNS}"));
-        let (native, ours) = (start(Kind::Native)?, start(Kind::PgHa)?);
-        let [wal, cpu, rate] =
-            site.alternate([&native, &ours], |mesh, round| measure(mesh, round * rows, rows))?;
-        let work = format!("WAL of single-row deletes, {word} nodes");
-        wal_rows.push(Row::new(work, "bytes/row", "native", wal));
-        let work = format!("Applier CPU for single-row deletes, {word} nodes");
-        cpu_rows.push(Row::new(work, "µs/row", "native", cpu));
-        if nodes == 3 {
-            cpu_rows.push(Row::new("The same, speed", "rows/s", "native", rate));
-        }
-    }
-    Ok(wal_rows.into_iter().chain(cpu_rows).collect())
+const ROWS: usize = 30_000;
+
+pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
+    let rows = compare(
+        site,
+        &Mesh::start(site, Kind::Native, "three", 3, "", &schema())?,
+        "native",
+    )?;
+    let method = "one of three nodes applies a backlog of 30,000 single-row deletes. CPU is that of all its workers, and WAL \
+                  is the writing node's; both include background work on the deletes.";
+    Ok(section(Page::MultiMaster, "deletes", "Deletes", method, &rows))
 }
 
-/// The WAL of single deletes directly after a checkpoint, which includes the images of all pages that they change.
-pub(super) fn after_checkpoint(site: &Site<'_>) -> Result<Vec<Row>> {
-    const DELETES: usize = 500;
-    let stages = [("no", 0), ("51,000", 51_000), ("a million", 1_000_000)];
-    let start = |kind| Mesh::start(site, kind, "images", 2, "", &format!("CREATE TABLE t {COLUMNS}"));
-    let meshes = [start(Kind::Native)?, start(Kind::PgHa)?];
-    let mut rows = Vec::new();
-    for (stage, (words, tombstones)) in stages.into_iter().enumerate() {
-        // As a table copy stores them.
-        let fill = format!(
-            "INSERT INTO ha.dead_row_entries SELECT 't'::regclass, decode(md5(g::text), 'hex'), 0, now(), 2 \
-               FROM generate_series((SELECT count(*) + 1 FROM ha.dead_row_entries), {}) g",
-            site.size(tombstones)
-        );
-        meshes[1].nodes[0].sql(DATABASE, &fill)?;
-        let [wal] = site.alternate(meshes.each_ref(), |mesh, round| {
-            let (writer, first) = (&mesh.nodes[0], (stage * site.rounds + round) * DELETES);
-            writer.sql(DATABASE, &insert("t", first, DELETES))?;
-            mesh.settle()?;
-            writer.sql(DATABASE, "CHECKPOINT")?;
-            let before = wal::position(writer)?;
-            writer.sql(
-                DATABASE,
-                &one_by_one("DELETE FROM t WHERE id = i", first, DELETES),
-            )?;
-            Ok([(wal::position(writer)? - before) / DELETES as f64])
-        })?;
-        let work =
-            format!("WAL of {DELETES} single-row deletes after a checkpoint, beside {words} tombstones");
-        rows.push(Row::new(work, "bytes/row", "native", wal));
-    }
-    Ok(rows)
+/// Against native replication in the same topology.
+pub(crate) fn in_a_mesh(site: &Site<'_>) -> Result<Section> {
+    ensure!(
+        site.server.major.number() >= 16,
+        "this part needs PostgreSQL 16 or later, which has the option origin = none; try --pg 18"
+    );
+    let rows = compare(
+        site,
+        &Mesh::native_both_ways(site, "three", 3, &schema())?,
+        "native mesh",
+    )?;
+    let method = "the same, where the native nodes too all subscribe to each other, with `origin = none`. They keep no \
+                  tombstones, so a delete and a concurrent write can leave them different.";
+    Ok(section(
+        Page::MultiMaster,
+        "deletes_mesh",
+        "Deletes against a native mesh",
+        method,
+        &rows,
+    ))
+}
+
+fn schema() -> String {
+    format!("CREATE TABLE t {COLUMNS}")
+}
+
+/// Compares three nodes of pg_ha with `native`, and with two nodes, on which an applied delete needs no tombstone.
+fn compare(site: &Site<'_>, native: &Mesh, peer: &'static str) -> Result<Vec<Row>> {
+    let rows = site.size(ROWS);
+    let two = Mesh::start(site, Kind::PgHa, "two", 2, "", &schema())?;
+    let three = Mesh::start(site, Kind::PgHa, "three", 3, "", &schema())?;
+    let results = site.rotate(&[native, &two], &three, |mesh, round| {
+        measure(mesh, round * rows, rows)
+    })?;
+    let [native_wal, native_cpu, native_speed] = results[0].clone();
+    let [_, two_cpu, two_speed] = results[1].clone();
+    Ok(vec![
+        Row::new("Speed", "rows/s", peer, native_speed),
+        Row::new("Speed", "rows/s", "two nodes", two_speed),
+        Row::new("CPU", "µs/row", peer, native_cpu),
+        Row::new("CPU", "µs/row", "two nodes", two_cpu),
+        Row::new("WAL", "bytes/row", peer, native_wal),
+    ])
 }
 
 fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
@@ -81,9 +87,5 @@ fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
     })?;
     let wal = wal::quiet_position(writer)? - before;
     mesh.check_all("SELECT count(*) FROM t")?;
-    Ok([
-        wal / rows as f64,
-        used.seconds * 1e6 / rows as f64,
-        rows as f64 / seconds,
-    ])
+    Ok([wal / rows as f64, used * 1e6 / rows as f64, rows as f64 / seconds])
 }

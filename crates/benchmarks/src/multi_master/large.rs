@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-use super::{COLUMNS, Row, insert};
+use super::{COLUMNS, insert};
+use crate::figures::{Row, section};
 use crate::kind::Kind;
 use crate::mesh::{LIMIT, Mesh};
+use crate::report::{Page, Section};
 use crate::session::Session;
+use crate::site::Rounds;
 use crate::{DATABASE, Site};
 
 const SETTINGS: &str = "ha.early_apply_threshold = '1MB'\n";
@@ -17,7 +20,8 @@ const POLL: Duration = Duration::from_millis(5);
 /// Between two small transactions.
 const PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
+pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
+    let site = &site.with_rounds(Rounds::up_to(9));
     let rows = site.size(500_000);
     let schema = format!("CREATE TABLE large {COLUMNS}; CREATE TABLE small (id bigint PRIMARY KEY)");
     let native = Mesh::start(site, Kind::Native, "large", 3, "", &schema)?;
@@ -28,14 +32,20 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
         mesh.check_all("SELECT count(*), sum(id), (SELECT count(*) FROM small) FROM large")?;
     }
     let row = |work, samples| Row::new(work, "s", "native", samples);
-    Ok(vec![
-        row(
-            "500,000 inserts in one transaction, commit to visible, with `ha.early_apply_threshold` at 1 MB",
-            lag,
-        ),
-        row("The same, begin to visible", whole),
-        row("Longest commit to visible of small transactions meanwhile", delay),
-    ])
+    let rows = [
+        row("Commit to visible", lag),
+        row("Begin to visible", whole),
+        row("Longest commit to visible of the small transactions", delay),
+    ];
+    let method = "500,000 inserts in one transaction, until both other nodes show them, with `ha.early_apply_threshold` at \
+                  1 MB. Meanwhile another session commits a row, waits until a subscriber shows it, and pauses for 20 ms.";
+    Ok(section(
+        Page::MultiMaster,
+        "streaming",
+        "A large transaction",
+        method,
+        &rows,
+    ))
 }
 
 fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {

@@ -3,13 +3,15 @@
 
 use anyhow::{Result, ensure};
 
-use super::{COLUMNS, Row, insert};
+use super::{COLUMNS, insert};
+use crate::figures::{Row, section};
 use crate::kind::Kind;
 use crate::mesh::Mesh;
+use crate::report::{Page, Section};
 use crate::session::Session;
 use crate::{DATABASE, Site, cpu};
 
-pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
+pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
     let (bulk, single) = (site.size(100_000), site.size(10_000));
     let schema = format!("CREATE TABLE bulk {COLUMNS}; CREATE TABLE single {COLUMNS}");
     let plain = Mesh::start(site, Kind::Native, "plain", 1, "", &schema)?;
@@ -33,7 +35,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
             .parse()?;
         let mut microseconds = |statements: String, rows: usize| {
             let before = cpu::seconds(backend)?;
-            session.query(&format!("{statements}\nSELECT 1"))?;
+            // Otherwise the subscribers would share the cores and their caches with this backend.
+            mesh.with_senders_stopped(|| session.query(&format!("{statements}\nSELECT 1")).map(drop))?;
             let used = cpu::seconds(backend)? - before;
             mesh.settle()?;
             anyhow::Ok(used * 1e6 / rows as f64)
@@ -55,9 +58,12 @@ pub(super) fn run(site: &Site<'_>) -> Result<Vec<Row>> {
         Ok([bulk_delete, deletes, updates])
     })?;
     let row = |work, samples| Row::new(work, "µs/row", "plain server", samples);
-    Ok(vec![
-        row("Session CPU, `DELETE` of 100,000 rows", bulk_delete),
-        row("Session CPU, single-row deletes", deletes),
-        row("Session CPU, single-row updates", updates),
-    ])
+    let rows = [
+        row("`DELETE` of 100,000 rows", bulk_delete),
+        row("Single-row deletes", deletes),
+        row("Single-row updates", updates),
+    ];
+    let method = "CPU of the writing backend, with prepared statements and `synchronous_commit` off. The plain server has \
+                  `wal_level = logical` and no subscriber, and the nodes send their changes afterwards.";
+    Ok(section(Page::MultiMaster, "writes", "Writes", method, &rows))
 }

@@ -1,71 +1,17 @@
-//! A pooler's system calls for each query, and its memory for idle clients. Pgpool-II, with a process for each client, is
-//! left out.
+//! A pooler's memory for idle clients.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::Signal;
-use testkit::instance::Instance;
 
 use super::poolers::Pooler;
-use super::{Workload, pgbench};
 use crate::DATABASE;
 
-const TRACED_QUERIES: usize = 3000;
-
-/// Reads, writes, receives and sends for each query of one client. None where tracing is not permitted.
-pub(super) fn system_calls(server: &Instance, pooler: &Pooler, workload: &Workload) -> Result<Option<f64>> {
-    let filter = "trace=read,write,readv,writev,recvfrom,sendto,recvmsg,sendmsg";
-    traced(server, pooler, workload, filter, TRACED_QUERIES)
-}
-
-/// The system calls for each query of one client that pass this filter of strace.
-pub(super) fn traced(
-    server: &Instance,
-    pooler: &Pooler,
-    workload: &Workload,
-    filter: &str,
-    queries: usize,
-) -> Result<Option<f64>> {
-    if !pooler.multiplexes || !workload.runs_on(pooler) {
-        return Ok(None);
-    }
-    let summary = server.paths.socket_directory.join("strace.txt");
-    let mut strace = Command::new("strace")
-        .args(["-f", "-c", "-U", "calls,name", "-e", filter])
-        .args(["-p", &pooler.pid.to_string(), "-o"])
-        .arg(&summary)
-        .stderr(Stdio::piped())
-        .spawn()?;
-    let mut messages = BufReader::new(strace.stderr.take().context("strace has no output")?).lines();
-    let attached = messages
-        .next()
-        .and_then(Result::ok)
-        .is_some_and(|line| line.contains("attached"));
-    let ran = attached.then(|| pgbench(server, pooler, workload, 1, queries));
-    testkit::process::signal(strace.id(), Signal::SIGINT);
-    strace.wait()?;
-    if ran.transpose()?.is_none() {
-        return Ok(None);
-    }
-    let summary = fs::read_to_string(&summary)?;
-    let total = summary
-        .lines()
-        .find_map(|line| line.strip_suffix("total")?.trim().parse::<f64>().ok());
-    Ok(Some(
-        total.with_context(|| format!("no total in:\n{summary}"))? / queries as f64,
-    ))
-}
-
 /// The pooler's resident memory with so many clients that have logged in.
-pub(super) fn idle_megabytes(pooler: &Pooler, clients: usize) -> Result<Option<f64>> {
-    if !pooler.multiplexes {
-        return Ok(None);
-    }
+pub(super) fn idle_megabytes(pooler: &Pooler, clients: usize) -> Result<f64> {
     let clients: Result<Vec<TcpStream>> = (0..clients).map(|_| log_in(pooler.port)).collect();
     let _clients = clients.with_context(|| format!("connecting to {}", pooler.name))?;
     let status = fs::read_to_string(format!("/proc/{}/status", pooler.pid))?;
@@ -75,7 +21,7 @@ pub(super) fn idle_megabytes(pooler: &Pooler, clients: usize) -> Result<Option<f
         .trim()
         .trim_end_matches(" kB")
         .parse()?;
-    Ok(Some(kilobytes / 1024.0))
+    Ok(kilobytes / 1024.0)
 }
 
 fn log_in(port: u16) -> Result<TcpStream> {

@@ -7,28 +7,18 @@ use anyhow::Result;
 use devkit::process::trimmed_output;
 use testkit::instance::Instance;
 
+use super::load::Client;
 use super::poolers::{self, Pooler};
-use super::{CPU, Figure, THROUGHPUT, Workload, compare, footprint, row};
-use crate::report::{self, Page, Section};
+use super::{CLIENTS, PASSWORD, Workload, compare};
+use crate::figures::section;
+use crate::report::{Page, Section};
 use crate::{DATABASE, Site};
 
-pub(super) const PASSWORD: &str = "bench";
 const HBA: &str =
     "local all all trust\nhost all app 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
-const CALLS: Figure = Figure {
-    unit: "system calls/query",
-    digits: 1,
-};
-
-#[rustfmt::skip]
-const WORKLOADS: [Workload; 3] = [
-    Workload { name: "trust", options: &["-S", "-C", "-U", "trusted"], queries: 1.0, transactions: 2000 },
-    Workload { name: "SCRAM", options: &["-S", "-C", "-U", "app"], queries: 1.0, transactions: 160 },
-    Workload { name: "SCRAM, TLS", options: &["-S", "-C", "-U", "app"], queries: 1.0, transactions: 160 },
-];
 
 /// All three have the same rules and certificate.
-fn start_poolers(server: &Instance) -> Result<Vec<Pooler>> {
+fn start_poolers(server: &Instance) -> Result<[Pooler; 3]> {
     let directory = &server.paths.socket_directory;
     let (hba, certificate) = (
         server.paths.data.join("pg_hba.conf"),
@@ -68,9 +58,9 @@ fn start_poolers(server: &Instance) -> Result<Vec<Pooler>> {
             "auth_type = hba\nauth_hba_file = {hba}\nclient_tls_sslmode = allow\nclient_tls_cert_file = {certificate}\n\
              client_tls_key_file = {certificate}\n{source}\n"
         );
-        poolers::start_pgbouncer(server, name, &directory.to_string_lossy(), &settings)
+        poolers::start_pgbouncer(server, name, &format!("host={}", directory.display()), &settings)
     };
-    Ok(vec![
+    Ok([
         poolers::start_router(server)?,
         bouncer(
             "PgBouncer, auth_file",
@@ -83,36 +73,24 @@ fn start_poolers(server: &Instance) -> Result<Vec<Pooler>> {
 pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
     poolers::install()?;
     let server = poolers::start_server(site, "logins", 1)?;
-    let poolers = start_poolers(&server)?;
+    let [router, with_file, with_query] = start_poolers(&server)?;
+    let peers = [with_file.route(), with_query.route()];
+    let client = Client::pgbench(&["-S", "-C"]);
     let mut rows = Vec::new();
-    for workload in &WORKLOADS {
-        for clients in [1, 32] {
-            let medians = compare(site, &server, &poolers, workload, clients)?;
-            for (index, figure) in [THROUGHPUT, CPU].iter().enumerate() {
-                let figures: Vec<Option<f64>> = medians.iter().map(|run| run.map(|run| run[index])).collect();
-                rows.push(row(&format!("{}, {clients}", workload.name), figure, &figures));
-            }
-        }
-        let calls = poolers
-            .iter()
-            .map(|pooler| footprint::traced(&server, pooler, workload, "trace=all", 100));
-        rows.push(row(
-            &format!("{}, 1", workload.name),
-            &CALLS,
-            &calls.collect::<Result<Vec<_>>>()?,
-        ));
+    for (name, login, transactions) in [
+        ("`trust`", "user=trusted sslmode=disable", 3200),
+        ("SCRAM and TLS", "user=app sslmode=require", 64),
+    ] {
+        let workload = Workload {
+            name,
+            client: &client,
+            login,
+            clients: CLIENTS,
+            transactions,
+        };
+        rows.extend(compare(site, &server, &workload, &peers, router.route())?);
     }
-    let names = poolers.iter().map(|pooler| pooler.name);
-    Ok(Section {
-        page: Page::Router,
-        name: "logins".to_owned(),
-        title: "New connections".to_owned(),
-        preface: "`cargo bench-peers --parts logins`: pgbench opens a connection for each select, 2,000 times a run, or 160 \
-                  times with SCRAM, where its own hashing limits the rate. Medians, and ratios as above. Only with \
-                  `auth_query` does PgBouncer see a changed password at once; the CPU of that query is not counted."
-            .to_owned(),
-        header: report::strings(["login, clients", "figure"].into_iter().chain(names)),
-        rows,
-        names: 0,
-    })
+    let method = "32 clients of pgbench open a connection for each select. With SCRAM, their own hashing limits the rate. Only \
+                  with `auth_query` does PgBouncer see a changed password at once, as the router does.";
+    Ok(section(Page::Router, "logins", "New connections", method, &rows))
 }

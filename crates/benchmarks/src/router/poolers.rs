@@ -14,6 +14,7 @@ use testkit::cleanup::{self, Guard, Resource};
 use testkit::instance::{Instance, free_port};
 use testkit::process::{children, is_alive, kill_tree, signal, started_by_children};
 
+use super::Route;
 use crate::{DATABASE, Site};
 
 const PORT: u16 = 7800;
@@ -21,7 +22,7 @@ const PGPOOL: &str = "/usr/sbin/pgpool";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Pgpool-II keeps a backend for each of its 210 processes.
+/// Pgpool-II keeps a backend for each of its 40 processes.
 const SETTINGS: &str = "shared_preload_libraries = 'pg_ha'\nmax_connections = 320\nsynchronous_commit = off\n\
     max_wal_size = 16GB\ncheckpoint_timeout = 1h\nha.router_pool_size = 20\nha.router_max_clients = 11000\nha.router_idle_timeout = 0\n";
 
@@ -30,12 +31,14 @@ pub(super) struct Pooler {
     pub(super) port: u16,
     /// The process that does the work, or the parent of those that do.
     pub(super) pid: u32,
-    /// It supports protocol-level prepared statements.
-    pub(super) prepares: bool,
-    /// One process serves all clients.
-    pub(super) multiplexes: bool,
     /// None for pg_ha's router, which ends with its server.
     process: Option<(Child, Guard)>,
+}
+
+impl Pooler {
+    pub(super) fn route(&self) -> Route {
+        (self.name, self.port)
+    }
 }
 
 impl Drop for Pooler {
@@ -62,25 +65,16 @@ fn pgbouncer() -> OsString {
 }
 
 pub(super) fn install() -> Result<()> {
-    apt::install(&["pgbouncer", "pgpool2", "strace"])?;
+    apt::install(&["pgbouncer", "pgpool2"])?;
     // For 10,000 clients, here and in PgBouncer.
     let (_, hard) = getrlimit(Limit::RLIMIT_NOFILE)?;
     Ok(setrlimit(Limit::RLIMIT_NOFILE, hard, hard)?)
 }
 
-/// The first line of a program's version, which Pgpool-II writes to standard error.
-fn version(mut program: Command) -> Result<String> {
-    let output = program.arg("--version").output()?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+/// Such as `PgBouncer 1.18.0`.
+pub(super) fn pgbouncer_version() -> Result<String> {
+    let text = process::trimmed_output(Command::new(pgbouncer()).arg("--version"))?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
-}
-
-pub(super) fn versions() -> Result<String> {
-    Ok(format!(
-        "{}, {}",
-        version(Command::new(pgbouncer()))?,
-        version(Command::new(PGPOOL))?
-    ))
 }
 
 pub(super) fn start_server(site: &Site<'_>, name: &str, scale: u32) -> Result<Instance> {
@@ -94,17 +88,6 @@ pub(super) fn start_server(site: &Site<'_>, name: &str, scale: u32) -> Result<In
     )?;
     server.sql(DATABASE, "CHECKPOINT")?;
     Ok(server)
-}
-
-/// pg_ha's router comes first.
-pub(super) fn start_all(server: &Instance) -> Result<Vec<Pooler>> {
-    let socket = server.paths.socket_directory.display().to_string();
-    Ok(vec![
-        start_router(server)?,
-        start_pgbouncer(server, "PgBouncer, TCP", "127.0.0.1", "")?,
-        start_pgbouncer(server, "PgBouncer, Unix", &socket, "")?,
-        start_pgpool(server, &socket)?,
-    ])
 }
 
 fn wait_until_serving(server: &Instance, name: &str, port: u16) -> Result<()> {
@@ -134,8 +117,6 @@ pub(super) fn start_router(server: &Instance) -> Result<Pooler> {
         name: "pg_ha",
         port,
         pid: pid.context("could not find the router's process")?,
-        prepares: true,
-        multiplexes: true,
         process: None,
     })
 }
@@ -148,52 +129,37 @@ fn launch(server: &Instance, name: &'static str, port: u16, command: &mut Comman
         name,
         port,
         pid,
-        prepares: true,
-        multiplexes: true,
         process: Some((child, cleanup::guard(Resource::Process(pid)))),
     };
     wait_until_serving(server, name, port)?;
     Ok(pooler)
 }
 
-/// `settings` replace the usual ones.
+/// `target` has keywords of its connection to the server, and `settings` replace the usual ones.
 pub(super) fn start_pgbouncer(
     server: &Instance,
     name: &'static str,
-    host: &str,
+    target: &str,
     settings: &str,
 ) -> Result<Pooler> {
     let (port, directory) = (free_port(PORT + 100)?, &server.paths.socket_directory);
-    let release = version(Command::new(pgbouncer()))?;
-    let minor = release
-        .split('.')
-        .nth(1)
-        .and_then(|minor| minor.parse::<u32>().ok());
-    let prepares = minor.is_some_and(|minor| minor >= 21);
     let (users, config) = (
         directory.join("userlist.txt"),
         directory.join(format!("{port}.ini")),
     );
     fs::write(&users, "\"postgres\" \"\"\n")?;
     let text = format!(
-        "[databases]\n{DATABASE} = host={host} port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+        "[databases]\n{DATABASE} = port={} {target}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
          unix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\ndefault_pool_size = 20\n\
-         max_client_conn = 11000\nlisten_backlog = 4096\nlog_connections = 0\nlog_disconnections = 0\n{}{settings}",
+         max_client_conn = 11000\nlisten_backlog = 4096\nlog_connections = 0\nlog_disconnections = 0\n{settings}",
         server.port,
         users.display(),
-        if prepares {
-            "max_prepared_statements = 200\n"
-        } else {
-            ""
-        },
     );
     fs::write(&config, text)?;
-    let mut pooler = launch(server, name, port, server.user.command(pgbouncer()).arg(&config))?;
-    pooler.prepares = prepares;
-    Ok(pooler)
+    launch(server, name, port, server.user.command(pgbouncer()).arg(&config))
 }
 
-fn start_pgpool(server: &Instance, socket: &str) -> Result<Pooler> {
+pub(super) fn start_pgpool(server: &Instance, socket: &str) -> Result<Pooler> {
     let (port, directory) = (free_port(PORT + 100)?, &server.paths.socket_directory);
     let pcp_port = free_port(port + 1)?;
     let (config, pcp_users) = (directory.join("pgpool.conf"), directory.join("pcp.conf"));
@@ -201,7 +167,7 @@ fn start_pgpool(server: &Instance, socket: &str) -> Result<Pooler> {
     let text = format!(
         "backend_clustering_mode = 'raw'\nlisten_addresses = '127.0.0.1'\nport = {port}\nsocket_dir = '{socket}'\n\
          unix_socket_directories = '{socket}'\npcp_listen_addresses = '127.0.0.1'\npcp_port = {pcp_port}\n\
-         pcp_socket_dir = '{socket}'\nbackend_hostname0 = '{socket}'\nbackend_port0 = {}\nnum_init_children = 210\n\
+         pcp_socket_dir = '{socket}'\nbackend_hostname0 = '{socket}'\nbackend_port0 = {}\nnum_init_children = 40\n\
          max_pool = 1\nserialize_accept = on\nchild_life_time = 0\nload_balance_mode = off\npool_passwd = ''\n\
          sr_check_period = 0\nhealth_check_period = 0\npid_file_name = '{socket}/pgpool.pid'\nlogdir = '{socket}'\n",
         server.port
@@ -214,7 +180,5 @@ fn start_pgpool(server: &Instance, socket: &str) -> Result<Pooler> {
         .arg(&config)
         .arg("-F")
         .arg(&pcp_users);
-    let mut pooler = launch(server, "Pgpool-II", port, &mut command)?;
-    pooler.multiplexes = false;
-    Ok(pooler)
+    launch(server, "Pgpool-II", port, &mut command)
 }

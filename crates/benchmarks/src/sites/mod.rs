@@ -15,11 +15,11 @@ use testkit::writer::{self, Writer};
 use self::hosts::{EAST, Hosts, WEST};
 use super::figures::{Row, Samples, section};
 use super::report::{Page, Section, median};
-use super::site::Site;
+use super::site::{Rounds, Site};
 
 /// Transactions a second, at which two cores stay mostly idle.
 const RATE: &str = "--rate=200";
-const TRANSACTIONS: usize = 4000;
+const TRANSACTIONS: usize = 1000;
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The hosts of the old and the new primary.
@@ -56,7 +56,6 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
     ours::one_site(&two)?;
     ours::add_second_site(&two)?;
     let mut rows = costs(site, &two)?;
-    rows.iter().for_each(|row| say!("{}", row.rounds()));
     let ours = switches(site, &ours::Ours(&two))?;
     say!("pg_ha's write gaps, commands and lost rows: {ours:.2?}");
     let figures = [
@@ -69,15 +68,16 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
         rows.push(Row::new(work, unit, "Patroni", Samples { theirs, ours }));
     }
     let method = "three servers at each of two sites, with a round trip of 80 ms between them and `failover_scope = \
-                  'region'`. The loads are one client at 200 transactions a second. Bytes are whole frames in both \
+                  'region'`. The loads are one client at 200 transactions a second, for 5 s after a checkpoint. Bytes are whole frames in both \
                   directions, with TLS. Patroni 4.1 has a standby cluster, and switches with `demote-cluster` and \
                   `promote-cluster`. The writer is at the first site, and uses a router of pg_ha or Patroni's two \
-                  leaders. Medians of the rounds.";
+                  leaders.";
     Ok(section(Page::Failover, "sites", "A second site", method, &rows))
 }
 
 /// Compares the group on two sites with one that has no second site, and then with that one and a plain standby.
 fn costs(site: &Site<'_>, two: &Hosts) -> Result<Vec<Row>> {
+    let site = &site.with_rounds(Rounds::up_to(8));
     let one = Hosts::create(site, "one")?;
     ours::one_site(&one)?;
     let transactions = format!("--transactions={}", site.size(TRANSACTIONS));
@@ -152,7 +152,7 @@ fn switches(site: &Site<'_>, system: &dyn TwoSites) -> Result<[Vec<f64>; 4]> {
         Ok(())
     };
     let (mut gaps, mut commands) = ([Vec::new(), Vec::new()], Vec::new());
-    for _ in 0..site.rounds {
+    for _ in 0..site.rounds.fewest {
         let mut count = 0;
         for (direction, gaps) in directions.into_iter().zip(&mut gaps) {
             system.await_ready(direction)?;
