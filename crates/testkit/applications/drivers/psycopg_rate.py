@@ -33,11 +33,8 @@ def client(dsn: str, transactions: int, connected: Barrier) -> tuple[float, floa
 def main(clients: int, transactions: int, dsn: str) -> None:
     with Manager() as manager, ProcessPoolExecutor(clients) as processes:
         connected = manager.Barrier(clients)
-        runs = [
-            processes.submit(client, dsn, transactions, connected)
-            for _ in range(clients)
-        ]
-        starts, ends = zip(*(run.result() for run in runs))
+        runs = [processes.submit(client, dsn, transactions, connected) for _ in range(clients)]
+        starts, ends = zip(*(run.result() for run in runs), strict=True)
     print(f"tps = {clients * transactions / (max(ends) - min(starts))}")
 
 
