@@ -61,24 +61,28 @@ impl ProgramError {
     /// Whether the program failed for a transient reason: its source was unreachable or not ready, it could not be
     /// started, or it was terminated.
     pub(super) fn is_transient(&self) -> bool {
-        // The programs have no code for the cause, and run in the C locale. They only relay "terminating connection" and
-        // the last phrase, which a source with another `lc_messages` translates.
-        const SOURCE_GONE: [&str; 8] = [
+        // The programs have no code for the cause, and run in the C locale, so their own words are fixed.
+        const SOURCE_GONE: [&str; 7] = [
             "could not connect",
             "connection to server",
             "server closed the connection",
-            "terminating connection",
             "could not receive data",
             "SSL SYSCALL error",
             "SSL connection has been closed",
-            "promoted during online backup",
+            // pg_rewind relays any error of its source so. A base backup would have to read the same files.
+            "unexpected result while fetching remote files",
         ];
+        // pg_basebackup relays these. A source that translates them only makes the attempt count as a failure.
+        const BACKUP_ENDED: [&str; 2] = ["terminating connection", "promoted during online backup"];
         match self {
             ProgramError::NotStarted { .. }
             | ProgramError::Stopped { .. }
             | ProgramError::Stalled { .. }
             | ProgramError::SourceLost { .. } => true,
-            ProgramError::Failed { output, .. } => SOURCE_GONE.iter().any(|words| output.contains(words)),
+            ProgramError::Failed { output, .. } => SOURCE_GONE
+                .iter()
+                .chain(&BACKUP_ENDED)
+                .any(|words| output.contains(words)),
             _ => false,
         }
     }
