@@ -282,11 +282,13 @@ fn no_node() -> SqlResult<Check> {
     let (found, hint) = match recover_identity::former_node(None)?.or(further) {
         Some(node) => (
             format!(
-                "none, though the catalog has node \"{}\" of this server: its state directory was lost",
+                "none, though the catalog has node \"{}\" of this server: its state directory was lost, \
+                 or it was removed from its group",
                 node.node_name
             ),
             format!(
-                "If this server is that node and not a copy of it, run: SELECT ha.rejoin({})",
+                "If this server is that node, and neither a copy of it nor a removed member, run: \
+                 SELECT ha.rejoin({})",
                 pgrx::spi::quote_literal(&node.node_name)
             ),
         ),
