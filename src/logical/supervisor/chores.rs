@@ -6,11 +6,13 @@ use pgrx::pg_sys::Oid;
 
 use super::{POLL_INTERVAL, announce_sequences};
 use crate::logical::catalog::{pending_cleanup, row_versions};
-use crate::pg::bgworker;
+use crate::logical::join::retire;
 use crate::pg::error::LastLogged;
+use crate::pg::slot::logical::logical_slots;
+use crate::pg::{bgworker, wal};
 use crate::shmem::{tombstone_hints, watermarks};
 
-/// Time between two attempts at the pending cleanup on other nodes.
+/// Time between two attempts at the pending cleanup on other nodes, and at leftover slots here.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Shortest time between two starts of the unpark worker.
@@ -53,6 +55,12 @@ impl Chores {
             if !pending_cleanup::is_empty() {
                 bgworker::start_cleanup_worker();
             }
+            if has_read_catalogs
+                && has_unused_slot()
+                && let Err(error) = bgworker::read(retire::drop_leftover_slots)
+            {
+                last_logged.log("pg_ha could not drop the slots of a parted node", error);
+            }
         }
         if has_read_catalogs
             && tombstone_hints::any_parked()
@@ -88,4 +96,11 @@ impl Chores {
         }
         self.purge_next.saturating_duration_since(Instant::now())
     }
+}
+
+/// Whether a slot of pg_ha has no reader. It needs no transaction.
+fn has_unused_slot() -> bool {
+    logical_slots()
+        .iter()
+        .any(|slot| slot.plugin == "pg_ha" && wal::slot_reader(&slot.name) == Some(0))
 }

@@ -27,6 +27,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         two_dead,
     )
     .full_only(),
+    Scenario::new(
+        "part_leftover_slot",
+        "a standby is promoted with its copy of a parted node's slot, which retains WAL for ever",
+        leftover_slot,
+    )
+    .full_only(),
 ];
 
 const WRITE: &str = "UPDATE pgbench_branches SET filler = 'late'";
@@ -105,6 +111,23 @@ fn alive(stage: &Stage) -> Result<()> {
     one.rejects("SELECT ha.node_part('n1')", &["55000"], &["only group"])?;
     two.exec("SELECT ha.node_drop('n2')")?;
     two.exec(WRITE)
+}
+
+fn leftover_slot(stage: &Stage) -> Result<()> {
+    const SLOTS: &str = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'";
+    let cluster = bank(stage, Plan::nodes(3))?;
+    join(&cluster, 2, 1)?;
+    join(&cluster, 3, 1)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let parted = one.text(&format!("{SLOTS} AND slot_name LIKE 'pg_ha_3%'"))?;
+    let kept = one.text(&format!("{SLOTS} AND slot_name LIKE 'pg_ha_2%'"))?;
+    one.exec("SELECT ha.node_part('n3')")?;
+    two.exec("SELECT ha.sub_disable('from_n1')")?;
+    one.eventually(&format!("{SLOTS} AND NOT active"), &kept)?;
+    one.exec(&format!(
+        "SELECT pg_create_logical_replication_slot('{parted}', 'pg_ha')"
+    ))?;
+    one.eventually(SLOTS, &kept)
 }
 
 fn two_dead(stage: &Stage) -> Result<()> {
