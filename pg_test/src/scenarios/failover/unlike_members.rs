@@ -8,6 +8,7 @@ use super::health::{wait_finding, wait_healthy};
 use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -63,7 +64,11 @@ fn tablespace(stage: &Stage) -> Result<()> {
         "unreachable",
     )?;
     let position = one.log_position();
-    one.exec(&create("later"))?;
+    // For a moment, a member that was last seen shutting down counts as one that starts, and is waited for.
+    wait::until("the statement is accepted", TIMEOUT, || {
+        let refusal = one.exec(&create("later")).err();
+        Ok(Probe::when(refusal.is_none(), &format!("{refusal:?}")))
+    })?;
     let log = one.log_since(position)?;
     ensure!(log.contains("could not check directory"), "no warning in:\n{log}");
     three.start()?;
