@@ -62,6 +62,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "group_slots_just_created",
+        "a switchover loses a slot that was created just before it",
+        just_created,
+    )
+    .full_only(),
+    Scenario::new(
         "group_slots_older",
         "a new slot needs older catalog rows than the copies that a standby has, and is never copied to \
          it",
@@ -451,6 +457,26 @@ fn vacuum(stage: &Stage) -> Result<()> {
     )?;
     three.start()?;
     group::wait_complete(&group)
+}
+
+fn just_created(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let mut old = cluster.node(1)?;
+    let mut new = cluster.node(2)?;
+    for round in 1..=8 {
+        old.exec(&format!(
+            "SELECT pg_create_logical_replication_slot('feed_{round}', 'pgoutput')"
+        ))?;
+        group::switch_over(old, new)?;
+        group::other_primary(&cluster, old)?;
+        group::wait_complete(&cluster)?;
+        new.expect(
+            "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical' AND wal_status <> 'lost'",
+            &round.to_string(),
+        )?;
+        std::mem::swap(&mut old, &mut new);
+    }
+    Ok(())
 }
 
 fn unheard(stage: &Stage) -> Result<()> {
