@@ -573,6 +573,7 @@ impl Controller {
         let known = local.and_then(|local| Some((local.state()?, local.me)));
         self.view.status = self.observer.observe(known, &mut self.standby_names);
         self.view.status.has_slot_copies = local.is_some() && self.slots.has_all();
+        self.view.status.lacking_slots = self.slots.members_lacking_copies(&self.view);
         Observation {
             wall: PgTimestamp(crate::pg::now()),
             server: self.view.status.clone(),

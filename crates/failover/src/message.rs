@@ -91,6 +91,9 @@ pub struct ServerStatus {
     /// On a standby: it has copies of all logical slots that the primary has reported, so their consumers could
     /// continue here.
     pub has_slot_copies: bool,
+    /// On a primary: the members that have not reported a complete copy of each of its logical slots. A standby that has
+    /// not heard of a new slot claims to have all.
+    pub lacking_slots: Vec<NodeId>,
     /// False if positions prove nothing: the timeline number belongs to another epoch, or files are incomplete.
     pub comparable: bool,
     /// On a standby: the primary that has removed the WAL that this server needs next.
@@ -121,6 +124,7 @@ impl ServerStatus {
             timelines: Vec::new(),
             rejoin_failures: 0,
             has_slot_copies: false,
+            lacking_slots: Vec::new(),
             comparable: true,
             wal_gone: None,
             incomplete: false,

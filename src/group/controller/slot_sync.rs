@@ -233,6 +233,18 @@ impl SlotSync {
         !lacks_wal && report.is_some_and(|report| report.names.contains(&slot.name))
     }
 
+    /// On a primary: the members that could not continue every slot.
+    pub(super) fn members_lacking_copies(&self, view: &View) -> Vec<NodeId> {
+        let mut members: Vec<NodeId> = view.peer_status.keys().copied().collect();
+        members.retain(|node| {
+            self.offered
+                .iter()
+                .flatten()
+                .any(|slot| !self.has_copy(view, *node, slot))
+        });
+        members
+    }
+
     /// Retains the slots' WAL through the rewind or re-clone that is about to begin.
     pub(super) fn keep_wal_for_rejoin(&mut self) {
         let slots = logical::logical_slots().into_iter().filter(|slot| slot.valid);

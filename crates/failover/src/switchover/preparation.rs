@@ -70,7 +70,9 @@ impl Preparation {
                     || view.stops.contains_key(&view.me)
                         && view.turn.is_none_or(|(turn, _)| turn.node != view.me);
                 let successors = successors(&failover, target).into_iter();
-                let mut successors = successors.filter(|node| is_forced || failover.has_slot_copies(*node));
+                let mut successors = successors.filter(|node| {
+                    is_forced || failover.has_slot_copies(*node) && !view.server.lacking_slots.contains(node)
+                });
                 // The shutdown does not wait for a standby that is known to lag.
                 let mut streams = view.server.standbys.iter();
                 let is_ready = cannot_leave(&failover, view.me).is_none()

@@ -179,6 +179,7 @@ impl Node {
             timelines: server.timelines(),
             rejoin_failures: server.rejoin_failures,
             has_slot_copies: true,
+            lacking_slots: Vec::new(),
             comparable: server.comparable,
             is_stuck: false,
             wal_gone: None,
