@@ -20,7 +20,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::rejoin::journal;
 use crate::guc;
-use crate::pg::{server, shell_commands};
+use crate::pg::server;
 pub(crate) use signals::{BlockedShutdownSignals, for_restart};
 
 /// The postmaster's command line.
@@ -175,16 +175,12 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration, stays_down: bool
 /// begins no further file; the next primary sends the rest. From the third second on, its command and the checkpointer's are
 /// killed, and stopped processes are continued. After `limit` the shutdown becomes an immediate one.
 fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration>) -> std::io::Result<()> {
-    let runners: Vec<String> = shell_commands::run_at_shutdown()
-        .map(|pid| pid.to_string())
-        .collect();
     let kept: Vec<String> = kept.iter().map(ToString::to_string).collect();
     Command::new("/bin/sh")
         .args(["-c", include_str!("restart/watch_shutdown.sh"), "pg_ha"])
         .arg(server::postmaster_id().to_string())
         .arg(journal::restart_path())
         .arg(limit.map_or(0, |limit| limit.as_secs().max(1)).to_string())
-        .arg(runners.join(" "))
         .arg(sender_timeout.as_secs().max(1).to_string())
         .arg(kept.join(" "))
         .arg(for_restart(libc::SIGQUIT).to_string())

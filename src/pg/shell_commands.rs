@@ -2,19 +2,17 @@
 
 use std::fs;
 
-use pgrx::pg_sys::{self, WaitEventActivity, WaitEventIPC, WaitEventTimeout};
+use pgrx::pg_sys::{self, WaitEventIPC};
 
-/// The auxiliary process that waits for one of these events.
-fn waiting_for(events: &[u32]) -> Option<i32> {
+/// The auxiliary process that waits for this event.
+fn waiting_for(event: u32) -> Option<i32> {
     // SAFETY: the array has as many elements as its head says, those of sessions and workers first, and lives as long as
     // the server. Both fields are single words, which their process writes without a lock.
     unsafe {
         let header = pg_sys::ProcGlobal.as_ref()?;
         (pg_sys::MaxBackends as usize..header.allProcCount as usize)
             .map(|index| header.allProcs.add(index))
-            .filter(|process| {
-                events.contains(&std::ptr::read_volatile(&raw const (**process).wait_event_info))
-            })
+            .filter(|process| std::ptr::read_volatile(&raw const (**process).wait_event_info) == event)
             .map(|process| std::ptr::read_volatile(&raw const (*process).pid))
             .find(|pid| *pid > 0)
     }
@@ -22,26 +20,12 @@ fn waiting_for(events: &[u32]) -> Option<i32> {
 
 /// Whether the startup process waits for `restore_command`.
 pub(crate) fn is_restoring() -> bool {
-    waiting_for(&[WaitEventIPC::WAIT_EVENT_RESTORE_COMMAND]).is_some()
-}
-
-/// The archiver and the checkpointer, which run commands during a shutdown. One that is busy otherwise is left out.
-pub(crate) fn run_at_shutdown() -> impl Iterator<Item = i32> {
-    let archiver = waiting_for(&[
-        WaitEventActivity::WAIT_EVENT_ARCHIVER_MAIN,
-        WaitEventIPC::WAIT_EVENT_ARCHIVE_COMMAND,
-    ]);
-    let checkpointer = waiting_for(&[
-        WaitEventActivity::WAIT_EVENT_CHECKPOINTER_MAIN,
-        WaitEventTimeout::WAIT_EVENT_CHECKPOINT_WRITE_DELAY,
-        WaitEventIPC::WAIT_EVENT_ARCHIVE_CLEANUP_COMMAND,
-    ]);
-    archiver.into_iter().chain(checkpointer)
+    waiting_for(WaitEventIPC::WAIT_EVENT_RESTORE_COMMAND).is_some()
 }
 
 /// Kills a running `archive_cleanup_command`, which PostgreSQL reports as a warning. Returns whether there was one.
 pub(crate) fn end_archive_cleanup() -> bool {
-    let Some(checkpointer) = waiting_for(&[WaitEventIPC::WAIT_EVENT_ARCHIVE_CLEANUP_COMMAND]) else {
+    let Some(checkpointer) = waiting_for(WaitEventIPC::WAIT_EVENT_ARCHIVE_CLEANUP_COMMAND) else {
         return false;
     };
     let parent = format!("\nPPid:\t{checkpointer}\n");

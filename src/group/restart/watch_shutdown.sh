@@ -5,16 +5,16 @@ postmaster=$1
 request=$2
 # Seconds until the shutdown becomes an immediate one; 0 for never.
 limit=$3
-# The processes that may be running a shell command.
-runners=$4
 # The walsenders that are kept, and for how many seconds.
-sender_timeout=$5
-kept=$6
+sender_timeout=$4
+kept=$5
 # The number of the signal for an immediate shutdown, after which the server still restarts.
-quit=$7
+quit=$6
 
 seen() { cksum <"$request" && sed -n 1,3p postmaster.pid; }
 children() { grep -ls "^PPid:.$1\$" /proc/[0-9]*/status | cut -d/ -f3; }
+# By the process title, and at each look: the archiver may have started after the shutdown was decided.
+runs_commands() { grep -qsaE ': (archiver|checkpointer) ' "/proc/$1/cmdline"; }
 
 # A command is killed before its children, so that it cannot report a success.
 end() {
@@ -32,14 +32,13 @@ while [ "$limit" -eq 0 ] || [ "$waited" -lt "$limit" ]; do
     [ "$(seen 2>/dev/null)" = "$same" ] || exit 0
     kill -0 "$postmaster" || exit 0
     waited=$((waited + 1))
-    for runner in $runners; do
-        grep -qs "^PPid:.$postmaster\$" "/proc/$runner/status" || continue
-        [ "$waited" -ge 3 ] && for command in $(children "$runner"); do end "$command"; done
-    done
     for process in $(children "$postmaster"); do
         # A postmaster with PID 1 also has children that are other programs.
         [ "$(cat "/proc/$process/comm")" = "$(cat "/proc/$postmaster/comm")" ] || continue
-        [ "$waited" -ge 3 ] && kill -CONT "$process"
+        if [ "$waited" -ge 3 ]; then
+            runs_commands "$process" && for command in $(children "$process"); do end "$command"; done
+            kill -CONT "$process"
+        fi
         case " $kept " in *" $process "*) [ "$waited" -lt "$sender_timeout" ] && continue ;; esac
         # The checkpointer and the logger ignore it.
         kill -TERM "$process"
