@@ -61,16 +61,15 @@ impl ProgramError {
     /// Whether the program failed for a transient reason: its source was unreachable or not ready, it could not be
     /// started, or it was terminated.
     pub(super) fn is_transient(&self) -> bool {
-        // The programs have no code for the cause, and run in the C locale, so their own words are fixed.
-        const SOURCE_GONE: [&str; 7] = [
+        // The programs have no code for the cause, and run in the C locale, so their own words are fixed. When a source
+        // ends the session of pg_rewind's dry run, libpq adds one of these to the source's message.
+        const SOURCE_GONE: [&str; 6] = [
             "could not connect",
             "connection to server",
             "server closed the connection",
             "could not receive data",
             "SSL SYSCALL error",
             "SSL connection has been closed",
-            // pg_rewind relays any error of its source so. A base backup would have to read the same files.
-            "unexpected result while fetching remote files",
         ];
         // pg_basebackup relays these. A source that translates them only makes the attempt count as a failure.
         const BACKUP_ENDED: [&str; 2] = ["terminating connection", "promoted during online backup"];

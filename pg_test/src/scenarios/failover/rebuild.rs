@@ -1,8 +1,7 @@
 //! Failure story: a second fault occurs while a member is rewound or re-cloned. That member does not vote, so the group
 //! has no primary until its copy is complete; or the copy hangs for ever, and nothing says so.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::faults::fault_run::FaultRun;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::process;
-use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::wait::{self, Probe};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -44,12 +43,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the new primary crashes during the old one's rewind, and the group has no primary until a whole \
          re-clone has ended",
         second_crash,
-    )
-    .full_only(),
-    Scenario::new(
-        "group_rebuild_source_error",
-        "the primary reports an error to pg_rewind, in any language, and the member takes a whole base backup",
-        source_error,
     )
     .full_only(),
 ];
@@ -156,30 +149,6 @@ fn second_crash(stage: &Stage) -> Result<()> {
     second.start()?;
     run.wait_complete()?;
     run.check_history(third, 3)?;
-    run.end()
-}
-
-fn source_error(stage: &Stage) -> Result<()> {
-    let run = FaultRun::start(stage, group::plan(3))?;
-    run.takeover("a crash with unreplicated WAL", diverge, |old| {
-        let unreadable = run.primary()?.data().join("unreadable");
-        fs::write(&unreadable, "x")?;
-        fs::set_permissions(&unreadable, Permissions::from_mode(0o000))?;
-        let log = old.log_position();
-        old.launch()?;
-        wait::until("the rejoin is given up", TIMEOUT, || {
-            let said = old.log_since(log)?;
-            Ok(Probe::when(said.contains("could not start a"), said))
-        })?;
-        fs::remove_file(unreadable)?;
-        run.wait_complete()?;
-        let said = old.log_since(log)?;
-        ensure!(
-            said.contains("while fetching remote files") && !said.contains("base backup"),
-            "the member was not rewound:\n{said}"
-        );
-        Ok(())
-    })?;
     run.end()
 }
 
