@@ -30,11 +30,11 @@ FROM ${BASE_IMAGE}
 ARG PG_MAJOR
 COPY packaging/container/install-postgresql.sh /tmp/
 # User, group and locale are those of Docker's postgres image. libnss-wrapper gives any other user a name,
-# and pgBackRest takes backups to S3.
+# and pgBackRest takes backups to S3. In a base with systemd, another group has that number too.
 # Debian keeps only the locales of /etc/locale.gen when a derived image reconfigures them.
 # Without /etc/postgresql, no data directory is taken for one of Debian's clusters.
 RUN sh /tmp/install-postgresql.sh "$PG_MAJOR" locales libnss-wrapper xz-utils zstd pgbackrest ca-certificates \
-    && groupmod --gid 999 postgres && usermod --uid 999 postgres \
+    && groupmod --non-unique --gid 999 postgres && usermod --uid 999 postgres \
     && echo 'en_US.UTF-8 UTF-8' >>/etc/locale.gen && locale-gen \
     && rm -rf /tmp/install-postgresql.sh /etc/postgresql /var/lib/postgresql /var/log/postgresql /var/run/postgresql \
         /etc/ssl/private/ssl-cert-snakeoil.key \
