@@ -16,6 +16,7 @@ mod freeze_deadlocks;
 mod further_databases;
 mod job_launcher;
 mod join_launcher;
+mod leftover_slots;
 mod member_dsns;
 mod prune_history;
 mod quarantine;

@@ -13,7 +13,7 @@ pub(crate) mod move_clients;
 pub(crate) mod part;
 pub(crate) mod private_rows;
 pub(crate) mod rehearsal;
-pub(crate) mod retire;
+mod retire;
 pub(crate) mod serve;
 pub(crate) mod start;
 mod steps;

@@ -211,26 +211,6 @@ fn remove_group(founder: &Node) -> SqlResult<()> {
     Ok(())
 }
 
-/// Drops the unused slots of removed groups. A slot's drop is not in the WAL, so a standby that is promoted before it has
-/// heard of it has the slot again.
-pub(crate) fn drop_leftover_slots() -> SqlResult<()> {
-    if catalog::parted()?.is_empty() {
-        return Ok(());
-    }
-    let removed: Vec<i32> = spi::read(
-        "SELECT node_id FROM ha.parted_nodes \
-         EXCEPT SELECT node_id FROM ha.node_catalog EXCEPT SELECT node_id FROM ha.joins",
-        &[],
-        |row| row.get(1),
-    )?;
-    for (slot, active) in catalog::provider_slots()? {
-        if !active && removed.iter().any(|id| slot.starts_with(&slots::prefix(*id))) {
-            spi::execute("SELECT pg_drop_replication_slot($1::name)", &[slot.into()])?;
-        }
-    }
-    Ok(())
-}
-
 pub(super) fn isolate(local: &Node) -> SqlResult<()> {
     catalog::lock()?;
     let Some(step) = join_state::lock()?.filter(|step| !step.accepts_writes()) else {

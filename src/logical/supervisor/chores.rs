@@ -4,12 +4,10 @@ use std::time::{Duration, Instant};
 
 use pgrx::pg_sys::Oid;
 
-use super::{POLL_INTERVAL, announce_sequences};
+use super::{POLL_INTERVAL, announce_sequences, leftover_slots};
 use crate::logical::catalog::{pending_cleanup, row_versions};
-use crate::logical::join::retire;
+use crate::pg::bgworker;
 use crate::pg::error::LastLogged;
-use crate::pg::slot::logical::logical_slots;
-use crate::pg::{bgworker, wal};
 use crate::shmem::{tombstone_hints, watermarks};
 
 /// Time between two attempts at the pending cleanup on other nodes, and at leftover slots here.
@@ -56,8 +54,8 @@ impl Chores {
                 bgworker::start_cleanup_worker();
             }
             if has_read_catalogs
-                && has_unused_slot()
-                && let Err(error) = bgworker::read(retire::drop_leftover_slots)
+                && leftover_slots::are_possible()
+                && let Err(error) = bgworker::read(leftover_slots::drop_all)
             {
                 last_logged.log("pg_ha could not drop the slots of a parted node", error);
             }
@@ -96,11 +94,4 @@ impl Chores {
         }
         self.purge_next.saturating_duration_since(Instant::now())
     }
-}
-
-/// Whether a slot of pg_ha has no reader. It needs no transaction.
-fn has_unused_slot() -> bool {
-    logical_slots()
-        .iter()
-        .any(|slot| slot.plugin == "pg_ha" && wal::slot_reader(&slot.name) == Some(0))
 }
