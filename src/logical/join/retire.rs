@@ -21,7 +21,7 @@ use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
-use crate::pg::{latch, spi, xact};
+use crate::pg::{latch, spi, subxact, xact};
 use crate::shmem::{self, subscription};
 
 /// The node that created a retired group, if it is still known.
@@ -200,7 +200,12 @@ fn remove_group(founder: &Node) -> SqlResult<()> {
             spi::execute(terminate, &[slot.into()])?;
             latch::pause(Duration::from_millis(20));
         } else {
-            spi::execute("SELECT pg_drop_replication_slot($1::name)", &[slot.into()])?;
+            // The parting node drops its slots too, and may come first.
+            match drop_slot(slot) {
+                Err(error) if error.code() == Code::ERRCODE_UNDEFINED_OBJECT => {}
+                Err(error) if error.code() == Code::ERRCODE_OBJECT_IN_USE && Instant::now() < deadline => {}
+                dropped => dropped?,
+            }
         }
     }
     spi::execute(
@@ -208,6 +213,11 @@ fn remove_group(founder: &Node) -> SqlResult<()> {
         &[founder.group_name.as_str().into()],
     )?;
     xact::after_commit(shmem::catalog_changed);
+    Ok(())
+}
+
+fn drop_slot(name: String) -> SqlResult<()> {
+    subxact::run(|| spi::execute("SELECT pg_drop_replication_slot($1::name)", &[name.into()]))??;
     Ok(())
 }
 
