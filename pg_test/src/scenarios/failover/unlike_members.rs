@@ -67,7 +67,7 @@ fn tablespace(stage: &Stage) -> Result<()> {
     // For a moment, a member that was last seen shutting down counts as one that starts, and is waited for.
     wait::until("the statement is accepted", TIMEOUT, || {
         let refusal = one.exec(&create("later")).err();
-        Ok(Probe::when(refusal.is_none(), &format!("{refusal:?}")))
+        Ok(Probe::when(refusal.is_none(), format!("{refusal:?}")))
     })?;
     let log = one.log_since(position)?;
     ensure!(log.contains("could not check directory"), "no warning in:\n{log}");
