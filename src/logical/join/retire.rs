@@ -200,6 +200,7 @@ fn remove_group(founder: &Node) -> SqlResult<()> {
             spi::execute(terminate, &[slot.into()])?;
             latch::pause(Duration::from_millis(20));
         } else {
+            crate::pg::injection::point!("part_found_slot");
             // The parting node drops its slots too, and may come first.
             match drop_slot(slot) {
                 Err(error) if error.code() == Code::ERRCODE_UNDEFINED_OBJECT => {}

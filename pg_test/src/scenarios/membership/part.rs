@@ -1,12 +1,13 @@
 //! Failure story: a node is removed, and its last changes are on some of the others only; or it returns, and takes writes
 //! that nobody receives.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use super::support::{bank, books_agree, has_peers, join, writer};
 use crate::harness::cluster::Plan;
+use crate::harness::injection::Points;
 use crate::harness::sql::literal;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -32,6 +33,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a standby is promoted with its copy of a parted node's slot, which retains WAL for ever",
         leftover_slot,
     )
+    .full_only(),
+    Scenario::new(
+        "part_slot_already_dropped",
+        "a part fails because the parting node has dropped its slot first",
+        slot_already_dropped,
+    )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
 ];
 
@@ -128,6 +136,30 @@ fn leftover_slot(stage: &Stage) -> Result<()> {
         "SELECT pg_create_logical_replication_slot('{parted}', 'pg_ha')"
     ))?;
     one.eventually(SLOTS, &kept)
+}
+
+fn slot_already_dropped(stage: &Stage) -> Result<()> {
+    let points = Points::new(stage, "n1")?;
+    let cluster = bank(stage, points.attach(Plan::nodes(2), 1))?;
+    join(&cluster, 2, 1)?;
+    let one = cluster.node(1)?;
+    // The scenario drops the slot in the parting node's place.
+    cluster.node(2)?.kill_server()?;
+    std::thread::scope(|scope| {
+        let pause = points.pause("part_found_slot")?;
+        let parting = scope.spawn(|| one.exec("SELECT ha.node_part('n2', force => true)"));
+        pause.wait_reached()?;
+        one.expect(
+            "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots \
+              WHERE slot_name LIKE 'pg_ha_2%'",
+            "1",
+        )?;
+        pause.release();
+        parting
+            .join()
+            .map_err(|_| anyhow!("the part's thread panicked"))?
+    })?;
+    has_peers(one, 0)
 }
 
 fn two_dead(stage: &Stage) -> Result<()> {
