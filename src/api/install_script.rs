@@ -34,3 +34,8 @@ pgrx::extension_sql_file!(
     name = "v0_7_0",
     requires = ["v0_6_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.7.0--0.8.0.sql",
+    name = "v0_8_0",
+    requires = ["v0_7_0"]
+);

@@ -14,6 +14,7 @@ impl Release {
     pub const V0_5: Release = Release { major: 0, minor: 5 };
     pub const V0_6: Release = Release { major: 0, minor: 6 };
     pub const V0_7: Release = Release { major: 0, minor: 7 };
+    pub const V0_8: Release = Release { major: 0, minor: 8 };
 
     /// The release of a version such as `0.4.1`. None for any other text, such as the empty one of a node that has not
     /// answered yet.
@@ -40,7 +41,7 @@ mod tests {
         for version in ["0.3.0", "0.3.1-rc1", "0.10.0", "1.0.0"] {
             assert!(!Release::V0_3.is_newer_than(version), "{version}");
         }
-        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_7));
+        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_8));
     }
 
     #[test]

@@ -12,13 +12,14 @@ use super::counting::Counting;
 use super::{PartOutcome, program};
 
 /// Each release's version and commit.
-pub(super) const RELEASES: [(&str, &str); 6] = [
+pub(super) const RELEASES: [(&str, &str); 7] = [
     ("0.1.0", "3a38c2d"),
     ("0.2.0", "7f67641"),
     ("0.3.0", "8775776"),
     ("0.4.0", "ea238d9e"),
     ("0.5.0", "7e4894ea"),
     ("0.6.0", "644d9907"),
+    ("0.7.0", "b54cda7a"),
 ];
 
 /// A release is built in this checkout's target directory, where the dependencies are built already. Its library and

@@ -28,7 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "upgrade_catalog",
         "an updated extension differs from a new one, or lacks something that programs for a release use",
-        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"].into_iter().try_for_each(|release| catalog(stage, release)),
+        |stage| ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"].into_iter().try_for_each(|release| catalog(stage, release)),
     ),
     Scenario::new(
         "upgrade_rolling",
