@@ -14,8 +14,20 @@ pub enum Kind {
     Read,
     /// Another statement that may run a query or write, and acts only within its transaction.
     Write,
-    /// One that acts only on its session, such as SET, CLOSE or SAVEPOINT; and the empty statement.
+    /// One that acts only on its session, such as SET, and is none of the next six.
     Session,
+    /// A text without a statement.
+    Empty,
+    /// CLOSE of one cursor.
+    Close,
+    /// CLOSE ALL.
+    CloseAll,
+    /// DEALLOCATE of one statement.
+    Deallocate,
+    /// DEALLOCATE ALL.
+    DeallocateAll,
+    /// SAVEPOINT.
+    Savepoint,
     /// ROLLBACK TO a savepoint.
     RollbackTo,
     /// RELEASE of a savepoint.
@@ -24,8 +36,10 @@ pub enum Kind {
     Other,
     /// One that may take effect without a commit here, such as ALTER SYSTEM or COMMIT PREPARED.
     NonTransactional,
-    /// BEGIN or START TRANSACTION.
+    /// BEGIN.
     Begin,
+    /// START TRANSACTION.
+    Start,
     /// COMMIT or END.
     Commit,
     /// COMMIT AND CHAIN.
@@ -50,9 +64,9 @@ impl Kind {
         )
     }
 
-    /// Whether it ends a transaction block and discards its changes.
-    pub fn rolls_block_back(self) -> bool {
-        matches!(self, Kind::Rollback | Kind::RollbackAndChain)
+    /// Whether it begins a transaction block.
+    pub fn begins_block(self) -> bool {
+        matches!(self, Kind::Begin | Kind::Start)
     }
 }
 
@@ -148,22 +162,31 @@ fn kind_of_statement(text: &[u8]) -> Kind {
         b"select" | b"with" | b"values" | b"table" => Kind::Read,
         b"insert" | b"update" | b"delete" | b"merge" | b"lock" | b"notify" => Kind::Write,
         b"declare" | b"fetch" | b"move" => Kind::Write,
-        b"set" | b"show" | b"reset" | b"discard" | b"close" | b"deallocate" => Kind::Session,
-        b"listen" | b"unlisten" | b"savepoint" => Kind::Session,
+        b"set" | b"show" | b"reset" | b"discard" | b"listen" | b"unlisten" => Kind::Session,
+        b"close" if names_all(rest) => Kind::CloseAll,
+        b"close" => Kind::Close,
+        b"deallocate" if names_all(rest) || names_all(split_word(rest).1) => Kind::DeallocateAll,
+        b"deallocate" => Kind::Deallocate,
+        b"savepoint" => Kind::Savepoint,
         b"release" => Kind::Release,
-        b"begin" | b"start" => Kind::Begin,
+        b"begin" => Kind::Begin,
+        b"start" => Kind::Start,
         b"commit" | b"end" => kind_of_ending(rest, Kind::Commit, Kind::CommitAndChain),
         b"rollback" | b"abort" => kind_of_ending(rest, Kind::Rollback, Kind::RollbackAndChain),
         b"load" => Kind::NonTransactional,
         b"prepare" => kind_of_prepare(rest),
         b"create" | b"alter" | b"drop" => kind_of_definition(keyword, split_word(rest).0),
         b"" => match rest {
-            [] => Kind::Session,
+            [] => Kind::Empty,
             [b'(', ..] => Kind::Read,
             _ => Kind::Unknown,
         },
         _ => Kind::Other,
     }
+}
+
+fn names_all(text: &[u8]) -> bool {
+    is_any(split_word(text).0, &["all"])
 }
 
 /// By what follows `COMMIT` or `ROLLBACK`.
@@ -239,7 +262,10 @@ mod tests {
             ("abort and chain", Kind::RollbackAndChain),
             ("alter system set a = 1", Kind::NonTransactional),
             ("alter table t add a int", Kind::Other),
-            ("close all", Kind::Session),
+            ("close all", Kind::CloseAll),
+            ("close \"all\"", Kind::Close),
+            ("deallocate prepare all", Kind::DeallocateAll),
+            ("deallocate all_1", Kind::Deallocate),
         ] {
             assert_eq!(
                 kind_of_query(text.as_bytes(), Syntax::new(None, None)),

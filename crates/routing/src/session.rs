@@ -11,10 +11,10 @@ mod aliases;
 mod begin;
 mod copies;
 mod crashes;
+mod flow;
 mod link;
 mod listening;
 mod long_text;
-mod lost_block;
 mod names;
 mod outline;
 mod outstanding;
@@ -28,6 +28,7 @@ mod shape;
 mod standby;
 mod statements;
 mod tags;
+mod transaction;
 mod type_oids;
 mod unattached;
 
@@ -40,11 +41,13 @@ use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
 pub use self::crashes::Crashes;
+use self::flow::Flow;
 pub use self::link::{Link, Parameters};
 use self::listening::Listening;
 pub use self::listening::Move;
 use self::long_text::LongText;
 use self::names::{Change, Names};
+use self::outline::Kinds;
 use self::outstanding::Outstanding;
 use self::portals::Portals;
 pub use self::recovery::{Recovery, in_doubt};
@@ -54,15 +57,11 @@ use self::standby::StandbyRead;
 pub use self::statements::Registry;
 use self::statements::{StatementId, Unnamed};
 pub use self::tags::OutcomeQuery;
+use self::transaction::{FAILED, IDLE, IN_BLOCK, Transaction, lost_transaction};
 use self::type_oids::TypeOids;
 pub use self::unattached::{Need, ReadRequest};
-use crate::lexer::Syntax;
+use crate::lexer::{Kind, Syntax};
 use crate::wire::{self, SqlError};
-
-/// Transaction states of ReadyForQuery.
-const IDLE: u8 = b'I';
-const IN_BLOCK: u8 = b'T';
-const FAILED: u8 = b'E';
 
 /// A session's settings that the router acts on, as its backend reports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,7 +82,9 @@ enum Reply {
     Parsed,
     Closed,
     Bound,
-    Described,
+    Described {
+        is_statement: bool,
+    },
     Executed,
     /// None: this marks the client's CopyDone or CopyFail in the queue. It is never the first entry.
     CopyEnd,
@@ -114,6 +115,22 @@ impl Reply {
                 | Reply::Begin
         )
     }
+
+    /// Writes the answer to a Parse, Bind, Close or Describe whose statement has neither parameters nor rows.
+    fn put_empty(self, out: &mut Vec<u8>) {
+        match self {
+            Reply::Parsed => wire::put(out, b'1', &[]),
+            Reply::Bound => wire::put(out, b'2', &[]),
+            Reply::Closed => wire::put(out, b'3', &[]),
+            Reply::Described { is_statement } => {
+                if is_statement {
+                    wire::put(out, b't', &[&[0, 0]]);
+                }
+                wire::put(out, b'n', &[]);
+            }
+            _ => {}
+        }
+    }
 }
 
 /// What to take back if the server fails or skips a request, or to record if it succeeds.
@@ -138,6 +155,7 @@ struct Pending {
     reply: Reply,
     is_for_client: bool,
     undo: Undo,
+    kinds: Kinds,
 }
 
 /// The part of a message that has not passed yet.
@@ -227,32 +245,14 @@ pub struct Session {
     deallocating: VecDeque<Vec<u8>>,
     /// The client's next message depends on the outcome of those before it.
     awaits_replies: bool,
-    status: u8,
-    /// It is in a [lost block](lost_block).
-    is_block_lost: bool,
-    /// The message of the error that has ended that block before its first statement ran, if no server was lost.
-    abort_cause: Option<Box<str>>,
-    /// That block's backend would not have reported a session lock, so the connection ends in place of the next error.
-    may_have_lost_lock: bool,
-    /// The transaction of a request that it has not ended is lost, and its next message must fail.
-    is_implicit_transaction_lost: bool,
+    transaction: Transaction,
     pending: VecDeque<Pending>,
     request: Remainder,
     long_text: Option<Box<LongText>>,
     reply: Remainder,
-    /// Messages of the extended protocol were sent after the last Sync.
-    is_unsynced: bool,
-    /// All of them were Parse, Describe or Close.
-    only_prepares: bool,
-    /// After an error, messages are dropped until Sync.
-    is_skipping: bool,
-    is_copying_in: bool,
-    /// The server ignores a Sync that the client sent before the running COPY began.
-    has_ignored_sync: bool,
+    flow: Flow,
     outstanding: Outstanding,
     portals: Portals,
-    /// The answer to the next request.
-    refusal: Option<SqlError>,
     progress: Progress,
 }
 
@@ -282,23 +282,14 @@ impl Session {
             names: Names::default(),
             parsed_at: 0,
             unnamed: Unnamed::default(),
-            status: IDLE,
-            is_block_lost: false,
-            abort_cause: None,
-            may_have_lost_lock: false,
-            is_implicit_transaction_lost: false,
+            transaction: Transaction::default(),
             pending: VecDeque::new(),
             request: Remainder::default(),
             long_text: None,
             reply: Remainder::default(),
-            is_unsynced: false,
-            only_prepares: false,
-            is_skipping: false,
-            is_copying_in: false,
-            has_ignored_sync: false,
+            flow: Flow::Synced,
             outstanding: Outstanding::default(),
             portals: Portals::default(),
-            refusal: None,
             progress: Progress::default(),
         }
     }
@@ -425,12 +416,11 @@ impl Session {
 
     /// Whether it needs its backend only because it has prepared statements with Flush and no Sync, as asyncpg does.
     pub fn has_only_prepared(&self) -> bool {
-        self.is_unsynced
-            && self.only_prepares
-            && self.status == IDLE
+        self.flow == Flow::Preparing
+            && self.transaction.status == IDLE
             && self.pending.is_empty()
             && (self.request.length, self.reply.length) == (0, 0)
-            && !(self.is_skipping || self.unnamed.is_unused || self.unnamed.awaits_bind)
+            && !(self.unnamed.is_unused || self.unnamed.awaits_bind)
     }
 
     /// Ends the implicit transaction of a client that [has only prepared](Session::has_only_prepared).
@@ -438,14 +428,14 @@ impl Session {
         wire::put(to_server, b'S', &[]);
         // A `statement_timeout` that has run since the Parse is raised now.
         self.expect(Reply::FailingCommand, false, Undo::Nothing);
-        self.is_unsynced = false;
+        self.flow = Flow::Synced;
         self.outstanding.end(IDLE);
     }
 
     /// Ends the transaction of a client that has left, and with `discard` its session. The backend must owe nothing.
     pub fn reset(&mut self, link: &mut Link, discard: bool, to_server: &mut Vec<u8>) {
         self.listening = Listening::default();
-        if std::mem::replace(&mut self.status, IDLE) != IDLE {
+        if std::mem::take(&mut self.transaction).status != IDLE {
             self.command("ROLLBACK", Reply::Command, to_server);
         }
         if !discard {
@@ -483,7 +473,15 @@ impl Session {
             reply,
             is_for_client,
             undo,
+            kinds: Kinds::default(),
         });
+    }
+
+    /// Adds a statement to the client's latest message.
+    fn note_kind(&mut self, kind: Kind) {
+        if let Some(latest) = self.pending.iter_mut().rfind(|pending| pending.is_for_client) {
+            latest.kinds.push(kind);
+        }
     }
 
     /// Whether the backend owes nothing and no message is under way.
@@ -492,7 +490,7 @@ impl Session {
     }
 
     fn is_between_requests(&self) -> bool {
-        !(self.is_unsynced || self.is_skipping) && self.request.length == 0 && self.reply.length == 0
+        self.flow == Flow::Synced && self.request.length == 0 && self.reply.length == 0
     }
 
     /// Whether the backend owes a reply to a request of the client's.
@@ -507,9 +505,10 @@ impl Session {
 
     /// Whether it is between two transactions.
     pub fn is_idle(&self) -> bool {
-        self.status == IDLE
+        self.transaction.status == IDLE
             && self.is_quiet()
-            && !(self.unnamed.awaits_bind || self.is_implicit_transaction_lost)
+            && self.transaction.is_alive()
+            && !self.unnamed.awaits_bind
     }
 
     /// Whether a command of the router's is under way, which a cancel request must not hit.
@@ -529,9 +528,15 @@ impl Session {
         std::mem::take(&mut self.progress)
     }
 
-    /// Answers the client's next request with an error.
-    pub fn refuse(&mut self, error: SqlError) {
-        self.refusal = Some(error);
+    /// Fails the client's next request with an error. If that is in a block or begins one, the block is doomed.
+    pub fn refuse(&mut self, error: &SqlError) {
+        self.outstanding.end(FAILED);
+        self.transaction.doom(error, false);
+    }
+
+    /// Whether its next message is for [`Session::advance`] even if it has a backend.
+    pub fn answers_itself(&self) -> bool {
+        !self.transaction.is_alive() || self.flow == Flow::Ending
     }
 
     /// Takes back the message whose reply is owed first.
@@ -549,23 +554,12 @@ impl Session {
         (self.request, self.reply, self.standby) = Default::default();
         self.long_text = None;
         self.is_terminated = false;
-        (self.is_unsynced, self.is_skipping, self.is_copying_in) = (false, false, false);
-        self.has_ignored_sync = false;
+        self.flow = Flow::Synced;
         (self.unnamed.awaits_bind, self.awaits_replies) = (false, false);
         self.deallocating.clear();
         self.outstanding.take_back();
         self.outstanding.held = Vec::new();
     }
-}
-
-fn lost_transaction() -> SqlError {
-    SqlError::new("40001", "transaction was rolled back because its server was lost")
-        .hint("The transaction might succeed if retried.")
-}
-
-fn maybe_lost_lock() -> SqlError {
-    lost_transaction()
-        .detail("The server ran a release of pg_ha before 0.7.0, so the session may have held a lock.")
 }
 
 /// Writes a directive that is a transaction of its own.

@@ -269,9 +269,16 @@ impl Client {
         let mut input = Vec::new();
         for piece in request.chunks(1000) {
             input.extend_from_slice(piece);
-            match self.session.advance(&self.registry, &input, 1, &mut self.got) {
-                Ok((used, Need::Input)) => _ = input.drain(..used),
-                _ => return self.take_answer() + "...",
+            loop {
+                match self.session.advance(&self.registry, &input, 1, &mut self.got) {
+                    Ok((used, Need::Input | Need::Silence(_))) => {
+                        input.drain(..used);
+                        break;
+                    }
+                    Ok((used, Need::Resend(header))) => _ = input.splice(..used, header),
+                    Ok((_, Need::Backend)) => return self.take_answer() + "...",
+                    Err(error) => return format!("{} closed {}", self.take_answer(), error.code),
+                }
             }
         }
         self.take_answer()
@@ -324,8 +331,17 @@ fn long_insert() -> String {
 #[test]
 fn a_lost_block_cannot_commit_whichever_errors_its_client_ignores() {
     let between = [
-        (query("DEALLOCATE s"), "40001 E"),
-        (query("ROLLBACK TO s; RELEASE s"), "40001 E"),
+        (query("DEALLOCATE s"), "DEALLOCATE T"),
+        (query("ROLLBACK TO s; RELEASE s"), "ROLLBACK RELEASE T"),
+        (query("insert; commit"), "40001 E"),
+        (
+            query(&format!("SAVEPOINT s; {}; commit", long_insert())),
+            "SAVEPOINT 40001 E",
+        ),
+        (
+            query("create function f() returns int begin atomic select 1; end"),
+            "40001 E",
+        ),
         (query("select 1; rollback; commit"), "40001 E"),
         (query(&long_insert()), "40001 E"),
         (synced(&[run("", "", "insert"), run("", "", "commit")]), "40001 E"),
@@ -336,9 +352,9 @@ fn a_lost_block_cannot_commit_whichever_errors_its_client_ignores() {
     let commits = [
         (query("COMMIT"), "40001 I"),
         (query("/* a */ END AND CHAIN"), "40001 I"),
-        (query("RELEASE s; COMMIT"), "40001 I"),
+        (query("ROLLBACK TO s; COMMIT; insert"), "ROLLBACK 40001 I"),
         (query("PREPARE TRANSACTION 'a'"), "40001 I"),
-        (query(&format!("{}; commit", long_insert())), "40001 I"),
+        (query(&format!("COMMIT; {}", long_insert())), "40001 I"),
         (synced(&[run("", "", "commit")]), "1 2 n 40001 I"),
         (synced(&[run("d", "p", "commit")]), "1 2 n 40001 I"),
     ];
@@ -370,10 +386,30 @@ fn a_rollback_ends_a_lost_block() {
         format!("ROLLBACK; {}", long_insert()),
     ] {
         let mut client = Client::in_lost_block();
-        assert_eq!(client.ask_router(&query(&text)), "...");
-        client.attach(Some(BOOKMARK));
-        let begin = query(&format!("BEGIN{BEGIN_WITH_REQUEST}"));
-        assert!(client.send(&query(&text)) == [begin, query(&text)].concat());
+        assert_eq!(client.ask_router(&query(&text)), "ROLLBACK...");
+        assert!(client.session.is_idle());
+    }
+}
+
+#[test]
+fn a_long_text_is_answered_statement_by_statement_unless_one_has_no_end() {
+    let mut client = Client::in_lost_block();
+    let answer = client.ask_router(&query(&"SAVEPOINT s;".repeat(10_000)));
+    assert!(answer == "SAVEPOINT ".repeat(10_000) + "T");
+    let hidden = format!("/* {} */ COMMIT", long_insert());
+    assert_eq!(client.ask_router(&query(&hidden)), " closed 40001");
+}
+
+#[test]
+fn the_tenth_error_without_a_rollback_to_ends_the_connection() {
+    let mut client = Client::in_lost_block();
+    for last in [("ROLLBACK TO s", "ROLLBACK T"), ("insert", " closed 40001")] {
+        for _ in 0..3 {
+            assert_eq!(client.ask_router(&query("insert")), "40001 E");
+            assert_eq!(client.ask_router(&query("RELEASE s")), "25P02 E");
+            assert_eq!(client.ask_router(&query("BEGIN")), "25P02 E");
+        }
+        assert_eq!(client.ask_router(&query(last.0)), last.1);
     }
 }
 
@@ -403,17 +439,7 @@ fn a_block_on_a_backend_that_hides_its_locks_ends_with_its_connection() {
         client.send(&query("begin; select pg_advisory_lock(1)"));
         client.receive(&messages(&[(b'S', &earlier_release), (b'Z', "T")]));
         client.send(&in_flight);
-        let mut result = client.lose();
-        if in_flight.is_empty() {
-            assert_eq!(result, Ok(Recovery::Done));
-            assert_eq!(
-                client.ask_router(&query(r#"ROLLBACK TO SAVEPOINT "s1_x1""#)),
-                "T ROLLBACK T"
-            );
-            let next = (client.session).advance(&client.registry, &query("rollback"), 1, &mut client.got);
-            result = next.map(|_| Recovery::Done);
-        }
-        assert_eq!(code(result), "40001");
+        assert_eq!(code(client.lose()), "40001");
     }
 }
 
@@ -589,6 +615,7 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
         (query("BEGIN"), "", "again", "again"),
         (query("DISCARD ALL"), "", "again", "again"),
         (query("begin; insert"), "C", "again", "INSERT 0 1 40001 E"),
+        (query("begin; insert"), "", "again", "BEGIN 40001 E"),
         (query(&long_insert()), "", "asked 40001 I", "asked 40001 I"),
         (query("call p()"), "", "asked 40001 I", "asked 40001 I"),
         (
@@ -613,8 +640,8 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
         (
             [query("insert"), synced(&[close("s")]), query("begin")].concat(),
             "",
-            "asked 40001 I 3 I 40001 I",
-            "asked 40001 I 3 I 40001 I",
+            "asked 40001 I 3 I BEGIN T",
+            "asked 40001 I 3 I BEGIN T",
         ),
     ] {
         for (retry, wanted) in [(true, wanted), (false, without_retry)] {
@@ -683,7 +710,7 @@ fn a_request_within_a_block_is_asked_about_only_if_it_can_commit() {
         (
             query("close c; notify n; call p(); create table t (); select ha.f()"),
             "",
-            "40001 E",
+            "CLOSE CURSOR 40001 E",
         ),
         (query("copy t from stdin"), "G", "G 40001 E"),
         (fetch, "D", "D 40001 E"),
@@ -691,8 +718,25 @@ fn a_request_within_a_block_is_asked_about_only_if_it_can_commit() {
         ([query("insert"), query("insert")].concat(), "", "40001 E 40001 E"),
         (query("commit"), "", "asked 40001 I"),
         (query("commit and chain"), "", "asked 40001 I"),
-        (synced(&[run("c", "p", "commit")]), "", "asked 40001 I"),
-        (query(&format!("{}; commit", long_insert())), "", "asked 40001 I"),
+        (synced(&[run("c", "p", "commit")]), "", "asked 1 2 n 40001 I"),
+        (query(&format!("{}; commit", long_insert())), "", "asked 40001 E"),
+        (query("release s; commit"), "", "asked RELEASE 40001 I"),
+        (query("insert"), "C", "INSERT 0 1 T"),
+        (
+            query("insert; savepoint s; insert"),
+            "C",
+            "INSERT 0 1 SAVEPOINT 40001 E",
+        ),
+        (
+            [query("insert; rollback"), query("rollback to s")].concat(),
+            "E",
+            "23505 E ROLLBACK T",
+        ),
+        (
+            [query("rollback"), query("select 1")].concat(),
+            "",
+            "asked ROLLBACK I 40001 I",
+        ),
         (
             [query("insert"), query("commit")].concat(),
             "",
@@ -775,53 +819,23 @@ fn a_request_that_may_have_crashed_its_server_does_not_run_again() {
         );
         assert_eq!(
             client.ask_router(&request),
-            if is_refused { "40001 E" } else { "..." }
+            if is_refused { "BEGIN 40001 E" } else { "..." }
         );
     }
 }
 
 #[test]
 fn a_client_may_undo_an_ordinary_error_before_it_hears_of_the_loss() {
-    let steps = [("ROLLBACK TO s", "ROLLBACK"), ("RELEASE s", "RELEASE")];
-    for (done, is_in_flight) in [(0, false), (0, true), (1, false), (1, true)] {
+    for (in_flight, outcome) in [(Vec::new(), ""), (query("ROLLBACK TO s"), "ROLLBACK T")] {
         let mut client = Client::in_block();
         client.send(&query("insert"));
         client.receive(&[replies("E"), messages(&[(b'Z', "E")])].concat());
-        for (text, _) in &steps[..done] {
-            client.send(&query(text));
-            client.receive(&messages(&[(b'C', "ROLLBACK\0"), (b'Z', "T")]));
-        }
         client.got.clear();
-        let request = if is_in_flight {
-            query(steps[done].0)
-        } else {
-            Vec::new()
-        };
-        assert_eq!(
-            client.outcome(&request, "", &NO_TAG),
-            if is_in_flight { "again" } else { "" }
-        );
-        for (text, completion) in &steps[done..] {
-            assert_eq!(client.ask_router(&query(text)), format!("{completion} T"));
-        }
-        assert_eq!(client.ask_router(&query("insert")), "40001 E");
-        assert_eq!(client.ask_router(&query("ROLLBACK TO s")), "40001 E");
-        assert_eq!(client.ask_router(&query("commit")), "40001 I");
-    }
-}
-
-#[test]
-fn django_may_roll_back_to_its_savepoint_after_any_exception() {
-    let rollback = query(r#"ROLLBACK TO SAVEPOINT "s140428745615040_x1""#);
-    for (in_flight, outcome) in [
-        (Vec::new(), ""),
-        (rollback.clone(), "again"),
-        (query("insert"), "40001 E"),
-    ] {
-        let mut client = Client::in_block();
         assert_eq!(client.outcome(&in_flight, "", &NO_TAG), outcome);
-        assert_eq!(client.ask_router(&rollback), "ROLLBACK T");
-        assert_eq!(client.ask_router(&query("RELEASE SAVEPOINT s")), "RELEASE T");
-        assert_eq!(client.ask_router(&query("COMMIT")), "40001 I");
+        assert_eq!(
+            client.ask_router(&query("ROLLBACK TO s; RELEASE s")),
+            "ROLLBACK RELEASE T"
+        );
+        assert_eq!(client.ask_router(&query("commit")), "40001 I");
     }
 }

@@ -196,6 +196,12 @@ impl Wire {
         Ok(answer)
     }
 
+    /// Whether the connection has ended with this answer. A router's 08007 has a ReadyForQuery before that.
+    pub(crate) fn has_ended(&mut self, answer: &Answer) -> Result<bool> {
+        let is_in_doubt = answer.lines.last().is_some_and(|line| line == "ERROR 08007");
+        Ok(answer.status.is_some() == is_in_doubt && self.receive()?.is_none())
+    }
+
     pub(crate) fn ask(&mut self, messages: &[&[u8]]) -> Result<Answer> {
         self.send(messages)?;
         self.answer()

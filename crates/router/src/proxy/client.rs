@@ -35,7 +35,7 @@ use pg_ha_routing::wire::{self, SqlError};
 
 pub(super) use self::connected::Client;
 use self::connected::End;
-use self::phase::{Phase, Welcome};
+use self::phase::{Phase, RecoveryStep, Welcome};
 pub(super) use self::report::count;
 use super::admission::Admission;
 use super::connection::{Connection, READ_SIZE, Received};
@@ -444,13 +444,12 @@ impl Client {
             return Err(eviction::dismissed().into());
         }
         let mut used = 0;
-        let begins = !self.state.is_at(Stage::Running);
-        if begins
-            && (deferral::defer_begin(self, input, context) || deferral::drop_begin(self, input, context))
-        {
+        let begins = !self.state.is_at(Stage::Running) || self.session.answers_itself();
+        if begins && deferral::defer_begin(self, input, context) {
             return self.send_to_client(context).map(|()| (input.len(), true));
         }
         if begins {
+            deferral::drop_begin(self, input);
             let need;
             (used, need) = self.session.advance(
                 &context.shared.statements,
@@ -460,6 +459,13 @@ impl Client {
             )?;
             let needs_backend =
                 need == Need::Backend || (deferral::is_due(self, context.now) && !self.session.is_terminated);
+            match need {
+                Need::Resend(header) => self.phase = Phase::Recovering(RecoveryStep::Resend(header)),
+                Need::Silence(error) if used < input.len() || self.connection.has_news() => {
+                    return Err(End::Fatal(error));
+                }
+                _ => {}
+            }
             if !needs_backend {
                 queue::stand_down(self, context);
             }
@@ -535,8 +541,14 @@ impl Client {
             if let Some(welcome) = self.phase.end_login().filter(|_| error.code != "57P03") {
                 context.to_client.splice(..0, welcome.head);
             }
-            if !self.session.has_sent_part() {
-                error.put_fatal(&mut context.to_client);
+            match error.code.as_str() {
+                _ if self.session.has_sent_part() => {}
+                // For Go's lib/pq a FATAL means that nothing was done, and database/sql then runs the statement again.
+                "08007" => {
+                    error.put(&mut context.to_client);
+                    wire::put_ready(&mut context.to_client, b'I');
+                }
+                _ => error.put_fatal(&mut context.to_client),
             }
             _ = self.connection.send(&context.to_client);
             report::log_limit(&self, &error, context);

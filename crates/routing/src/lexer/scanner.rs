@@ -149,6 +149,11 @@ impl Scanner {
         self.feed(&[0], each);
     }
 
+    /// Whether the server may end the statements so far at other places.
+    pub fn is_ambiguous(&self) -> bool {
+        self.is_ambiguous
+    }
+
     /// Any sign behind the first byte of a character may be its second. That can move the start or end of a string.
     fn check_embedding(&mut self, byte: u8) {
         self.has_multibyte |= !byte.is_ascii();
@@ -162,7 +167,7 @@ impl Scanner {
         if self.is_ambiguous {
             each(Statement::of(Kind::Unknown));
         } else if !self.has_statement {
-            each(Statement::of(Kind::Session));
+            each(Statement::of(Kind::Empty));
         }
         State::End
     }
@@ -390,8 +395,8 @@ mod tests {
     #[test]
     fn statements_end_where_the_server_ends_them() {
         for (text, wanted) in [
-            ("", "Session"),
-            (" ; -- ping", "Session"),
+            ("", "Empty"),
+            (" ; -- ping", "Empty"),
             ("/* a /* b */ commit */ -- c\n SeLeCt 1 ;\n", "Read"),
             (";\x0bcommit", "Commit"),
             ("select 1; commit", "Read Commit"),
@@ -474,7 +479,7 @@ mod tests {
                 })
                 .collect();
             if wanted.is_empty() {
-                wanted.push(Kind::Session);
+                wanted.push(Kind::Empty);
             }
             let syntax = Syntax {
                 is_conforming: Some(is_conforming),

@@ -143,9 +143,9 @@ impl Session {
     }
 
     /// The server has completed the next DEALLOCATE of the running text.
-    pub(super) fn note_deallocation(&mut self, link: &mut Link) {
+    pub(super) fn note_deallocation(&mut self, aliases: &mut HashSet<Box<[u8]>>) {
         if let Some(name) = self.deallocating.pop_front() {
-            link.aliases.remove(&*name);
+            aliases.remove(&*name);
             self.names.set(&name, None);
         }
     }

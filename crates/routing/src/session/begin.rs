@@ -6,6 +6,7 @@
 
 use pg_ha_router_api::backend::{BEGIN_ALONE, BEGIN_WITH_REQUEST};
 
+use super::transaction::IN_BLOCK;
 use crate::wire::{self, HEADER};
 
 /// No request that only begins a block is longer.
@@ -53,14 +54,6 @@ pub(super) fn completion(text: &[u8]) -> Option<&'static [u8]> {
     Some(tag)
 }
 
-/// Whether a text is one `ROLLBACK` that begins no other block.
-pub(super) fn is_rollback(text: &[u8]) -> bool {
-    after(text, "rollback").is_some_and(|rest| {
-        let rest = after(rest, "transaction").or(after(rest, "work")).unwrap_or(rest);
-        matches!(rest.trim_ascii_end(), b"" | b";")
-    })
-}
-
 /// A whole request that runs one unnamed statement without parameters.
 ///
 /// A named `BEGIN` goes to a backend. pgbench uses one, and blocks its thread while it prepares a later statement of the
@@ -90,7 +83,7 @@ impl<'a> Form<'a> {
     }
 
     /// Writes what a server would answer.
-    pub(super) fn put_answer(&self, tag: &[u8], status: u8, to_client: &mut Vec<u8>) {
+    pub(super) fn put_answer(&self, tag: &[u8], to_client: &mut Vec<u8>) {
         if let Form::Extended { is_described, .. } = *self {
             wire::put(to_client, b'1', &[]);
             wire::put(to_client, b'2', &[]);
@@ -99,7 +92,7 @@ impl<'a> Form<'a> {
             }
         }
         wire::put(to_client, b'C', &[tag]);
-        wire::put_ready(to_client, status);
+        wire::put_ready(to_client, IN_BLOCK);
     }
 
     /// None unless `input` is exactly one such request.
@@ -180,22 +173,6 @@ mod tests {
             "/* */ BEGIN",
         ] {
             assert_eq!(completion(text.as_bytes()), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn only_a_plain_rollback_is_one() {
-        for text in ["ROLLBACK", "rollback;", "ROLLBACK WORK ;", "rollback transaction"] {
-            assert!(is_rollback(text.as_bytes()), "{text}");
-        }
-        for text in [
-            "ROLLBACKS",
-            "ROLLBACK TO s",
-            "ROLLBACK AND CHAIN",
-            "ROLLBACK; SELECT 1",
-            "ROLLBACK PREPARED 'x'",
-        ] {
-            assert!(!is_rollback(text.as_bytes()), "{text}");
         }
     }
 

@@ -132,6 +132,8 @@ pub struct Link {
     pub(super) sequences: Option<(u64, u64)>,
     pub(super) copies: Copies,
     pub(super) tags: Tags,
+    /// It ignores a Sync that the client sent before the running COPY began.
+    pub(super) has_ignored_sync: bool,
     /// The names that may exist as aliases.
     pub(super) aliases: HashSet<Box<[u8]>>,
     /// Counts the Sync messages. No batch before `settled_batch` can still fail.
@@ -168,6 +170,7 @@ impl Default for Link {
             sequences: None,
             copies: Copies::default(),
             tags: Tags::default(),
+            has_ignored_sync: false,
             aliases: HashSet::new(),
             batch: 0,
             settled_batch: 0,

@@ -1,7 +1,6 @@
 //! Long texts: a query or an unnamed statement that passes without being kept is scanned on its way.
 
 use super::Session;
-use super::lost_block::Ending;
 use crate::lexer::{Scanner, Statement, Syntax};
 
 /// What the statements of a long text are needed for.
@@ -10,8 +9,6 @@ pub(super) enum Purpose {
     Query,
     /// The first is the unnamed statement.
     Parse(Option<Statement>),
-    /// The text fails in a lost block, and may end that.
-    LostBlock(Ending),
 }
 
 pub(super) struct LongText {
@@ -32,26 +29,24 @@ impl LongText {
 }
 
 impl Session {
-    /// Forwards or drops as much of the client's present message as `input` has, and gives the rest of `input`. Without a
-    /// backend, `out` is for the client.
+    /// Forwards or drops as much of the client's present message as `input` has, and gives the rest of `input`.
     #[inline]
     pub(super) fn pass_request<'a>(&mut self, input: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         let rest = self.request.pass(input, out);
         if let Some(text) = self.long_text.take() {
-            self.scan_long_text(text, &input[..input.len() - rest.len()], out);
+            self.scan_long_text(text, &input[..input.len() - rest.len()]);
         }
         rest
     }
 
     #[cold]
-    fn scan_long_text(&mut self, mut text: Box<LongText>, bytes: &[u8], out: &mut Vec<u8>) {
+    fn scan_long_text(&mut self, mut text: Box<LongText>, bytes: &[u8]) {
         let (header, bytes) = bytes.split_at(text.header.min(bytes.len()));
         text.header -= header.len();
         let is_last = self.request.length == 0;
-        let mut each = |statement| match &mut text.purpose {
-            Purpose::Query => self.outstanding.latest.add(statement),
+        let mut each = |statement: Statement| match &mut text.purpose {
+            Purpose::Query => self.note_statement(statement),
             Purpose::Parse(first) => _ = first.get_or_insert(statement),
-            Purpose::LostBlock(ending) => ending.add(statement),
         };
         text.scanner.feed(bytes, &mut each);
         if !is_last {
@@ -59,10 +54,8 @@ impl Session {
             return;
         }
         text.scanner.finish(&mut each);
-        match text.purpose {
-            Purpose::Query => {}
-            Purpose::Parse(first) => self.unnamed.statement = first.unwrap_or_default(),
-            Purpose::LostBlock(ending) => self.fail(b'Q', &self.block_error(), ending.is_commit(), out),
+        if let Purpose::Parse(first) = text.purpose {
+            self.unnamed.statement = first.unwrap_or_default();
         }
     }
 }

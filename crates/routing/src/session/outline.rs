@@ -47,14 +47,19 @@ impl Outline {
                 self.queries = self.queries.saturating_add(1);
                 self.commits_at_end |= !self.ends_in_block;
             }
-            Kind::Session | Kind::RollbackTo | Kind::Release | Kind::RollbackAndChain => {}
+            Kind::Session | Kind::Empty | Kind::Close | Kind::CloseAll | Kind::Deallocate => {}
+            Kind::DeallocateAll
+            | Kind::Savepoint
+            | Kind::RollbackTo
+            | Kind::Release
+            | Kind::RollbackAndChain => {}
             Kind::Other | Kind::NonTransactional => {
                 self.is_unrepeatable = true;
                 self.commits_early |= !self.ends_in_block;
                 self.is_untagged |= statement.kind == Kind::NonTransactional;
             }
             // The block takes over what has run before it.
-            Kind::Begin => {
+            Kind::Begin | Kind::Start => {
                 self.has_begin = true;
                 self.ends_in_block = true;
                 self.commits_at_end = false;
@@ -93,10 +98,32 @@ impl Outline {
     pub(super) fn is_only(&self, kind: Kind) -> bool {
         self.statements == 1 && self.last == kind
     }
+}
 
-    /// Whether its client is in a block after it has failed. A commit that fails ends its block, and after a BEGIN that
-    /// fails no driver sends ROLLBACK.
-    pub(super) fn fails_in_block(&self) -> bool {
-        self.ends_in_block && !self.has_commit && (self.starts_in_block || !self.is_only(Kind::Begin))
+/// The kinds of the statements that one message holds or names. Any beyond the first few is [`Kind::Unknown`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct Kinds {
+    first: [Kind; 16],
+    count: u32,
+    completed: u32,
+}
+
+impl Kinds {
+    pub(super) fn push(&mut self, kind: Kind) {
+        if let Some(place) = self.first.get_mut(self.count as usize) {
+            *place = kind;
+        }
+        self.count += 1;
+    }
+
+    /// Takes the first statement that is not complete.
+    pub(super) fn pop(&mut self) -> Option<Kind> {
+        let kind = self
+            .first
+            .get(self.completed as usize)
+            .copied()
+            .unwrap_or_default();
+        self.completed += 1;
+        (self.completed <= self.count).then_some(kind)
     }
 }

@@ -73,8 +73,10 @@ pub(super) struct Outstanding {
     pub(super) awaits_begin: bool,
     /// The present backend has got that BEGIN, and what a second attempt needs.
     pub(super) is_restored: bool,
-    /// The statement with which the client would go on to undo an error of the server's: ROLLBACK TO, and then RELEASE.
-    pub(super) undo_step: Option<Kind>,
+    /// The status after the statements that the backend has answered.
+    pub(super) status: u8,
+    /// Those of the first request have done what a commit would keep.
+    pub(super) has_work: bool,
 }
 
 fn empty(buffer: &mut Vec<u8>) {
@@ -92,7 +94,8 @@ impl Outstanding {
         match self.phase {
             Phase::Nothing => {
                 self.latest = Outline::new(status != IDLE);
-                self.facts.is_kept = status == IDLE || !self.begin.is_empty() || self.undo_step.is_some();
+                self.facts.is_kept = status == IDLE || !self.begin.is_empty();
+                self.status = status;
                 self.facts.is_unanswered = true;
             }
             Phase::Sent => self.begin_next(),
@@ -139,12 +142,28 @@ impl Outstanding {
         }
     }
 
-    /// The latest request is a simple ROLLBACK TO, which must succeed if its block is lost.
-    pub(super) fn keep_as_undo_step(&mut self) {
-        if self.is_single() && self.facts.is_text {
-            self.undo_step = Some(Kind::RollbackTo);
-            self.facts.is_kept = true;
+    /// The backend has completed a statement.
+    #[inline]
+    pub(super) fn note_completion(&mut self, kind: Kind) {
+        self.has_work = kind != Kind::Rollback;
+        match kind {
+            Kind::Rollback | Kind::Commit | Kind::PrepareTransaction => self.status = IDLE,
+            Kind::Begin | Kind::Start | Kind::RollbackTo | Kind::RollbackAndChain => self.status = IN_BLOCK,
+            Kind::Unknown if self.latest.has_begin => self.status = IN_BLOCK,
+            _ => {}
         }
+    }
+
+    /// The backend has sent an error. One for a commit ends the block.
+    pub(super) fn note_error(&mut self, is_commit: bool) {
+        self.facts.has_failed = true;
+        self.facts.is_unanswered = false;
+        self.has_work = false;
+        self.status = if is_commit || self.status == IDLE {
+            IDLE
+        } else {
+            FAILED
+        };
     }
 
     /// Takes the client's bytes that the session has consumed.
@@ -181,6 +200,8 @@ impl Outstanding {
             expected => expected == Some(status != IDLE),
         };
         self.facts.has_failed = false;
+        self.status = status;
+        self.has_work = false;
         if !is_expected {
             self.lose_track();
         }
@@ -211,18 +232,12 @@ impl Outstanding {
     /// The client has its answers.
     pub(super) fn end(&mut self, status: u8) {
         let is_plain = self.is_single() && !self.facts.has_failed && status == IN_BLOCK;
-        if is_plain && self.latest.is_only(Kind::Begin) && !self.latest.starts_in_block && self.facts.is_kept
-        {
+        let only_begins = self.latest.statements == 1 && self.latest.has_begin;
+        if is_plain && only_begins && !self.latest.starts_in_block && self.facts.is_kept {
             std::mem::swap(&mut self.begin, &mut self.request);
         } else if !is_plain || self.latest.statements > 0 {
             empty(&mut self.begin);
         }
-        self.undo_step = match status {
-            FAILED => Some(Kind::RollbackTo),
-            _ if is_plain && self.latest.statements == 0 => self.undo_step,
-            _ if is_plain && self.latest.is_only(Kind::RollbackTo) => Some(Kind::Release),
-            _ => None,
-        };
         self.second_attempt = None;
         self.unsent_begin = None;
         self.take_back();
@@ -232,6 +247,7 @@ impl Outstanding {
     pub(super) fn take_back(&mut self) {
         self.phase = Phase::Nothing;
         self.awaits_begin = false;
+        self.has_work = false;
         self.latest = Outline::default();
         self.facts = Facts::default();
         if self.earlier.capacity() > 0 {

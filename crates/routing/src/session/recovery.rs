@@ -5,7 +5,7 @@ use pg_ha_router_api::outcome::{Answer, Completion, Evidence, Question, Tag};
 
 use super::outstanding::Phase;
 use super::second_attempt::not_repeated;
-use super::{FAILED, IDLE, Link, Loss, Remainder, Reply, Session, lost_transaction, maybe_lost_lock};
+use super::{Flow, IDLE, Link, Loss, Pending, Remainder, Reply, Session, Transaction, lost_transaction};
 use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
@@ -55,10 +55,7 @@ impl Session {
             .take_if(|fatal| !(may_be_servers && matches!(&*fatal.code, "57P01" | "57P02")));
         if let Some(fatal) = own {
             if link.has_failed_begin && self.check_connection_can_stay(link).is_ok() {
-                self.fail_requests(link, &fatal, to_client);
-                if self.is_block_lost {
-                    self.abort_block(&fatal);
-                }
+                self.fail_requests(link, &fatal, to_client)?;
                 return Ok(Recovery::Done);
             }
             self.release_answer(to_client);
@@ -166,10 +163,8 @@ impl Session {
             self.abandon(link);
             return Ok(Recovery::Done);
         }
-        if let Some(request) = self.take_undo_step(link) {
-            return Ok(Recovery::Resend(request));
-        }
-        let is_rollback = self.is_only_rollback();
+        // The loss has carried a ROLLBACK out.
+        let is_rollback = self.outstanding.latest.is_only(Kind::Rollback);
         if !is_rollback {
             if let Some(request) = self.take_for_second_attempt(link, was_standby) {
                 return Ok(Recovery::Resend(request));
@@ -179,30 +174,16 @@ impl Session {
             }
         }
         // The error takes the place of the last completion. psycopg's pipeline does not survive one that follows it.
-        let drops_completion = self.has_all_completions(link) && !is_rollback;
+        let drops_completion =
+            self.has_all_completions(link) && self.outstanding.has_work && self.outstanding.status == IDLE;
         self.release_answer_but(drops_completion.then_some(b'C'), to_client);
         self.check_connection_can_stay(link)?;
-        if is_rollback {
-            let completion = (link.tags.completions == 0).then(|| Completion::parse(b"ROLLBACK\0"));
-            self.acknowledge(link, completion, to_client);
-        } else {
-            self.fail_requests(link, &lost_transaction(), to_client);
-        }
+        self.fail_requests(link, &lost_transaction(), to_client)?;
         Ok(Recovery::Done)
     }
 
-    /// Whether all that is outstanding is a ROLLBACK, which the loss has carried out.
-    fn is_only_rollback(&self) -> bool {
-        let outstanding = &self.outstanding;
-        outstanding.is_single()
-            && outstanding.phase == Phase::Sent
-            && outstanding.latest.is_only(Kind::Rollback)
-            && outstanding.facts.ends_with_statement
-            && !(outstanding.facts.has_failed || outstanding.facts.describes)
-    }
-
     /// A client keeps its connection only if the router knows its state, and can restore all of it.
-    fn check_connection_can_stay(&mut self, link: &Link) -> Result<(), SqlError> {
+    fn check_connection_can_stay(&self, link: &Link) -> Result<(), SqlError> {
         if let Some(pins) = link.pins.describe() {
             return Err(unmovable(&pins));
         }
@@ -218,77 +199,81 @@ impl Session {
             "A message to the client was incomplete."
         } else if outstanding.facts.is_uncertain || may_have_passed_commit {
             "The router cannot tell whether the session is in a transaction block."
-        } else if !link.reports_pins_at_once && (self.status != IDLE || is_open && has_results) {
-            // A client that has sent nothing may be about to undo an error, and would hide a broken connection then.
-            self.may_have_lost_lock = outstanding.phase == Phase::Nothing;
-            return if self.may_have_lost_lock {
-                Ok(())
-            } else {
-                Err(maybe_lost_lock())
-            };
+        } else if !link.reports_pins_at_once && (self.transaction.status != IDLE || is_open && has_results) {
+            "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock."
         } else {
             return Ok(());
         };
         Err(lost_transaction().detail(reason))
     }
 
-    /// Answers each outstanding request with an error. Only a Close succeeds, so that its statement is gone.
-    fn fail_requests(&mut self, link: &mut Link, error: &SqlError, to_client: &mut Vec<u8>) {
-        let outstanding = &mut self.outstanding;
-        let is_open = outstanding.phase == Phase::Open;
-        let mut has_failed = outstanding.facts.has_failed;
-        // The statements of the first request may all have been answered, and are lost all the same.
-        let mut has_lost_work = outstanding.latest.statements > 0 || !outstanding.earlier.is_empty();
-        let undo_step = outstanding
-            .undo_step
-            .filter(|_| outstanding.phase == Phase::Nothing);
-        let mut blocks = std::mem::take(&mut outstanding.earlier);
-        let ends_in_block = match outstanding.phase {
-            Phase::Nothing => self.status != IDLE,
-            _ => outstanding.latest.fails_in_block(),
-        };
-        while let Some(next) = self.pending.front() {
-            let reply = Some(next.reply).filter(|_| next.is_for_client);
-            if reply == Some(Reply::Closed) && !has_failed {
-                self.complete();
-                wire::put(to_client, b'3', &[]);
+    /// Dooms the transaction, which then answers the rest of each outstanding request. What follows the end of its block
+    /// has been sent too, and fails in the same way.
+    fn fail_requests(
+        &mut self,
+        link: &mut Link,
+        error: &SqlError,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SqlError> {
+        let mut has_failed =
+            self.outstanding.facts.has_failed || self.flow == Flow::Skipping && self.pending.is_empty();
+        if self.outstanding.phase != Phase::Nothing {
+            self.transaction.status = self.outstanding.status;
+        }
+        if self.long_text.is_some() {
+            self.note_kind(Kind::Unknown);
+        }
+        self.transaction.doom(error, self.outstanding.has_work);
+        while let Some(&Pending {
+            reply,
+            is_for_client,
+            mut kinds,
+            ..
+        }) = self.pending.front()
+        {
+            if !is_for_client {
+                self.take_back_next(link);
                 continue;
             }
-            self.take_back_next(link);
-            let Some(reply) = reply else { continue };
-            if !has_failed && (reply != Reply::Synced || has_lost_work) {
-                error.put(to_client);
-                has_failed = true;
+            while reply == Reply::Ready
+                && !has_failed
+                && let Some(kind) = kinds.pop()
+            {
+                has_failed = !self.answer(Reply::Executed, kind, out)?;
+                self.transaction.doom(error, false);
             }
-            if matches!(reply, Reply::Synced | Reply::Ready) {
-                self.set_lost_status(blocks.pop_front().unwrap_or(ends_in_block), has_failed);
-                wire::put_ready(to_client, self.status);
+            let step = if reply.is_ready() { Reply::Synced } else { reply };
+            has_failed = has_failed || !self.answer(step, kinds.pop().unwrap_or_default(), out)?;
+            if has_failed {
+                self.take_back_next(link);
+            } else {
+                self.complete();
+            }
+            if reply.is_ready() {
+                wire::put_ready(out, self.transaction.status);
+                self.transaction.end_refusal();
                 has_failed = false;
-                has_lost_work = false;
             }
+            self.transaction.doom(error, false);
         }
-        self.set_lost_status(ends_in_block, has_failed);
+        self.transaction.end_refusal();
         // A client that is owed no answer would take an error for a notice.
-        let owes_error =
-            !ends_in_block && !has_failed && (is_open && has_lost_work || self.unnamed.awaits_bind);
+        if self.unnamed.awaits_bind && !has_failed {
+            self.transaction.doom(error, true);
+        }
         let unsent = self.request.length;
+        let flow = if self.flow == Flow::Ending {
+            Flow::Ending
+        } else if has_failed {
+            Flow::Skipping
+        } else {
+            Flow::Synced
+        };
         self.outstanding.end(IDLE);
         self.abandon(link);
-        self.outstanding.undo_step = undo_step;
         self.request.length = unsent;
-        self.is_skipping = has_failed;
-        self.is_implicit_transaction_lost = owes_error;
-    }
-
-    /// A block shows as failed once the client has had an error.
-    fn set_lost_status(&mut self, is_in_block: bool, has_failed: bool) {
-        if !is_in_block {
-            return self.end_block();
-        }
-        self.is_block_lost = true;
-        if has_failed || self.status == IDLE {
-            self.status = FAILED;
-        }
+        self.flow = flow;
+        Ok(())
     }
 
     /// The only outstanding request has committed with this tag.
@@ -372,21 +357,19 @@ impl Session {
                 continue;
             }
             match reply {
-                Reply::Parsed => wire::put(to_client, b'1', &[]),
-                Reply::Bound => wire::put(to_client, b'2', &[]),
-                Reply::Closed => wire::put(to_client, b'3', &[]),
-                // A description of rows would have arrived with the other results.
-                Reply::Described => wire::put(to_client, b'n', &[]),
+                // A description of parameters or rows would have arrived with the other results.
+                Reply::Described { .. } => wire::put(to_client, b'n', &[]),
                 Reply::Executed | Reply::Ready => {
                     if let Some((tag, body)) = completion.take() {
-                        self.note_completion(link, &body);
+                        self.note_completion(&mut link.aliases, &body);
                         wire::put(to_client, tag, &[&body]);
                     }
                 }
-                _ => {}
+                _ => reply.put_empty(to_client),
             }
         }
-        self.end_block();
+        self.transaction = Transaction::default();
+        self.portals.clear();
         wire::put_ready(to_client, IDLE);
         self.outstanding.end(IDLE);
         self.abandon(link);

@@ -39,7 +39,7 @@ impl Unanswered {
         let must_trim = self.bytes.len() > MAX_KEPT.min(2 * self.trimmed + TRIM_STEP);
         // The data of COPY belongs to a request that has begun.
         if must_trim
-            && (session.is_copying_in || !self.trim(session.owed_readies()) || self.trimmed > MAX_KEPT)
+            && (session.flow.is_copying() || !self.trim(session.owed_readies()) || self.trimmed > MAX_KEPT)
         {
             self.clear();
             self.is_incomplete = true;

@@ -9,7 +9,8 @@ use pg_ha_router_api::directive::PARSE_REPORT;
 
 use super::outstanding::Phase;
 use super::statements::text_of;
-use super::{IDLE, Link, Remainder, Reply, Session, Undo};
+use super::{Flow, IDLE, Link, Remainder, Reply, Session, Undo};
+use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
 /// A longer error or ParameterStatus passes unread. A backend's report is always shorter.
@@ -173,8 +174,7 @@ impl Session {
             (b'1', Some(Reply::Parsed)) | (b'2', Some(Reply::Bound)) | (b'3', Some(Reply::Closed)) => {
                 return Ok(self.complete());
             }
-            (b'I' | b's', Some(Reply::Executed)) => return Ok(self.complete()),
-            (b't', Some(Reply::Described)) => {
+            (b't', Some(Reply::Described { .. })) => {
                 self.described.set_parameters(body);
                 let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
                 if is_for_client {
@@ -183,7 +183,7 @@ impl Session {
                 return Ok(is_for_client);
             }
             (b'D', _) => self.type_oids.note_values(body),
-            (b'T' | b'n', Some(Reply::Described)) => {
+            (b'T' | b'n', Some(Reply::Described { .. })) => {
                 self.receive_shape(link, body);
                 return Ok(self.complete());
             }
@@ -195,15 +195,17 @@ impl Session {
             (b'N', _) if link.note_notice(body) => return Ok(false),
             (b'N' | b'A' | b'H' | b'W', _) => self.outstanding.facts.is_unanswered = false,
             (b'1' | b'2' | b'3', _) => return Err(unexpected(tag)),
-            (b'C', _) => {
-                self.has_ignored_sync = false;
-                self.note_completion(link, body);
+            (b'C' | b'I' | b's', _) => {
+                link.has_ignored_sync = false;
+                let kind = self.pop_kind();
+                self.outstanding.note_completion(kind);
+                self.note_completion(&mut link.aliases, body);
                 if next == Some(Reply::Executed) {
                     self.complete();
                 }
             }
             (b'S', _) => return self.receive_parameter(link, body),
-            (b'G', _) => self.begin_copy_in(),
+            (b'G', _) => self.begin_copy_in(link),
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
             (b'Z', _) => {
@@ -213,34 +215,35 @@ impl Session {
                 let is_for_client = match next {
                     Some(Reply::Synced | Reply::Ready) => self.complete(),
                     _ if link.is_tainted => {
-                        (self.is_unsynced, self.is_skipping) = (false, false);
+                        self.flow = Flow::Synced;
                         true
                     }
                     _ => return Err(unexpected(tag)),
                 };
-                self.status = *body.first().ok_or_else(|| unexpected(tag))?;
+                self.transaction.status = *body.first().ok_or_else(|| unexpected(tag))?;
                 self.skip_copy_ends();
                 if is_for_client {
-                    self.outstanding.note_ready(self.status);
+                    self.outstanding.note_ready(self.transaction.status);
                 }
-                if self.pending.is_empty() && !self.is_unsynced {
+                if self.pending.is_empty() && !self.flow.is_unsynced() {
                     self.pending.shrink_to(KEPT_PENDING);
                     self.type_oids.end_lookup();
                     link.settled_batch = link.batch;
                     if self.outstanding.phase != Phase::Nothing {
-                        self.outstanding.end(self.status);
+                        self.outstanding.end(self.transaction.status);
                     }
-                    if self.status == IDLE {
+                    if self.transaction.status == IDLE {
                         self.deallocating.clear();
                         self.portals.clear();
                     }
                 }
                 if is_for_client {
                     self.progress.queries += 1;
-                    self.progress.transactions += u64::from(self.status == IDLE);
+                    self.progress.transactions += u64::from(self.transaction.status == IDLE);
                     self.parameters.follow(&link.parameters, to_client);
                 }
-                let is_held = self.status == IDLE && self.pause_for_notifications(link, is_for_client);
+                let is_held =
+                    self.transaction.status == IDLE && self.pause_for_notifications(link, is_for_client);
                 return Ok(is_for_client && !is_held);
             }
             _ => {}
@@ -248,15 +251,21 @@ impl Session {
         Ok(true)
     }
 
+    /// Takes the statement that the backend's next answer is for.
+    fn pop_kind(&mut self) -> Kind {
+        let first = self.pending.front_mut();
+        first.and_then(|first| first.kinds.pop()).unwrap_or_default()
+    }
+
     /// Follows what a CommandComplete says about the client's statements.
-    pub(super) fn note_completion(&mut self, link: &mut Link, body: &[u8]) {
+    pub(super) fn note_completion(&mut self, aliases: &mut HashSet<Box<[u8]>>, body: &[u8]) {
         match body {
             b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
-                self.note_deallocation(link);
+                self.note_deallocation(aliases);
                 self.names.clear();
-                link.aliases = HashSet::new();
+                *aliases = HashSet::new();
             }
-            b"DEALLOCATE\0" => self.note_deallocation(link),
+            b"DEALLOCATE\0" => self.note_deallocation(aliases),
             _ => {}
         }
     }
@@ -315,18 +324,18 @@ impl Session {
     }
 
     /// The server ignores every Sync until the client ends the copy. Any other request makes the copy fail.
-    fn begin_copy_in(&mut self) {
+    fn begin_copy_in(&mut self, link: &mut Link) {
         self.outstanding.facts.is_unanswered = false;
         let copy = self.pending.pop_front();
         while self.next_reply() == Some(Reply::Synced) {
             self.pending.pop_front();
-            self.has_ignored_sync = true;
+            link.has_ignored_sync = true;
         }
-        self.is_copying_in = self.pending.is_empty();
-        if self.has_ignored_sync && self.is_copying_in && self.outstanding.earlier.is_empty() {
+        let is_copying = self.pending.is_empty();
+        if link.has_ignored_sync && is_copying && self.outstanding.earlier.is_empty() {
             // The client sends another Sync after its rows.
             self.outstanding.phase = Phase::Open;
-        } else if self.has_ignored_sync {
+        } else if link.has_ignored_sync {
             self.outstanding.lose_track();
         }
         if self.next_reply() == Some(Reply::CopyEnd) {
@@ -335,18 +344,26 @@ impl Session {
         if let Some(copy) = copy {
             self.pending.push_front(copy);
         }
-        self.is_unsynced |= self
+        if self
             .pending
             .back()
-            .is_some_and(|last| last.reply == Reply::Executed);
+            .is_some_and(|last| last.reply == Reply::Executed)
+        {
+            self.flow = Flow::Running;
+        }
+        if is_copying {
+            let is_unsynced = self.flow.is_unsynced();
+            self.flow = Flow::Copying { is_unsynced };
+        }
     }
 
     fn receive_error(&mut self, link: &mut Link, body: &[u8], to_client: &mut Vec<u8>) -> bool {
         // The error may have come before the server read that Sync, which it then answers. Nobody else may get that.
-        link.is_tainted |= std::mem::take(&mut self.has_ignored_sync);
-        self.is_copying_in = false;
-        self.outstanding.facts.has_failed = true;
-        self.outstanding.facts.is_unanswered = false;
+        link.is_tainted |= std::mem::take(&mut link.has_ignored_sync);
+        self.flow.end_copy();
+        let runs = matches!(self.next_reply(), Some(Reply::Executed | Reply::Ready));
+        let is_commit = runs && self.pop_kind().commits_block();
+        self.outstanding.note_error(is_commit);
         match self.pending.front_mut() {
             Some(query) if query.reply == Reply::Ready => {
                 let undo = std::mem::replace(&mut query.undo, Undo::Nothing);
@@ -357,7 +374,9 @@ impl Session {
                     .pending
                     .iter()
                     .position(|pending| pending.reply == Reply::Synced);
-                self.is_skipping = sync.is_none();
+                if sync.is_none() {
+                    self.flow = Flow::Skipping;
+                }
                 let skipped: Vec<_> = self.pending.drain(..sync.unwrap_or(self.pending.len())).collect();
                 // The router's own Sync stands in for the query that it follows.
                 if let Some(sync) = self.pending.front_mut() {

@@ -4,10 +4,9 @@ use pg_ha_router_api::backend::STATEMENT_PREFIX;
 
 use super::aliases::{Mentions, References};
 use super::long_text::{LongText, Purpose};
-use super::lost_block::is_rollback_of_django;
 use super::statements::{PLACEHOLDER, text_of};
 use super::type_oids::TypeUse;
-use super::{Link, Registry, Remainder, Reply, Session, Undo};
+use super::{Flow, Link, Registry, Remainder, Reply, Session, Undo};
 use crate::lexer::{self, Kind, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -100,14 +99,9 @@ impl Session {
         now: u64,
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
-        if self.is_block_lost || self.is_implicit_transaction_lost {
-            // The client has got a backend, and then canceled the request for which it wanted that.
-            return Err(self.block_error());
-        }
         self.type_oids.enter(link.catalog)?;
         self.restore(link, input, to_server);
-        let has_prepared = self.is_unsynced && self.only_prepares && !self.is_skipping;
-        if has_prepared && self.pending.is_empty() && self.request.length == 0 {
+        if self.flow == Flow::Preparing && self.pending.is_empty() && self.request.length == 0 {
             self.outstanding.forget_preparation();
         }
         let mut rest = input;
@@ -126,7 +120,8 @@ impl Session {
                 break;
             };
             let (references, is_dependent) = self.dependencies(link, &request);
-            self.awaits_replies = is_dependent || (self.listening.holds_requests() && !self.is_unsynced);
+            self.awaits_replies =
+                is_dependent || (self.listening.holds_requests() && !self.flow.is_unsynced());
             if self.is_congested() {
                 continue;
             }
@@ -164,14 +159,14 @@ impl Session {
     pub fn is_congested(&self) -> bool {
         (self.pending.len() >= MAX_PENDING && self.request.length == 0)
             || self.outstanding.awaits_begin
-            || (self.awaits_replies && !self.is_copying_in && self.has_open_request())
+            || (self.awaits_replies && !self.flow.is_copying() && self.has_open_request())
     }
 
     /// What a message needs on the backend, and whether its handling depends on the outcome of earlier messages.
     fn dependencies(&self, link: &Link, request: &Request<'_>) -> (Option<References>, bool) {
         let second = || wire::string(request.head).map_or(&[][..], |(_, rest)| rest);
         let name = match (request.tag, request.head) {
-            _ if self.is_skipping || self.names.is_empty() => return (None, false),
+            _ if self.flow == Flow::Skipping || self.names.is_empty() => return (None, false),
             (b'Q', text) => {
                 let references = self.query_references(link, text_of(text));
                 let has_references = references.is_some();
@@ -217,42 +212,40 @@ impl Session {
                 self.is_terminated = true;
                 return Ok(None);
             }
-            b'S' if self.is_copying_in => return Ok(None),
+            b'S' if self.flow.is_copying() => return Ok(None),
             b'S' => {
-                if std::mem::take(&mut self.unnamed.is_unused) && !self.is_skipping && link.takes_directives()
+                if std::mem::take(&mut self.unnamed.is_unused)
+                    && self.flow != Flow::Skipping
+                    && link.takes_directives()
                 {
                     self.describe_hidden(b"", Undo::UnnamedShape(self.unnamed.serial), out);
                 }
-                self.outstanding.note_message(b'S', self.status);
+                self.outstanding.note_message(b'S', self.transaction.status);
                 link.batch += 1;
-                (self.is_unsynced, self.is_skipping) = (false, false);
+                self.flow = Flow::Synced;
                 self.expect(Reply::Synced, true, Undo::Nothing);
                 return Ok(UNCHANGED);
             }
-            _ if self.is_skipping => return Ok(None),
+            _ if self.flow == Flow::Skipping => return Ok(None),
             b'H' => {
-                self.outstanding.facts.has_flush |= self.is_unsynced;
+                self.outstanding.facts.has_flush |= self.flow.is_unsynced();
                 return Ok(UNCHANGED);
             }
             b'd' => return Ok(UNCHANGED),
             b'c' | b'f' => {
-                if !std::mem::take(&mut self.is_copying_in) && !self.pending.is_empty() {
+                if !self.flow.is_copying() && !self.pending.is_empty() {
                     self.expect(Reply::CopyEnd, false, Undo::Nothing);
                 }
+                self.flow.end_copy();
                 return Ok(UNCHANGED);
             }
-            b'Q' | b'F' => {
-                self.outstanding.note_message(request.tag, self.status);
-                self.type_oids.note_statement(TypeUse::of(request.head))?;
-                return Ok(self.send_query(request));
-            }
             tag => {
-                self.outstanding.note_message(tag, self.status);
-                self.only_prepares = (self.only_prepares || !self.is_unsynced) && !matches!(tag, b'B' | b'E');
-                self.is_unsynced = true;
+                self.outstanding.note_message(tag, self.transaction.status);
+                self.flow.note_message(tag);
             }
         }
         Ok(match (request.tag, request.head) {
+            (b'Q' | b'F', _) => self.send_query(request)?,
             (b'P', _) => self.send_parse(link, registry, request, now, out)?,
             (b'B', head) => {
                 let (portal, rest) = string(head)?;
@@ -265,22 +258,27 @@ impl Session {
                 for part in [portal, b"\0", target.name()] {
                     out.extend_from_slice(part);
                 }
-                self.expect(Reply::Bound, true, Undo::Nothing);
+                self.expect_for(Reply::Bound, statement.kind, Undo::Nothing);
                 Some(HEADER + portal.len() + 1 + name.len())
             }
             (b'D', [b'S', name @ ..]) => {
-                let (target, _) = self.resolve(link, string(name)?.0, now, out)?;
+                let (target, statement) = self.resolve(link, string(name)?.0, now, out)?;
                 wire::put(out, b'D', &[b"S", target.name(), b"\0"]);
                 self.outstanding.facts.describes = true;
                 let undo = match target.name() {
                     b"" => Undo::UnnamedShape(self.unnamed.serial),
                     _ => Undo::Nothing,
                 };
-                self.expect(Reply::Described, true, undo);
+                self.expect_for(Reply::Described { is_statement: true }, statement.kind, undo);
                 None
             }
-            (b'D', _) => {
-                self.expect(Reply::Described, true, Undo::Nothing);
+            (b'D', target) => {
+                let statement = self.portals.get(text_of(target.get(1..).unwrap_or_default()));
+                self.expect_for(
+                    Reply::Described { is_statement: false },
+                    statement.kind,
+                    Undo::Nothing,
+                );
                 UNCHANGED
             }
             (b'C', [b'S', name @ ..]) => self.send_close(link, string(name)?.0, out),
@@ -290,38 +288,45 @@ impl Session {
                 UNCHANGED
             }
             (_, portal) => {
-                self.outstanding.latest.add(self.portals.get(text_of(portal)));
-                self.expect(Reply::Executed, true, Undo::Nothing);
+                let statement = self.portals.get(text_of(portal));
+                self.outstanding.latest.add(statement);
+                self.expect_for(Reply::Executed, statement.kind, Undo::Nothing);
                 UNCHANGED
             }
         })
     }
 
-    fn send_query(&mut self, request: &Request<'_>) -> Option<usize> {
+    /// Adds a statement to the text that is being sent.
+    pub(super) fn note_statement(&mut self, statement: Statement) {
+        self.outstanding.latest.add(statement);
+        self.note_kind(statement.kind);
+    }
+
+    fn expect_for(&mut self, reply: Reply, kind: Kind, undo: Undo) {
+        self.expect(reply, true, undo);
+        self.note_kind(kind);
+    }
+
+    fn send_query(&mut self, request: &Request<'_>) -> Result<Option<usize>, SqlError> {
+        self.type_oids.note_statement(TypeUse::of(request.head))?;
         let mut syntax = self.syntax();
         if self.has_open_request() {
             syntax.is_conforming = None;
         }
+        self.expect(Reply::Ready, true, Undo::Unnamed);
         if request.tag == b'F' {
-            self.outstanding.latest.add(Statement::of(Kind::Other));
-        } else if request.is_whole() {
+            self.note_statement(Statement::of(Kind::Other));
+            return Ok(Some(0));
+        }
+        self.unnamed.clear();
+        if request.is_whole() {
             lexer::scan(text_of(request.head), syntax, |statement| {
-                self.outstanding.latest.add(statement)
+                self.note_statement(statement)
             });
-            if self.outstanding.latest.last == Kind::RollbackTo
-                && is_rollback_of_django(text_of(request.head))
-            {
-                self.outstanding.keep_as_undo_step();
-            }
         } else {
             self.long_text = Some(LongText::new(HEADER, syntax, Purpose::Query));
         }
-        self.is_unsynced = false;
-        if request.tag == b'Q' {
-            self.unnamed.clear();
-        }
-        self.expect(Reply::Ready, true, Undo::Unnamed);
-        Some(0)
+        Ok(Some(0))
     }
 
     fn send_parse(
@@ -347,6 +352,7 @@ impl Session {
             let undo = Undo::Name(self.names.begin(name, Some(named.clone()), link.batch));
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_first(link, &copy.0, &named, (true, undo), out);
+            self.note_kind(named.statement.summary.kind);
             return Ok(None);
         }
         self.unnamed.clear();
@@ -356,6 +362,7 @@ impl Session {
         (self.unnamed.awaits_bind, self.unnamed.is_unused) = (!request.is_whole(), true);
         if request.is_whole() {
             self.unnamed.statement = Statement::parse(text_of(definition), self.syntax());
+            self.note_kind(self.unnamed.statement.kind);
         } else {
             self.long_text = Some(LongText::new(HEADER + 1, self.syntax(), Purpose::Parse(None)));
         }

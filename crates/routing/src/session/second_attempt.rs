@@ -5,8 +5,8 @@ use pg_ha_router_api::outcome::ServerRun;
 
 use super::recovery::in_doubt;
 use super::statements::text_of;
-use super::{Crashes, IDLE, IN_BLOCK, Link, Reply, Session, Undo, begin, lost_transaction};
-use crate::lexer::{self, Kind};
+use super::{Crashes, IDLE, Link, Reply, Session, Undo, begin, lost_transaction};
+use crate::lexer;
 use crate::wire::{self, HEADER, SqlError};
 
 /// What must hold for a request that is sent again.
@@ -18,7 +18,6 @@ pub(super) struct SecondAttempt {
     needs_same_data: bool,
     /// See [`Session::may_be_pools_own`].
     may_be_pools_own: bool,
-    fails_in_block: bool,
 }
 
 /// The tag and body of each message. The last may be cut short.
@@ -104,7 +103,7 @@ impl Session {
             && self.outstanding.second_attempt.is_none()
             && self.is_repeatable()
             && self.can_move(link)
-            && (self.status == IDLE || self.keep_block()))
+            && (self.transaction.status == IDLE || self.keep_block()))
         {
             return None;
         }
@@ -115,32 +114,14 @@ impl Session {
             suspect_of: link.tags.server_run.filter(|_| !(is_harmless || was_stopped)),
             needs_same_data: !is_harmless,
             may_be_pools_own,
-            fails_in_block: outline.fails_in_block(),
         };
-        let request = self.take_request(link);
-        self.outstanding.second_attempt = Some(attempt);
-        Some(request)
-    }
-
-    /// Takes back a step that undoes an error, for the [lost block](super::lost_block) to answer.
-    pub(super) fn take_undo_step(&mut self, link: &mut Link) -> Option<Vec<u8>> {
-        let step = self.outstanding.undo_step?;
-        if !(self.outstanding.latest.is_only(step) && self.is_repeatable()) || link.pins.any() {
-            return None;
-        }
-        self.is_block_lost = true;
-        self.may_have_lost_lock = !link.reports_pins_at_once;
-        Some(self.take_request(link))
-    }
-
-    /// Gives the messages of the outstanding request, and forgets the statements that they have prepared.
-    fn take_request(&mut self, link: &mut Link) -> Vec<u8> {
         let request = std::mem::take(&mut self.outstanding.request);
         for name in std::mem::take(&mut self.outstanding.prepared) {
             self.names.set(&name, None);
         }
         self.abandon(link);
-        request
+        self.outstanding.second_attempt = Some(attempt);
+        Some(request)
     }
 
     /// Keeps a block in which no request is outstanding and no statement has run. False if it is lost.
@@ -162,7 +143,7 @@ impl Session {
                 ),
                 _ => None,
             });
-            let begin = text.filter(|text| lexer::kind_of_query(text, self.syntax()) == Kind::Begin);
+            let begin = text.filter(|text| lexer::kind_of_query(text, self.syntax()).begins_block());
             self.outstanding.unsent_begin = begin.map(Box::from);
         }
         self.outstanding.unsent_begin.is_some()
@@ -187,11 +168,7 @@ impl Session {
         if attempt.may_be_pools_own {
             return Err(in_doubt(reason));
         }
-        if attempt.fails_in_block {
-            self.status = IN_BLOCK;
-            self.is_block_lost = true;
-        }
-        self.refuse(lost_transaction().detail(reason));
+        self.refuse(&lost_transaction().detail(reason));
         Ok(true)
     }
 

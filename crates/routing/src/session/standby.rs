@@ -3,7 +3,7 @@
 use pg_ha_router_api::directive::Directive;
 
 use super::requests::Request;
-use super::{Link, Reply, Session, Undo};
+use super::{Flow, Link, Reply, Session, Undo};
 use crate::lexer;
 use crate::wire::{self, SqlError};
 
@@ -34,7 +34,7 @@ impl Session {
             return false;
         }
         let waits = matches!(request.tag, b'Q' | b'F' | b'P' | b'B')
-            && !(self.standby.has_waited || self.is_skipping)
+            && !(self.standby.has_waited || self.flow == Flow::Skipping)
             && link.takes_directives()
             && !self.text(request, None).is_some_and(lexer::needs_no_snapshot);
         if waits {

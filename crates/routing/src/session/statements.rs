@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use super::aliases::Mentions;
 use super::shape::{Shape, SharedShape};
 use super::type_oids::TypeUse;
-use super::{Link, Reply, Session, Undo};
+use super::{Flow, Link, Reply, Session, Undo};
 use crate::lexer::{self, Kind, Syntax};
 use crate::wire::{self, SqlError};
 
@@ -253,7 +253,7 @@ impl Session {
 
     /// Closes the backend's copies that nobody can use. At the start of a batch no error can make the server skip that.
     pub(super) fn close_useless_copies(&mut self, link: &mut Link, registry: &Registry, out: &mut Vec<u8>) {
-        if !(self.is_unsynced || self.is_skipping || self.is_copying_in) {
+        if self.flow == Flow::Synced {
             self.close_copies(link.copies.take_useless(registry.dropped.load(Acquire)), out);
         }
     }
@@ -317,7 +317,7 @@ impl Session {
 
     pub(super) fn describe_hidden(&mut self, name: &[u8], undo: Undo, out: &mut Vec<u8>) {
         wire::put(out, b'D', &[b"S", name, b"\0"]);
-        self.expect(Reply::Described, false, undo);
+        self.expect(Reply::Described { is_statement: true }, false, undo);
     }
 
     /// Whether the backend's copy of a statement was sent in an earlier batch, which may yet fail.

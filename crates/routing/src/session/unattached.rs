@@ -1,5 +1,6 @@
 //! The requests of a client that has no backend: what the router answers itself, and what kind of backend the rest needs.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::directive::digest;
@@ -7,20 +8,27 @@ use pg_ha_router_api::directive::digest;
 use super::begin::{self, Form};
 use super::requests::{Request, string};
 use super::statements::text_of;
-use super::{FAILED, IDLE, IN_BLOCK, Registry, Reply, Session, lost_transaction};
-use crate::lexer::{self, Kind, Statement, uses};
+use super::transaction::command_tag;
+use super::{Flow, IDLE, IN_BLOCK, Registry, Reply, Session, lost_transaction};
+use crate::lexer::uses::{self, Verb};
+use crate::lexer::{self, Kind, Scanner, Statement};
 use crate::wire::{self, HEADER, SqlError};
 
 /// A longer request is not tried on a standby, because it must be kept for a second attempt.
 const MAX_READ_REQUEST: usize = 64 << 10;
 
 /// What a client without a backend needs next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub enum Need {
     /// More input.
     Input,
     /// A backend, for the first message that was not consumed.
     Backend,
+    /// These bytes in front of the rest of its input, which they make a message again.
+    Resend(Vec<u8>),
+    /// Nothing. A request outside a block was refused, and the client has counted on it if it has sent more already. This
+    /// error must then end its connection.
+    Silence(Box<SqlError>),
 }
 
 /// A complete request that runs one read outside a transaction block. It may be sent twice.
@@ -45,32 +53,38 @@ impl Session {
         let need = loop {
             self.request.is_forwarded = false;
             rest = self.pass_request(rest, to_client);
+            if self.flow == Flow::Ending && self.request.length == 0 {
+                self.flow = Flow::Synced;
+                wire::put_ready(to_client, self.transaction.status);
+                if let Some(error) = self.transaction.end_refusal() {
+                    let detail =
+                        "The connection ends, because the client had sent more behind the refused request.";
+                    break Need::Silence(Box::new(error.detail(detail)));
+                }
+            }
             let Some(request) = Request::read(rest)?.filter(|_| !self.is_terminated) else {
                 break Need::Input;
             };
             match request.tag {
                 b'X' => self.is_terminated = true,
-                b'S' => {
-                    self.is_skipping = false;
-                    if std::mem::take(&mut self.is_implicit_transaction_lost) {
-                        lost_transaction().put(to_client);
-                    }
-                    wire::put_ready(to_client, self.status);
-                }
                 b'H' | b'd' | b'c' | b'f' => {}
-                _ if self.is_skipping => {}
-                _ if std::mem::take(&mut self.is_implicit_transaction_lost) => {
-                    self.fail(request.tag, &lost_transaction(), false, to_client);
+                b'S' => {
+                    self.answer(Reply::Synced, Kind::Unknown, to_client)?;
+                    self.flow = Flow::Ending;
                 }
-                _ if self.refusal.is_some() && !self.may_have_lost_lock => {
-                    self.answer_refused(&request, to_client)?
-                }
-                _ if !self.is_block_lost => break Need::Backend,
-                _ => {
-                    if self.answer_in_lost_block(registry, &request, now, to_client)? == Need::Backend {
-                        break Need::Backend;
+                _ if self.flow == Flow::Skipping => {}
+                _ if self.transaction.is_alive() => break Need::Backend,
+                b'Q' | b'F' => {
+                    if let Some(answered) = self.answer_query(&request, to_client)? {
+                        let mut header = Vec::new();
+                        wire::put_header(&mut header, b'Q', request.length - answered);
+                        rest = &rest[HEADER + answered..];
+                        break Need::Resend(header);
                     }
+                    self.flow = Flow::Ending;
                 }
+                _ if self.answer_extended(registry, &request, now, to_client)? => {}
+                _ => self.flow = Flow::Skipping,
             }
             self.request = request.remainder(false);
         };
@@ -83,7 +97,6 @@ impl Session {
         let may_defer = input.len() <= begin::MAX_REQUEST
             && self.is_idle()
             && self.is_checked()
-            && self.refusal.is_none()
             && self.outstanding.second_attempt.is_none();
         if !may_defer {
             return false;
@@ -100,50 +113,38 @@ impl Session {
         if self.listens() {
             return false;
         }
-        self.status = IN_BLOCK;
-        self.answer_control(&form, Kind::Begin, tag, to_client);
+        self.transaction.status = IN_BLOCK;
+        self.unnamed.clear();
+        if let Form::Extended { definition, .. } = form {
+            self.unnamed.statement = Statement::parse(text, self.syntax());
+            self.unnamed.definition.extend_from_slice(definition);
+        }
+        form.put_answer(tag, to_client);
+        self.progress.queries += 1;
         self.outstanding.begin.clear();
         wire::put(&mut self.outstanding.begin, b'Q', &[text, b"\0"]);
         self.outstanding.unsent_begin = Some(text.into());
         true
     }
 
-    /// Whether all of `input` is a `ROLLBACK` of a block that no backend has begun.
-    pub fn rolls_back_unsent_begin(&self, input: &[u8]) -> bool {
-        self.has_unsent_begin()
+    /// Dooms a block that no backend has begun, if all of `input` is its `ROLLBACK`. Returns whether it has. That must
+    /// neither wait for a backend nor fail, since no driver sends a second one.
+    pub fn drop_unsent_begin(&mut self, input: &[u8]) -> bool {
+        let text = Form::read(input).and_then(|form| form.text());
+        let rolls_back = self.has_unsent_begin()
             && self.is_between_requests()
-            && Form::read(input)
-                .and_then(|form| form.text())
-                .is_some_and(begin::is_rollback)
-    }
-
-    /// Answers such a `ROLLBACK`, and returns whether it has. It must neither wait for a backend nor fail, since no driver
-    /// sends a second one.
-    pub fn drop_unsent_begin(&mut self, input: &[u8], to_client: &mut Vec<u8>) -> bool {
-        let form = self.rolls_back_unsent_begin(input).then(|| Form::read(input));
-        let Some(form) = form.flatten() else {
-            return false;
-        };
-        self.outstanding.end(IDLE);
-        self.end_block();
-        self.answer_control(&form, Kind::Rollback, b"ROLLBACK\0", to_client);
-        self.progress.transactions += 1;
-        true
-    }
-
-    fn answer_control(&mut self, form: &Form<'_>, kind: Kind, tag: &[u8], to_client: &mut Vec<u8>) {
-        self.unnamed.clear();
-        if let Form::Extended { definition, .. } = form {
-            self.unnamed.statement = Statement::of(kind);
-            self.unnamed.definition.extend_from_slice(definition);
+            && text.is_some_and(|text| {
+                text.len() < 32 && lexer::kind_of_query(text, self.syntax()) == Kind::Rollback
+            });
+        if rolls_back {
+            self.refuse(&lost_transaction());
         }
-        form.put_answer(tag, self.status, to_client);
-        self.progress.queries += 1;
+        rolls_back
     }
 
     /// Whether its next backend would get a `BEGIN`, even without a request.
     pub fn has_unsent_begin(&self) -> bool {
-        self.outstanding.unsent_begin.is_some() && self.refusal.is_none()
+        self.outstanding.unsent_begin.is_some()
     }
 
     /// Whether the backend owes only the answer to that `BEGIN`, so that the client has nothing to cancel.
@@ -151,22 +152,125 @@ impl Session {
         self.pending.back().is_some_and(|last| last.reply == Reply::Begin) && self.is_between_requests()
     }
 
-    /// Answers a message with the error of [`Session::refuse`]. That aborts a block which no backend has begun yet.
-    fn answer_refused(&mut self, request: &Request<'_>, to_client: &mut Vec<u8>) -> Result<(), SqlError> {
-        let has_unsent_begin = self.outstanding.unsent_begin.is_some();
-        self.outstanding.end(FAILED);
-        let kind = match request.tag {
-            b'Q' => lexer::kind_of_query(text_of(request.head), self.syntax()),
-            _ => self.statement_in(request)?.kind,
-        };
-        if let Some(error) = self.refusal.take() {
-            if has_unsent_begin && !self.is_block_lost {
-                self.abort_block(&error);
+    /// Lets a transaction that no backend has answer a message. Returns whether that has succeeded.
+    pub(super) fn answer(&mut self, reply: Reply, kind: Kind, out: &mut Vec<u8>) -> Result<bool, SqlError> {
+        let has_succeeded = self.transaction.answer(reply, kind, out)?;
+        if has_succeeded && reply == Reply::Executed {
+            self.note_completion(&mut HashSet::new(), command_tag(kind).unwrap_or_default());
+            if kind == Kind::RollbackAndChain {
+                self.outstanding.unsent_begin = Some(Box::from(&b"BEGIN"[..]));
+                self.outstanding.is_restored = false;
             }
-            let ends_block = kind.commits_block() || has_unsent_begin && kind.rolls_block_back();
-            self.fail(request.tag, &error, ends_block, to_client);
         }
-        Ok(())
+        Ok(has_succeeded)
+    }
+
+    /// Notes the names in the DEALLOCATE statements of a text that the router answers.
+    fn note_deallocations(&mut self, request: &Request<'_>) {
+        let text = if request.tag == b'Q' {
+            Some(text_of(request.start))
+        } else {
+            self.text(request, None)
+        };
+        let all = uses::uses(
+            text.unwrap_or_default(),
+            self.syntax().is_conforming != Some(false),
+        );
+        self.deallocating = all
+            .filter(|(verb, _)| *verb == Verb::Deallocate)
+            .map(|(_, name)| name)
+            .collect();
+    }
+
+    /// Answers a text statement by statement. Gives the length of those that it has answered, if others must follow: they
+    /// lie behind the end of the block, or in the part of a long text that is not there yet.
+    fn answer_query(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<Option<usize>, SqlError> {
+        if request.tag == b'F' {
+            return self.answer(Reply::Executed, Kind::Other, out).map(|_| None);
+        }
+        self.unnamed.clear();
+        self.note_deallocations(request);
+        let mut scanner = Scanner::new(self.syntax());
+        let mut answered = 0;
+        let text = text_of(request.start);
+        for (at, byte) in text.iter().chain(b"\0").enumerate() {
+            let mut found = None;
+            scanner.feed(&[*byte], &mut |statement| _ = found.get_or_insert(statement.kind));
+            let is_cut = at == request.start.len() && !request.is_whole();
+            if answered > 0 && (is_cut || found.is_some() && self.transaction.is_alive()) {
+                return Ok(Some(answered));
+            }
+            let Some(kind) = found else { continue };
+            // Where a statement ends matters only if it does not fail like any other.
+            if (is_cut || scanner.is_ambiguous()) && (command_tag(kind).is_some() || kind.commits_block()) {
+                let detail =
+                    "The connection ends, because the router cannot tell where a statement of the text ends.";
+                return Err(self.transaction.error().detail(detail));
+            }
+            if !self.answer(Reply::Executed, kind, out)? {
+                break;
+            }
+            answered = at + 1;
+        }
+        Ok(None)
+    }
+
+    /// Answers Parse, Bind, Describe, Execute or Close. Returns whether it has succeeded.
+    fn answer_extended(
+        &mut self,
+        registry: &Registry,
+        request: &Request<'_>,
+        now: u64,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, SqlError> {
+        let of_name = |name: &[u8]| match self.names.get(name) {
+            _ if name.is_empty() => self.unnamed.statement.kind,
+            named => named.map_or(Kind::Unknown, |named| named.statement.summary.kind),
+        };
+        let (reply, kind) = match (request.tag, request.head) {
+            (b'P', head) if !request.is_whole() || self.names.get(text_of(head)).is_some() => {
+                (Reply::Parsed, Kind::Unknown)
+            }
+            (b'P', head) => (
+                Reply::Parsed,
+                lexer::kind_of_query(text_of(string(head)?.1), self.syntax()),
+            ),
+            (b'B', head) => (Reply::Bound, of_name(text_of(string(head)?.1))),
+            (b'D', [b'S', name @ ..]) => (Reply::Described { is_statement: true }, of_name(text_of(name))),
+            (b'D', [_, portal @ ..]) => (
+                Reply::Described { is_statement: false },
+                self.portals.get(text_of(portal)).kind,
+            ),
+            (b'C', _) => (Reply::Closed, Kind::Unknown),
+            (_, portal) => (Reply::Executed, self.portals.get(text_of(portal)).kind),
+        };
+        if let (b'P', [0, ..]) | (b'C', [b'S', 0]) = (request.tag, request.head) {
+            self.unnamed.clear();
+            self.unnamed.is_on_backend = false;
+        }
+        if !self.answer(reply, kind, out)? {
+            return Ok(false);
+        }
+        match (request.tag, request.head) {
+            (b'P', [0, definition @ ..]) => {
+                self.unnamed.statement = Statement::of(kind);
+                self.unnamed.definition.extend_from_slice(definition);
+            }
+            (b'P', head) => {
+                let (name, definition) = string(head)?;
+                let named = self.new_meaning(self.statement(registry, definition), now);
+                self.names.check_room(name, &named)?;
+                self.names.set(name, Some(named));
+            }
+            (b'B', head) => {
+                self.portals.bind(text_of(head), Statement::of(kind));
+                self.note_deallocations(request);
+            }
+            (b'C', [b'S', name @ ..]) => self.names.set(text_of(name), None),
+            (b'C', [_, portal @ ..]) => self.portals.close(text_of(portal)),
+            _ => {}
+        }
+        Ok(true)
     }
 
     /// The SQL text that a message holds or names. `parse` is the Parse message before it.
@@ -189,7 +293,7 @@ impl Session {
     /// The request at the start of `input`, if it is a read that a standby may be able to run.
     pub fn read_request(&self, input: &[u8]) -> Option<ReadRequest> {
         // The router's own commands may be in front of it.
-        if self.status != IDLE
+        if self.transaction.status != IDLE
             || self.has_open_request()
             || !self.is_between_requests()
             || self.unnamed.awaits_bind
@@ -257,7 +361,7 @@ impl Session {
         let (name, definition) = string(request.head)?;
         if name.is_empty()
             || self.names.get(name).is_some()
-            || self.status != IDLE
+            || self.transaction.status != IDLE
             || !input[length..].starts_with(b"S\0\0\0\x04")
         {
             return Ok(None);

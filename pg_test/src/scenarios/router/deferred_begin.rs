@@ -79,7 +79,7 @@ fn stops_its_request(node: &Node, client: &mut Wire, points: &Points) -> Result<
             let answer = client.expect("ERROR XX000")?;
             ensure!(answer.status == Some('E'), "{answer:?}");
         }
-        is_aborted(client)?;
+        is_doomed(client, "ERROR XX000")?;
     }
 
     let pause = points.pause(POINT)?;
@@ -116,20 +116,17 @@ fn waits_for_a_full_pool(cluster: &Cluster, node: &Node, client: &mut Wire) -> R
     wire::cancel(node.router_port(), &holder.key)?;
     let answer = holder.expect("ERROR 57014")?;
     ensure!(answer.status == Some('E'), "{answer:?}");
-    is_aborted(&mut holder)?;
+    is_doomed(&mut holder, "ERROR 57014")?;
     rolls_back_without_a_backend(node, &mut holder)?;
     client.run("ROLLBACK")?;
     node.expect("SELECT count(*) FROM t", "0")
 }
 
-/// The client is answered as in a server's failed block, and hears of no lost server.
-fn is_aborted(client: &mut Wire) -> Result<()> {
-    client.check("SELECT 1", "ERROR 25P02")?;
-    let answer = client.check("COMMIT", "")?;
-    ensure!(
-        answer.completion == "ROLLBACK" && answer.status == Some('I'),
-        "{answer:?}"
-    );
+/// The client hears of its block's own error, and of no lost server.
+fn is_doomed(client: &mut Wire, error: &str) -> Result<()> {
+    client.check("SELECT 1", error)?;
+    let answer = client.check("COMMIT", error)?;
+    ensure!(answer.status == Some('I'), "{answer:?}");
     Ok(())
 }
 

@@ -4,6 +4,7 @@ mod budgets;
 mod deferred_begin;
 mod differential;
 mod directory;
+mod doomed;
 mod driver_outcomes;
 mod drivers;
 mod eviction;
@@ -49,6 +50,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     driver_outcomes::SCENARIOS,
     outcome::SCENARIOS,
     failover::SCENARIOS,
+    doomed::SCENARIOS,
     standalone::SCENARIOS,
     job_queues::SCENARIOS,
     listener_switchover::SCENARIOS,

@@ -61,7 +61,7 @@ fn insert(id: i32) -> Vec<u8> {
 fn expect_end(client: &mut Wire, error: &str) -> Result<()> {
     let answer = client.expect(error)?;
     ensure_rows!(
-        answer.status.is_none() && !answer.tags.contains('C'),
+        client.has_ended(&answer)? && !answer.tags.contains('C'),
         "a client got {answer:?}"
     );
     Ok(())

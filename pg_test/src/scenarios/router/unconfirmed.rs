@@ -146,7 +146,7 @@ fn terminated(stage: &Stage) -> Result<()> {
     ] {
         let answer = client.expect(error)?;
         ensure!(
-            answer.status.is_none() && !answer.tags.contains('C'),
+            client.has_ended(&answer)? && !answer.tags.contains('C'),
             "a client got {answer:?}"
         );
     }

@@ -25,7 +25,7 @@ pub(super) fn on_cancel(client: &mut Client, requester: Connection, context: &mu
         queue::stop_waiting(client, context);
         return client
             .session
-            .refuse(SqlError::new("57014", "canceling statement due to user request"));
+            .refuse(&SqlError::new("57014", "canceling statement due to user request"));
     }
     let Some(checkout) = client.state.checkout_mut().filter(|checkout| {
         checkout.cancels < MAX_CANCELS && !(client.session.is_quiet() || client.session.only_begins())

@@ -25,22 +25,18 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
     true
 }
 
-/// Answers the input if it rolls back a block whose `BEGIN` is still kept. Returns whether it has.
-pub(super) fn drop_begin(client: &mut Client, input: &[u8], context: &mut Context) -> bool {
-    if client.begin_due.is_none() || !client.session.drop_unsent_begin(input, &mut context.to_client) {
-        return false;
+/// Lets the session answer the input itself, if that rolls back a block whose `BEGIN` is still kept.
+pub(super) fn drop_begin(client: &mut Client, input: &[u8]) {
+    if client.begin_due.is_some() {
+        client.session.drop_unsent_begin(input);
     }
-    client.begin_due = None;
-    client.begin_answered_at = None;
-    queue::stand_down(client, context);
-    true
 }
 
 /// Leaves the queue if the client has sent such a `ROLLBACK` while its `BEGIN` waited for a backend.
 #[inline]
 pub(super) fn stop_waiting_for_rollback(client: &mut Client, context: &mut Context) {
     let waits = client.begin_due.is_some() && client.state.wait().is_some();
-    if waits && client.session.rolls_back_unsent_begin(&client.connection.input) {
+    if waits && client.session.drop_unsent_begin(&client.connection.input) {
         queue::stop_waiting(client, context);
     }
 }

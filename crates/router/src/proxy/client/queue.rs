@@ -187,7 +187,7 @@ pub(super) fn check_wait(client: &mut Client, is_rerouted: bool, context: &mut C
         if client.phase.is_login() || client.is_in_doubt() {
             return Err(error.into());
         }
-        client.session.refuse(error);
+        client.session.refuse(&error);
     } else if wait
         .subpool
         .is_none_or(|subpool| is_rerouted && !context.with_state(|state| state.pools.is_open(subpool)))
@@ -231,6 +231,9 @@ fn wait_timeout(client: &Client, wait: Wait, context: &mut Context) -> SqlError 
 /// The request for which the client wanted a backend has been answered without one.
 pub(super) fn stand_down(client: &mut Client, context: &mut Context) {
     stop_waiting(client, context);
+    if client.session.is_idle() {
+        (client.begin_due, client.begin_answered_at) = (None, None);
+    }
     match client.state.stage() {
         Some(Stage::Granted) => hold::release(client, true, context),
         Some(Stage::Ready) => _ = client.state.step(Event::Run),

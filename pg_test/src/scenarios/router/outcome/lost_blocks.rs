@@ -89,7 +89,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     }
     // As PDO ends a function with two prepared statements.
     for name in ["a", "b"] {
-        deallocating.check(&format!("DEALLOCATE {name}"), LOST)?;
+        deallocating.check(&format!("DEALLOCATE {name}"), "")?;
         closing.check_batch(&[&message(b'C', &[b"S", name.as_bytes(), b"\0"])], "3Z", "")?;
     }
     deallocating.send(&[&query("COMMIT")])?;

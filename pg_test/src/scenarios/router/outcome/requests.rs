@@ -181,7 +181,12 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
 fn judge(wire: &mut Wire, primary: &Node, client: usize, plain: Option<&Plain>) -> Result<()> {
     let answer = wire.answer()?;
     let orders = stored(primary, client)?;
-    ensure!(answer.status == Some('I'), "it got {answer:?}");
+    if plain.is_none() && answer.status == Some('E') {
+        // The statement in front of its commit has failed, so the block is still open, and doomed.
+        wire.check("COMMIT", "ERROR 40001")?;
+    } else {
+        ensure!(answer.status == Some('I'), "it got {answer:?}");
+    }
     if let Some(plain) = plain {
         ensure!(
             answer == plain.answer,
