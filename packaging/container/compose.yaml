@@ -2,7 +2,8 @@
 #
 #     POSTGRES_PASSWORD=... docker compose up -d
 #
-# Each member publishes its router's read-write port, its read port and its page, to this machine only.
+# Each member publishes its router's read-write port, its read port and its page, to this machine only. Clients must
+# use TLS, as libpq and JDBC do by themselves.
 
 name: pg_ha
 
@@ -13,6 +14,8 @@ x-member: &member
     POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?choose a password for the superuser}
     POSTGRES_DB: ${POSTGRES_DB:-postgres}
     PG_HA_PEERS: pg1,pg2,pg3
+    # For clients without TLS:
+    # PG_HA_HBA: hostnossl all all samenet scram-sha-256
   restart: unless-stopped
   # A primary switches over before it stops.
   stop_grace_period: 60s

@@ -15,6 +15,7 @@ pub(crate) mod group;
 pub(crate) mod import;
 mod join;
 mod large_objects;
+mod logins;
 mod member;
 mod other_groups;
 mod other_tools;
@@ -146,6 +147,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend(tls::certificates());
     checks.extend(container::checks());
     if status::nodes().iter().any(|row| row.is_local) {
+        checks.extend(logins::of_clients());
         checks.extend(service::checks()?);
     }
     Ok(checks)
@@ -201,6 +203,8 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     if !is_further {
         checks.extend(tls::clear_text(&local, &known)?);
         checks.extend(tls::verification(&local, &known));
+        checks.extend(logins::between_nodes(&local, &known, &subscriptions));
+        checks.extend(logins::of_routers(&local)?);
     }
     for peer in known
         .iter()

@@ -1,6 +1,6 @@
 //! The address at which routers reach a member.
 
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, Protection};
 use pg_ha_router_api::topology::Member;
 
 use crate::pg::root_certificate;
@@ -10,11 +10,17 @@ pub(crate) fn set(member: &mut Member, dsn: &Conninfo) {
     // A DSN may list several addresses of one server.
     let first = |keyword: &str| dsn.get(keyword).and_then(|list| list.split(',').next());
     // Routers of other hosts get these options too, so they must not have the path of our root certificate.
-    let sslmode = root_certificate::sslmode(dsn);
+    let completed = root_certificate::completed(dsn);
+    // Towards a verified member, routers use whichever method their clients have.
+    let binding = (completed.protection() == Protection::Bound).then_some("require");
     let options = ["sslrootcert", "sslcrl"]
         .into_iter()
         .map(|keyword| (keyword, dsn.get(keyword)))
-        .chain([("sslmode", sslmode.as_deref()), ("hostaddr", first("hostaddr"))]);
+        .chain([
+            ("sslmode", completed.get("sslmode")),
+            ("channel_binding", binding),
+            ("hostaddr", first("hostaddr")),
+        ]);
     member.host = first("host").or(first("hostaddr")).unwrap_or_default().to_owned();
     member.port = first("port")
         .and_then(|port| port.parse().ok())

@@ -34,22 +34,23 @@ fn is_superseded() -> bool {
 
 /// Adds the file to the parameters of a connection that this server is about to make.
 pub(crate) fn add_to(conninfo: &mut Conninfo) -> Result<(), ConninfoError> {
-    let verifies = conninfo
-        .get("sslmode")
-        .is_some_and(|mode| mode.starts_with("verify"));
-    match (verifies && conninfo.get("sslrootcert").is_none())
+    match (conninfo.verifies() && conninfo.get("sslrootcert").is_none())
         .then(path)
         .flatten()
     {
-        Some(_) if is_superseded() => conninfo.set("sslmode", "require"),
+        Some(_) if is_superseded() => {
+            conninfo.stop_verifying();
+            Ok(())
+        }
         Some(file) => conninfo.set("sslrootcert", &file),
         None => Ok(()),
     }
 }
 
-/// The `sslmode` that [`add_to`] leaves.
-pub(crate) fn sslmode(conninfo: &Conninfo) -> Option<String> {
+/// The parameters as [`add_to`] leaves them.
+pub(crate) fn completed(conninfo: &Conninfo) -> Conninfo {
     let mut completed = conninfo.clone();
-    add_to(&mut completed).ok()?;
-    completed.get("sslmode").map(str::to_owned)
+    // Only a zero byte is an error, and no path has one.
+    _ = add_to(&mut completed);
+    completed
 }

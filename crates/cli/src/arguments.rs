@@ -202,6 +202,9 @@ pub(crate) enum ClientCommand {
         /// An IP address, or a network such as 10.2.0.0/16
         #[arg(required_unless_present = "members", value_name = "NETWORK", value_parser = Network::parse)]
         networks: Vec<Network>,
+        /// Let the clients in these networks connect without TLS too
+        #[arg(long, conflicts_with = "members")]
+        no_tls: bool,
         /// Put back the lines by which the members admit each other
         #[arg(long, conflicts_with = "networks")]
         members: bool,

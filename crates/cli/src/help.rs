@@ -94,7 +94,7 @@ const EXAMPLES: &[&str] = &[
     "pg_ha restore -D /srv/pg/restored --from /mnt/backup/shop --target-time '2026-03-01 14:05+01'",
     "pg_ha restore-point before_migration",
     "pg_ha allow 10.2.0.0/16",
-    "pg_ha tls enable --force",
+    "pg_ha tls enable",
     "pg_ha tls renew",
     "pg_ha tls status",
     "pg_ha tls root",

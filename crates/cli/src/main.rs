@@ -161,7 +161,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Rejoin { node, yes, .. } => rejoin::run(session()?, node.as_deref(), *yes)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
         ClientCommand::Allow { members: true, .. } => access::allow_members(&whole()?)?,
-        ClientCommand::Allow { networks, .. } => access::allow_everywhere(&whole()?, networks)?,
+        ClientCommand::Allow { networks, no_tls, .. } => access::allow(&whole()?, networks, *no_tls)?,
         ClientCommand::Diff { options, .. } => {
             return compare::diff(unsharded("compare tables", no_copies)?, parameters, options);
         }

@@ -4,6 +4,7 @@
 //! Everything here is pure: no PostgreSQL, no operating system, no clock. The caller passes in the time.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod auto_conf;
 pub mod backoff;
 pub mod calendar;

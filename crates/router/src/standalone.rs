@@ -87,6 +87,7 @@ fn seeds(from: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Seeds,
         ("sslmode", variable("PGSSLMODE")),
         ("sslrootcert", root),
         ("sslcrl", variable("PGSSLCRL")),
+        ("channel_binding", variable("PGCHANNELBINDING")),
     ] {
         if let Some(value) = value {
             conninfo

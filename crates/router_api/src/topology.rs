@@ -31,7 +31,7 @@ pub struct Member {
     pub host: String,
     /// The port of its DSN.
     pub port: u16,
-    /// The options `hostaddr`, `sslmode`, `sslrootcert` and `sslcrl` of its DSN, where it has them.
+    /// The options `hostaddr`, `sslmode`, `sslrootcert`, `sslcrl` and `channel_binding` of its DSN, where it has them.
     pub options: BTreeMap<String, String>,
     /// Its role.
     pub role: Role,

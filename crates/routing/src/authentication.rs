@@ -45,6 +45,10 @@ impl Credentials {
         self.is_standalone |= other.is_standalone;
     }
 
+    fn is_empty(&self) -> bool {
+        self.scram.is_none() && self.md5.is_none() && self.password.is_none()
+    }
+
     /// Whether the client has sent its password in clear text.
     pub fn has_password(&self) -> bool {
         self.password.is_some()
@@ -219,6 +223,24 @@ pub fn asks_for_password(body: &[u8]) -> bool {
     body == [0, 0, 0, 3]
 }
 
+fn offers_binding(mechanisms: &[u8]) -> bool {
+    let mut names = mechanisms.split(|byte| *byte == 0);
+    names.any(|name| name == scram::MECHANISM_PLUS.as_bytes())
+}
+
+/// The error for a server that must offer SCRAM with channel binding, and has not.
+pub fn unbound(is_standalone: bool) -> SqlError {
+    let hint = if is_standalone {
+        "Add sslmode=verify-full and sslrootcert to the router's --from. If you trust the network, add \
+         channel_binding=disable instead."
+    } else {
+        "Give the role a SCRAM password, or put sslmode=verify-full and sslrootcert into that node's connection string."
+    };
+    SqlError::new("55000", "the server has not offered SCRAM with channel binding")
+        .detail("The router uses no other method with a server that it has not verified. The password was not sent.")
+        .hint(hint)
+}
+
 /// The router's answers to a server's authentication requests.
 pub struct Responder {
     credentials: Credentials,
@@ -227,6 +249,7 @@ pub struct Responder {
     /// An exchange in which the server has not yet proved itself.
     exchange: Option<ClientExchange>,
     was_asked: bool,
+    requires_binding: bool,
 }
 
 impl Responder {
@@ -238,6 +261,21 @@ impl Responder {
             nonce,
             exchange: None,
             was_asked: false,
+            requires_binding: false,
+        }
+    }
+
+    /// Makes it answer nothing but SCRAM with channel binding.
+    pub fn require_binding(&mut self) {
+        self.requires_binding = true;
+    }
+
+    /// Whether a request belongs to such a login. A client that has given no password has none to bind.
+    fn is_bound(&self, code: u32, data: &[u8]) -> bool {
+        match code {
+            0 => self.was_asked || self.credentials.is_empty(),
+            10 => self.binding.is_some() && offers_binding(data),
+            _ => self.exchange.is_some(),
         }
     }
 
@@ -263,6 +301,9 @@ impl Responder {
             )
         };
         let (code, data) = wire::number(body).ok_or_else(unexpected)?;
+        if self.requires_binding && !self.is_bound(code, data) {
+            return Err(unbound(self.credentials.is_standalone));
+        }
         self.was_asked |= matches!(code, 3 | 5 | 10);
         let derivable = self
             .credentials
@@ -285,9 +326,7 @@ impl Responder {
                 if key.is_none() && derivable.is_none() {
                     return Err(missing());
                 }
-                let plus = data
-                    .split(|byte| *byte == 0)
-                    .any(|name| name == scram::MECHANISM_PLUS.as_bytes());
+                let plus = offers_binding(data);
                 let (exchange, mechanism, first) =
                     ClientExchange::begin(key, plus, self.binding.as_deref(), &self.nonce);
                 let length = (first.len() as u32).to_be_bytes();
@@ -354,6 +393,46 @@ impl From<&pg_ha_router_api::login::Refusal> for SqlError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn bound_responder(password: Option<&[u8]>, binding: Option<&[u8]>) -> Responder {
+        let credentials = Credentials {
+            password: password.map(<[u8]>::to_vec),
+            ..Credentials::default()
+        };
+        let mut responder = Responder::new(
+            credentials.into_standalone(b"u"),
+            binding.map(<[u8]>::to_vec),
+            [1; 18],
+        );
+        responder.require_binding();
+        responder
+    }
+
+    #[test]
+    fn with_binding_required_no_other_request_is_answered() {
+        const PLUS: &[u8] = b"\0\0\0\x0aSCRAM-SHA-256-PLUS\0SCRAM-SHA-256\0\0";
+        let others: [&[u8]; 4] = [
+            b"\0\0\0\0",
+            b"\0\0\0\x03",
+            b"\0\0\0\x05salt",
+            b"\0\0\0\x0aSCRAM-SHA-256\0\0",
+        ];
+        let mut out = Vec::new();
+        for request in others {
+            let mut responder = bound_responder(Some(b"secret"), Some(b"hash"));
+            assert_eq!(responder.respond(request, &mut out), Err(unbound(true)));
+            // Nor in the middle of an exchange.
+            assert_eq!(responder.respond(PLUS, &mut Vec::new()), Ok(false));
+            assert!(responder.respond(request, &mut out).is_err());
+        }
+        let mut without_tls = bound_responder(Some(b"secret"), None);
+        assert_eq!(without_tls.respond(PLUS, &mut out), Err(unbound(true)));
+        assert_eq!(
+            bound_responder(None, Some(b"hash")).respond(others[0], &mut out),
+            Ok(true)
+        );
+        assert!(out.is_empty());
+    }
 
     #[test]
     fn a_server_that_trusts_the_router_has_checked_no_password() {

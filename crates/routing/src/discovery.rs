@@ -255,6 +255,16 @@ impl Discovery {
         Some((contact.at, contact.has(&[Fault::Down, Fault::Unresolved])))
     }
 
+    /// Whether the server that last answered at an address has called itself the primary.
+    pub fn is_primary(&self, endpoint: &Endpoint) -> bool {
+        let server = self
+            .contacts
+            .get(endpoint)
+            .and_then(|contact| contact.server.as_ref());
+        let seen = server.and_then(|server| self.views.get(server));
+        seen.is_some_and(|seen| seen.view.topology.primary == Some(seen.view.topology.local))
+    }
+
     /// Whether the last attempt has found that an address is of no use to any client.
     pub fn is_unfit(&self, endpoint: &Endpoint) -> bool {
         self.contacts

@@ -216,6 +216,29 @@ fn a_refused_login_says_nothing_about_the_primary() {
 }
 
 #[test]
+fn an_unverified_server_on_another_host_needs_channel_binding() {
+    for (host, option, binding) in [
+        ("a", ("sslmode", "require"), Some("require")),
+        ("a", ("channel_binding", "prefer"), Some("require")),
+        ("localhost", ("hostaddr", "10.0.0.1"), Some("require")),
+        ("localhost", ("channel_binding", "require"), Some("require")),
+        ("a", ("channel_binding", "disable"), Some("disable")),
+        ("a", ("sslmode", "disable"), None),
+        ("a", ("sslmode", "verify-full"), None),
+        ("localhost", ("sslmode", "prefer"), None),
+    ] {
+        let seeds = seeds(&[("host", host), option]).unwrap();
+        let endpoint = seeds.endpoints[0].clone();
+        let options = Discovery::new(seeds).member_at(&endpoint).options;
+        assert_eq!(
+            options.get("channel_binding").map(String::as_str),
+            binding,
+            "{host} {option:?}"
+        );
+    }
+}
+
+#[test]
 fn credentials_and_unknown_options_are_refused() {
     for keyword in [
         "password",

@@ -83,6 +83,22 @@ impl HostNetwork {
         Ok(writeln!(names, "{} {name}", Switch::address(number))?)
     }
 
+    /// Lets a host's names lead to another host while `work` runs.
+    pub fn with_names_at<T>(
+        &self,
+        number: usize,
+        other: usize,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let file = self.directory.join("hosts");
+        let names = fs::read_to_string(&file)?;
+        let line = |address| format!("{} db{number}.", Switch::address(address));
+        fs::write(&file, names.replace(&line(number), &line(other)))?;
+        let result = work();
+        fs::write(&file, names)?;
+        result
+    }
+
     /// One of a host's own files, as we see it.
     pub fn path(&self, number: usize, path: &str) -> PathBuf {
         self.directory.join(format!("db{number}{path}"))

@@ -17,9 +17,10 @@ auth:
   # A Secret of yours with the superuser's password. Without it, the chart generates one. Edit it to change the password.
   existingSecret: ""
   passwordKey: password
-  # The networks that may log in, which must include the pods'. Empty: all.
+  # The networks that may log in, which must include the pods'. Empty: all. They need TLS.
   allow: []
-  # Lines for pg_hba.conf, which come before those that admit these networks.
+  # Lines for pg_hba.conf, which come before those that admit these networks. For clients without TLS:
+  # "hostnossl all all 10.1.0.0/16 scram-sha-256".
   hba: []
 
 # A login role for applications, which owns the database. Its URI is in the Secret RELEASE-owner.

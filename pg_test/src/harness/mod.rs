@@ -11,6 +11,7 @@ pub(crate) mod german;
 pub(crate) mod group;
 pub(crate) mod haproxy;
 pub(crate) mod http;
+pub(crate) mod impostor;
 pub(crate) mod injection;
 pub(crate) mod install;
 pub(crate) mod library;

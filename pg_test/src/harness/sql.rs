@@ -6,11 +6,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use openssl::ssl::{SslConnector, SslMethod, SslVerifyMode};
 use postgres::error::DbError;
 use postgres::{Client, Config, NoTls, SimpleQueryMessage};
+use postgres_openssl::MakeTlsConnector;
 pub(crate) use testkit::group::literal;
 
 pub(crate) type Row = Vec<Option<String>>;
+
+/// TLS that accepts any certificate, as libpq does by default.
+pub(crate) fn any_certificate() -> Result<MakeTlsConnector> {
+    let mut builder = SslConnector::builder(SslMethod::tls_client())?;
+    builder.set_verify(SslVerifyMode::NONE);
+    Ok(MakeTlsConnector::new(builder.build()))
+}
 
 /// One connection. Rows come as text, as psql would show them.
 pub(crate) struct Session {

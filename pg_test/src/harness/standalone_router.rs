@@ -48,6 +48,16 @@ impl StandaloneRouter {
         Self::start_of(stage, &stage.install, namespace, from, options)
     }
 
+    /// The same on another host, for servers without TLS.
+    pub(crate) fn start_unbound(stage: &Stage, namespace: &str, from: &str) -> Result<Self> {
+        let program = |_| {
+            let mut command = stage.install.command("pg_ha", Some(namespace));
+            command.env("PGCHANNELBINDING", "disable");
+            Ok(command)
+        };
+        Self::start_with(stage, program, Some(namespace), from, &[])
+    }
+
     /// The same with the command of this installation.
     pub(crate) fn start_of(
         stage: &Stage,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pg_ha_model::access::HostLine;
 use pg_ha_model::raw_text;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::text::shell_word;
@@ -11,8 +12,8 @@ use super::connection::Connection;
 use super::node::Node;
 use super::session::Session;
 use crate::host::hba::substitute::{self, ParsedRule};
-use crate::host::hba::{self, Additions, LINK_ROLE, Network, Style, rule};
-use crate::host::machine;
+use crate::host::hba::{self, Additions, LINK_ROLE, Network, Style, TlsScope, rule};
+use crate::host::{container, machine};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -21,9 +22,6 @@ const INTERIM_MARK: &str = "# pg_ha rotate-password";
 
 /// Programs for awk that change a file's lines.
 pub(crate) const KEEP_ALL: &str = "1";
-
-const REQUIRE_TLS: &str =
-    r#"/^host  .*[ \t]ha_link[ \t].*# pg_ha *$/ && !/[ \t]reject[ \t]/ { sub(/^host/, "hostssl") } 1"#;
 
 const ADMIT_MD5: &str =
     r#"/^host/ && !/,replication[ \t]+ha_link[ \t]/ { sub(/  scram-sha-256  # pg_ha/, "  md5  # pg_ha") } 1"#;
@@ -39,13 +37,33 @@ pub(crate) fn admit_md5_passwords(connection: &Connection) -> Result<()> {
     edit(connection, &Default::default(), ADMIT_MD5)
 }
 
-/// Makes the link role's lines require TLS.
-pub(crate) fn require_tls(connection: &Connection) -> Result<()> {
+/// Makes the link role's lines require TLS, and if asked those of other hosts' clients.
+pub(crate) fn require_tls(connection: &Connection, of_clients: bool) -> Result<()> {
+    let scope = if of_clients {
+        let is_container = read_file(connection, container::SETTINGS_FILE)?.is_some();
+        TlsScope::All { is_container }
+    } else {
+        TlsScope::Nodes
+    };
     let text = read(connection, "hba_file")?;
-    match hba::with_tls(&text) == text {
-        true => Ok(()),
-        false => edit(connection, &Default::default(), REQUIRE_TLS),
+    let lines = hba::lines_needing_tls(&text, scope);
+    if lines.is_empty() {
+        return Ok(());
     }
+    edit(connection, &Default::default(), &tightening(&lines))
+}
+
+/// An awk program that makes these lines `hostssl`. It fails if another command has moved one meanwhile.
+fn tightening(lines: &[HostLine<'_>]) -> String {
+    let change = |line: &HostLine<'_>| {
+        let text = awk_string(line.text);
+        format!(
+            "NR == {} && $0 == {text} {{ sub(/host/, \"hostssl\"); done++ }} ",
+            line.number
+        )
+    };
+    let all: String = lines.iter().map(change).collect();
+    format!("{all}{{ print }} END {{ exit (done != {}) }}", lines.len())
 }
 
 /// A server's rules in their order, with those of included files, as they concern a role and its `model`.
@@ -225,15 +243,24 @@ fn edit_program(file: &str, [top, bottom]: &[String; 2], filter: &str) -> String
 
 /// Admits the networks on all members of all groups.
 pub(crate) fn allow_everywhere(session: &Session, networks: &[Network]) -> Result<()> {
-    let arguments = hba::list(networks).replace(',', "");
-    admit_everywhere(session, &arguments, |texts| {
-        match hba::networks_in(texts).is_empty() {
+    allow(session, networks, false)
+}
+
+/// The same, and with `no_tls` their clients may connect in clear text.
+pub(crate) fn allow(session: &Session, networks: &[Network], no_tls: bool) -> Result<()> {
+    let arguments = hba::list(networks).replace(',', "") + if no_tls { " --no-tls" } else { "" };
+    let without_tls = if no_tls { networks } else { &[] };
+    admit_everywhere(
+        session,
+        &arguments,
+        without_tls,
+        |texts| match hba::networks_in(texts).is_empty() {
             true => Err(Error::new(
                 "its pg_hba.conf has no lines by pg_ha; edit that file yourself",
             )),
             false => Ok([networks.to_vec(), networks.to_vec()]),
-        }
-    })
+        },
+    )
 }
 
 /// Puts back the link role's lines, by which the members admit each other, and the lines of databases that a member lacks.
@@ -252,7 +279,7 @@ pub(crate) fn allow_members(session: &Session) -> Result<()> {
     for node in &session.nodes {
         members.extend(machine::resolve(node.host())?.into_iter().map(Network::only));
     }
-    admit_everywhere(session, "--members", |texts| {
+    admit_everywhere(session, "--members", &[], |texts| {
         Ok([hba::link_networks(texts, &members), Vec::new()])
     })
 }
@@ -262,6 +289,7 @@ pub(crate) fn allow_members(session: &Session) -> Result<()> {
 fn admit_everywhere(
     session: &Session,
     arguments: &str,
+    without_tls: &[Network],
     wanted: impl Fn(&str) -> Result<[Vec<Network>; 2]>,
 ) -> Result<()> {
     let open = |node: &Node| {
@@ -290,7 +318,9 @@ fn admit_everywhere(
                 text = lines.added_to(&text);
             }
         }
-        let lines = hba::lines_to_admit(&text, databases, [&link, &clients], &style);
+        let mut lines = hba::lines_to_admit(&text, databases, [&link, &clients], &style);
+        let exceptions = hba::lines_without_tls(&lines.added_to(&text), without_tls, &style)?;
+        lines.bottom += &exceptions.bottom;
         add_lines(connection, &lines)?;
         added.push_str(&lines.text());
         Ok(hba::networks_in(&added))
@@ -343,12 +373,20 @@ mod tests {
             );
         }
         let reject = "host  \"a\",replication  ha_link  10.7.0.0/16  reject  # pg_ha\n";
-        let expected = hba::with_tls(&format!("{reject}{expected}"));
+        let plain = format!("{reject}{expected}");
+        let scope = TlsScope::All { is_container: false };
+        let expected = hba::with_tls(&plain, scope);
         assert_eq!(
             run(&[reject.to_owned(), String::new()], KEEP_ALL).lines().count(),
             6
         );
-        assert_eq!(run(&Default::default(), REQUIRE_TLS), expected);
+        assert_eq!(
+            run(
+                &Default::default(),
+                &tightening(&hba::lines_needing_tls(&plain, scope))
+            ),
+            expected
+        );
         assert_eq!(
             run(&Default::default(), ADMIT_MD5),
             expected.replace("all  10.0.0.1/32  scram-sha-256", "all  10.0.0.1/32  md5")

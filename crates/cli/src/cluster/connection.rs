@@ -13,7 +13,7 @@ use pg_ha_model::Conninfo;
 use pq_sys as pq;
 use serde_json::Value;
 
-use super::session_settings;
+use super::{binding, session_settings};
 use crate::host::password;
 use crate::terminal::error::{Cause, Context, Error, Result};
 use crate::terminal::poll::Poll;
@@ -98,6 +98,8 @@ pub(crate) struct Connection {
     /// Not null, and valid until the drop.
     raw: *mut pq::PGconn,
     parameters: Conninfo,
+    /// The options with which it has required channel binding, although `parameters` do not.
+    binding: Vec<(&'static str, &'static str)>,
     /// The settings of its role and database that it has overridden, as libpq's `options`.
     overrides: String,
 }
@@ -145,8 +147,9 @@ impl Connection {
     }
 
     /// Fails unless the server accepts a physical replication connection, as a standby makes it.
-    pub(crate) fn try_replication(parameters: &Conninfo) -> Result<()> {
-        Connection::log_in(&with(parameters, &[("replication", "true")])?, "").map(drop)
+    pub(crate) fn try_replication(link: &Conninfo) -> Result<()> {
+        let link = with(link, binding::waiver_of(link).as_slice())?;
+        Connection::log_in(&with(&link, &[("replication", "true")])?, "").map(drop)
     }
 
     /// Fails unless the server accepts a logical replication connection with the same login.
@@ -207,7 +210,8 @@ impl Connection {
         for (keyword, value) in defaults {
             parameters.set_default(keyword, &value).context(invalid)?;
         }
-        let text = c_string(&with_options(&parameters, options)?.to_conninfo())?;
+        let binding = binding::options(&effective(&parameters)?);
+        let text = c_string(&with_options(&with(&parameters, &binding)?, options)?.to_conninfo())?;
         // SAFETY: the callers pass libpq's functions, which take a C string.
         let raw = unsafe { connect(text.as_ptr()) };
         if raw.is_null() {
@@ -216,6 +220,7 @@ impl Connection {
         Ok(Connection {
             raw,
             parameters,
+            binding,
             overrides: String::new(),
         })
     }
@@ -248,6 +253,7 @@ impl Connection {
             &self.parameters,
             &[("user", &self.user()), ("dbname", &self.database())],
         )?;
+        parameters = with(&parameters, &self.binding)?;
         // The program does not inherit the variables from which libpq may have taken the address.
         parameters.set_default("host", &self.host()).context(invalid)?;
         if std::env::var_os("PGPORT").is_some() {
@@ -329,6 +335,11 @@ impl Connection {
             error = error.hint(
                 "Run this as the server's user, as with \"sudo -iu postgres\", or name a role with -U.",
             );
+        } else if !self.binding.is_empty() && binding::is_refusal(&error) {
+            error.cause = Cause::Unbound;
+            error = binding::explain(error);
+        } else if self.parameter("channel_binding") == Some("require") && binding::is_refusal(&error) {
+            error = binding::explain(error);
         }
         error
     }
@@ -620,6 +631,38 @@ pub(crate) fn with(base: &Conninfo, settings: &[(&str, &str)]) -> Result<Conninf
         changed.set(keyword, value).context(invalid)?;
     }
     Ok(changed)
+}
+
+/// The parameters as libpq completes them from its environment and service file.
+fn effective(parameters: &Conninfo) -> Result<Conninfo> {
+    // libpq rejects that value after it has read everything else, and before it connects.
+    let probe = with(
+        parameters,
+        &[("target_session_attrs", "none"), ("password", "none")],
+    )?;
+    let text = c_string(&probe.to_conninfo())?;
+    let mut found = Vec::new();
+    // SAFETY: both functions that take the connection accept null. The array ends with a null keyword, and its strings
+    // are copied before it is freed.
+    unsafe {
+        let raw = pq::PQconnectStart(text.as_ptr());
+        let options = pq::PQconninfo(raw);
+        pq::PQfinish(raw);
+        if options.is_null() {
+            return Err(Error::new("out of memory"));
+        }
+        let mut option = options;
+        while let Some(keyword) = copy((*option).keyword) {
+            found.extend(copy((*option).val).map(|value| (keyword, value)));
+            option = option.add(1);
+        }
+        pq::PQconninfoFree(options);
+    }
+    let mut effective = parameters.clone();
+    for (keyword, value) in found {
+        effective.set_default(&keyword, &value).context(invalid)?;
+    }
+    Ok(effective)
 }
 
 /// `base` with these options after the user's own. Those of a service are not known here, and must not be replaced.

@@ -1,6 +1,7 @@
 //! Running members: sessions with them, and what is read or changed through a session.
 
 pub(crate) mod access;
+pub(crate) mod binding;
 pub(crate) mod certificates;
 pub(crate) mod citus;
 pub(crate) mod connection;

@@ -1,9 +1,10 @@
 //! A session with a cluster: a connection to one member, and the means to reach the others.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, Protection, WAIVER};
 
 use super::connection::{self, Connection};
 use super::node::{self, Node};
@@ -21,6 +22,8 @@ pub(crate) struct Login {
     parameters: Conninfo,
     /// For members that libpq has no password for. All members share their roles.
     pub(crate) password: Option<String>,
+    /// The options for a member that offers no channel binding. Empty if it must.
+    fallback: Conninfo,
 }
 
 impl Login {
@@ -43,7 +46,23 @@ impl Login {
         self.open(&parameters)
     }
 
+    /// Takes what an earlier session with the same cluster has known.
+    fn inherit(&mut self, earlier: &Login) {
+        self.password = self.password.take().or_else(|| earlier.password.clone());
+        self.fallback = earlier.fallback.clone();
+    }
+
     fn open(&self, parameters: &Conninfo) -> Result<Connection> {
+        let fallback = Vec::from_iter(self.fallback.iter());
+        match self.open_with_password(parameters) {
+            Err(error) if error.cause == Cause::Unbound && !fallback.is_empty() => {
+                self.open_with_password(&connection::with(parameters, &fallback)?)
+            }
+            result => result,
+        }
+    }
+
+    fn open_with_password(&self, parameters: &Conninfo) -> Result<Connection> {
         match (Connection::open(parameters), &self.password) {
             (Err(error), Some(password)) if error.cause == Cause::PasswordNeeded => {
                 Connection::open(&connection::with(parameters, &[("password", password)])?)
@@ -98,9 +117,17 @@ impl Session {
             &parameters,
             &[("user", &user), ("dbname", &connection.database())],
         )?;
+        let fallback = match nodes.iter().find(|node| node.name == name) {
+            Some(own) => fallback(&connection, &own.dsn)?,
+            None => Conninfo::default(),
+        };
         Ok(Session {
             connection,
-            login: Login { parameters, password },
+            login: Login {
+                parameters,
+                password,
+                fallback,
+            },
             name,
             group,
             nodes,
@@ -113,7 +140,7 @@ impl Session {
         let parameters = &self.login.parameters;
         let connection = self.login.open(parameters)?;
         let mut session = Session::on(connection, parameters.clone())?;
-        session.login.password = session.login.password.or(self.login.password.clone());
+        session.login.inherit(&self.login);
         Ok(session)
     }
 
@@ -170,7 +197,7 @@ impl Session {
         let session =
             connection.and_then(|connection| Session::on(connection, self.login.parameters.clone()));
         let mut session = session.map_err(|error| error.within(&format!("database \"{name}\"")))?;
-        session.login.password = session.login.password.or(self.login.password.clone());
+        session.login.inherit(&self.login);
         Ok(session)
     }
 
@@ -255,7 +282,7 @@ impl Session {
             result => result?,
         };
         let mut session = Session::on(connection, self.login.parameters.with_address_of(&node.dsn))?;
-        session.login.password = session.login.password.or(self.login.password.clone());
+        session.login.inherit(&self.login);
         Ok(session)
     }
 
@@ -307,6 +334,34 @@ impl Session {
         })?;
         Ok(())
     }
+}
+
+/// How to log in to a member that offers no channel binding: as the nodes do, who reach the connected one by `link`. That
+/// is with their root certificate if this host has it, or unprotected if the group has no TLS.
+fn fallback(connection: &Connection, link: &Conninfo) -> Result<Conninfo> {
+    let setting = |name: &str| connection.value("SELECT setting FROM pg_settings WHERE name = $1", &[&name]);
+    let options = |options: &[(&str, &str)]| connection::with(&Conninfo::default(), options);
+    match link.protection() {
+        Protection::Verified if link.verifies() => {
+            let file = link.get("sslrootcert").unwrap_or(pg_ha_tls::ROOT_FILE);
+            let root = Path::new(&setting("data_directory")?.unwrap_or_default()).join(file);
+            if root.is_absolute() && root.exists() {
+                let mode = link.get("sslmode").unwrap_or_default();
+                return options(&[("sslmode", mode), ("sslrootcert", &root.to_string_lossy())]);
+            }
+        }
+        Protection::Waived => return options(&[WAIVER]),
+        Protection::Missing => {
+            // An interrupted "pg_ha tls enable" may have left other members without a certificate.
+            let is_enabling = link.get("sslmode") != Some("require")
+                && setting("ssl_cert_file")?.as_deref() == Some(pg_ha_tls::SERVER_FILE);
+            if is_enabling || setting("ssl")?.as_deref() == Some("off") {
+                return options(&[WAIVER]);
+            }
+        }
+        _ => {}
+    }
+    Ok(Conninfo::default())
 }
 
 pub(crate) fn read_nodes(connection: &Connection) -> Result<Vec<Node>> {

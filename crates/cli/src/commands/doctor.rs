@@ -1,6 +1,7 @@
 //! `pg_ha doctor`: the checks of the connected member, and in a sharded cluster those of every group's primary.
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::access::BINDING_CHECK;
 use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
@@ -50,6 +51,7 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
 /// Whether a check has passed, and yet has found something that the administrator should know.
 fn is_note(row: &Value) -> bool {
     row["check_name"] == "commit outcomes" && row["found"] != row["wanted"]
+        || row["check_name"] == BINDING_CHECK
 }
 
 fn checks(connection: &Connection) -> Result<Vec<Value>> {

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{BINDING, Conninfo, WAIVER};
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{access, dormancy, roles, superuser};
-use crate::host::hba::{self, LINK_ROLE};
+use crate::host::hba::{self, LINK_ROLE, TlsScope};
 use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
-use crate::host::{machine, password};
+use crate::host::{container, machine, password};
 use crate::setup::destination::{self, Destination};
 use crate::setup::local::Local;
 use crate::setup::options::{ServerOptions, parse_object_name};
@@ -106,14 +106,16 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
         local.use_authority(certificates::new_authority()?.into())?;
     }
+    let requires_tls = local.has_tls() && !has_workers;
     let networks = hba::first_networks(&local.host, &common.allow)?;
     local.prepare(
         "create a server",
         |directory| local.initdb(&directory.staging()),
         |text| {
             let text = hba::with_networks(text, &options.dbname, &networks);
-            if local.has_authority() {
-                hba::with_tls(&text)
+            if requires_tls {
+                let is_container = std::env::var_os(container::SETTINGS_VARIABLE).is_some();
+                hba::with_tls(&text, TlsScope::All { is_container })
             } else {
                 text
             }
@@ -130,7 +132,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         common.name,
         hba::list(&networks)
     );
-    common.step(&what, || create_node(options, &local))?;
+    common.step(&what, || create_node(options, &local, requires_tls))?;
     if common.dry_run {
         if options.sharded {
             common.step("make its group the coordinator", || Ok(()))?;
@@ -290,7 +292,7 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
     }
 }
 
-fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
+fn create_node(options: &InitOptions, local: &Local<'_>, requires_tls: bool) -> Result<()> {
     let connection = local.server()?.connect(&options.dbname)?;
     superuser::require(&connection)?;
     if Destination::has_become_node(&options.server, &connection)? {
@@ -310,9 +312,14 @@ fn create_node(options: &InitOptions, local: &Local<'_>) -> Result<()> {
         ("user", LINK_ROLE),
         ("password", &password),
     ];
-    let verification = local.has_authority().then_some(("sslmode", "verify-full"));
-    let dsn =
-        connection::with(&Conninfo::default(), &[&dsn, verification.as_slice()].concat())?.to_conninfo();
+    let protection: &[_] = if local.has_authority() {
+        &[("sslmode", "verify-full")]
+    } else if requires_tls {
+        &BINDING
+    } else {
+        &[]
+    };
+    let dsn = connection::with(&Conninfo::default(), &[&dsn, protection].concat())?.to_conninfo();
     let (name, region) = (&options.server.name, &options.server.region);
     connection.cancelable(|connection| match options.manual_schema || options.sharded {
         true => connection.execute(
@@ -340,11 +347,17 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
         ("dbname", &database),
         ("user", &owner),
     ])?;
-    let from = dsn(&[
-        ("host", &local.host),
+    let kind = certificates::kind(connection)?;
+    let superuser = connection.user();
+    let mut from = vec![
+        ("host", local.host.as_str()),
         ("port", &port),
-        ("user", &connection.user()),
-    ])?;
+        ("user", &superuser),
+    ];
+    if kind == CertificateKind::None && !machine::is_loopback(&local.host) {
+        from.push(WAIVER);
+    }
+    let from = dsn(&from)?;
     let place = match machine::is_loopback(&local.host) {
         true => format!(
             "Only this machine can reach the cluster, because its --host is {}. Add a standby:\n  \
@@ -359,9 +372,9 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
         false => format!("Generated passwords are in {}.", password::file().display()),
     };
     let root = local.tls_files().root_file();
-    let tls = match certificates::kind(connection)? {
+    let tls = match kind {
         CertificateKind::Managed => format!("Clients can verify the members with the root certificate {}.", root.display()),
-        CertificateKind::Custom => "The server keeps its certificate, which nodes do not verify. To change that: pg_ha tls enable --force".to_owned(),
+        CertificateKind::Custom => "The server keeps its certificate, which nodes do not verify. For certificates that they do: pg_ha tls enable --force".to_owned(),
         CertificateKind::None => "Connections are not encrypted. To change that: pg_ha tls enable".to_owned(),
     };
     Ok(format!(

@@ -234,11 +234,11 @@ fn link_from_here(local: &Local<'_>, source: &Source, upstream: &Upstream) -> Re
     if local.has_authority() && link.get("sslrootcert").is_none() {
         // The data directory has no root certificate yet. This file begins with one.
         let root = local.tls_files().authority_file().display().to_string();
-        let option = match source.certificate {
-            CertificateKind::Managed => ("sslrootcert", root.as_str()),
-            _ => ("sslmode", "require"),
-        };
-        link = connection::with(&link, &[option])?;
+        match source.certificate {
+            CertificateKind::Managed => link = connection::with(&link, &[("sslrootcert", &root)])?,
+            _ if link.verifies() => link.stop_verifying(),
+            _ => {}
+        }
     }
     Ok(link)
 }

@@ -1,6 +1,5 @@
 //! `pg_ha tls`: makes, renews and shows the certificates of a running cluster.
 
-use pg_ha_tls::Authority;
 use serde_json::{Value, json};
 
 use crate::cluster::certificates;
@@ -12,9 +11,9 @@ use crate::terminal::output;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TlsAction {
-    /// Give every member a certificate, and make the nodes verify each other
+    /// Give every member a certificate, protect the nodes' logins, and require TLS from other hosts
     Enable {
-        /// Replace certificates that pg_ha has not made, such as Debian's self-signed one
+        /// Replace certificates of your own too
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -55,7 +54,10 @@ impl TlsAction {
 
 pub(crate) fn run(session: &Session, action: &TlsAction) -> Result<()> {
     match action {
-        TlsAction::Enable { force, .. } => enable(session, *force, None),
+        TlsAction::Enable { force, .. } => {
+            tls::enable(session, *force)?;
+            show_result(session)
+        }
         TlsAction::Renew { authority: false, .. } => renew(session),
         TlsAction::Renew { yes, .. } => {
             root(session)?;
@@ -63,7 +65,8 @@ pub(crate) fn run(session: &Session, action: &TlsAction) -> Result<()> {
                 "Clients that verify the members will fail until they have the new root certificate.",
                 *yes,
             )?;
-            enable(session, false, Some(&certificates::new_authority()?))
+            tls::replace_authority(session, &certificates::new_authority()?)?;
+            show_result(session)
         }
         TlsAction::Status { json, .. } => status(session, *json),
         TlsAction::Root(_) => root(session).map(|pem| say!("{}", pem.trim_end())),
@@ -80,8 +83,7 @@ fn root(session: &Session) -> Result<String> {
     })
 }
 
-fn enable(session: &Session, force: bool, given: Option<&Authority>) -> Result<()> {
-    tls::secure(session, force, given)?;
+fn show_result(session: &Session) -> Result<()> {
     // That session has the connection strings of its beginning.
     let primary = session.move_to_group(&session.group)?.into_primary()?;
     status(&primary.with_current_members(), false)

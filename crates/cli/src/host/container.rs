@@ -6,7 +6,7 @@ use super::directory;
 use crate::terminal::error::Result;
 
 /// The file with the settings of one start.
-pub(crate) const SETTINGS_FILE: &str = "pg_ha_run.conf";
+pub(crate) const SETTINGS_FILE: &str = pg_ha_model::access::CONTAINER_FILE;
 const HEADING: &str = "# Written by \"pg_ha run\" at every start.\n";
 /// Carries the file's text to a set-up command, which then starts its server with it, and without a log file.
 pub(crate) const SETTINGS_VARIABLE: &str = "PG_HA_RUN_CONFIGURATION";

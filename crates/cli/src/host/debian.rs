@@ -7,6 +7,9 @@ use std::process::Command;
 use super::{configuration_file, machine, programs};
 use crate::terminal::error::{Context, Result};
 
+/// The self-signed certificate that `pg_createcluster` gives to every server. Each host has another one.
+pub(crate) const DEFAULT_CERTIFICATE: &str = "/etc/ssl/certs/ssl-cert-snakeoil.pem";
+
 const CONFIGURATION: &str = "/etc/postgresql";
 const DATA: &str = "/var/lib/postgresql";
 const CREATE_CLUSTER: &str = "/usr/bin/pg_createcluster";

@@ -3,6 +3,9 @@
 //! Each network has two lines for each replicated database. The link role's is at the top of the file, so that no other rule hides it. The
 //! clients' is at the bottom, so that it overrides no rule of the administrator. A comment marks both.
 //!
+//! In a cluster with TLS both are `hostssl`, except the clients' line for loopback. A network whose clients may do without
+//! TLS has a third line, `hostnossl`.
+//!
 //! The administrator may narrow these lines, or put rules before them. New lines keep both.
 
 mod network;
@@ -11,14 +14,16 @@ pub(crate) mod substitute;
 
 use std::collections::BTreeSet;
 
+pub(crate) use pg_ha_model::access::LINK_ROLE;
+use pg_ha_model::access::{self, HostLine, MARK};
 use pg_ha_model::sql::quote_identifier;
 
 pub(crate) use self::network::{Network, first_networks, list, missing};
 use self::rule::Rule;
 use super::machine;
+use crate::terminal::error::{Error, Result};
 
-pub(crate) const LINK_ROLE: &str = "ha_link";
-const MARK: &str = "# pg_ha";
+const WITHOUT_TLS: &str = "hostnossl";
 const SCRAM: &str = "scram-sha-256";
 
 fn is_marked(rule: &Rule) -> bool {
@@ -27,6 +32,11 @@ fn is_marked(rule: &Rule) -> bool {
 
 fn is_link(rule: &Rule) -> bool {
     is_marked(rule) && rule.users == LINK_ROLE
+}
+
+/// Whether it is a clients' line that `--no-tls` has added.
+fn is_exception(rule: &Rule) -> bool {
+    rule.kind == WITHOUT_TLS && !is_link(rule) && !rule.rejects()
 }
 
 fn marked(text: &str) -> impl Iterator<Item = Rule> {
@@ -53,6 +63,11 @@ pub(crate) fn networks_in(text: &str) -> Vec<Network> {
     networks_of(marked(text).filter(|rule| !rule.rejects()))
 }
 
+/// The networks whose clients may do without TLS.
+pub(crate) fn networks_without_tls(text: &str) -> Vec<Network> {
+    networks_of(marked(text).filter(is_exception))
+}
+
 /// The networks that the link role needs, given the text of all members' files: those that it has in any of them, and
 /// for each further member its network there, or else its address alone.
 pub(crate) fn link_networks(texts: &str, members: &[Network]) -> Vec<Network> {
@@ -77,6 +92,13 @@ struct Form {
 }
 
 impl Form {
+    fn line(&self, kind: &str, databases: &str, network: Network) -> String {
+        format!(
+            "{kind}  {databases}  {}  {network}  {}  {MARK}\n",
+            self.users, self.method
+        )
+    }
+
     fn plain(kind: &str, users: &str) -> Form {
         Form {
             kind: kind.to_owned(),
@@ -116,7 +138,10 @@ impl Form {
 #[derive(Debug, Clone)]
 pub(crate) struct Style {
     link: Form,
+    /// Its type is that for loopback.
     clients: Form,
+    /// The type of the clients' lines for other hosts, if there are any.
+    remote_kind: Option<String>,
 }
 
 impl Style {
@@ -125,16 +150,52 @@ impl Style {
         Style {
             link: Form::plain(if requires_tls { "hostssl" } else { "host" }, LINK_ROLE),
             clients: Form::plain("host", "all"),
+            remote_kind: None,
         }
     }
 
     /// The style of a file. For a kind of line that it has lost, that is this one.
     pub(crate) fn unless_shown_by(&self, text: &str) -> Style {
-        let own = |wanted| Form::strictest(marked(text).filter(|rule| is_link(rule) == wanted));
+        let of_clients = || marked(text).filter(|rule| !is_link(rule) && !is_exception(rule));
+        let kind = |wanted| {
+            let is_alike = |rule: &Rule| rule.network().is_some_and(Network::is_loopback) == wanted;
+            Form::strictest(of_clients().filter(is_alike)).map(|form| form.kind)
+        };
         Style {
-            link: own(true).unwrap_or_else(|| self.link.clone()),
-            clients: own(false).unwrap_or_else(|| self.clients.clone()),
+            link: Form::strictest(marked(text).filter(is_link)).unwrap_or_else(|| self.link.clone()),
+            clients: Form {
+                kind: kind(true).unwrap_or_else(|| self.clients.kind.clone()),
+                ..Form::strictest(of_clients()).unwrap_or_else(|| self.clients.clone())
+            },
+            remote_kind: kind(false).or_else(|| self.remote_kind.clone()),
         }
+    }
+
+    /// The first network beyond loopback must use TLS if the nodes must.
+    fn client_kind(&self, is_loopback: bool) -> &str {
+        // Options such as `clientcert` are valid only with TLS.
+        if self.needs_certificate() {
+            "hostssl"
+        } else if is_loopback || self.clients.kind != "host" {
+            &self.clients.kind
+        } else {
+            self.remote_kind.as_ref().unwrap_or(&self.link.kind)
+        }
+    }
+
+    fn needs_certificate(&self) -> bool {
+        self.clients.method.starts_with("cert") || self.clients.method.contains("clientcert")
+    }
+
+    fn client_line(&self, kind: &str, database: &str, network: Network) -> String {
+        // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
+        let other = if self.clients.has_postgres {
+            ",postgres"
+        } else {
+            ""
+        };
+        self.clients
+            .line(kind, &(quote_identifier(database) + other), network)
     }
 }
 
@@ -169,15 +230,6 @@ impl Additions {
 
     /// Adds a database's lines for the link role's networks, and for the clients'.
     fn admit(&mut self, text: &str, database: &str, [link, clients]: [&[Network]; 2], style: &Style) {
-        let line = |form: &Form, other: &str, network: Network| {
-            let (
-                Form {
-                    kind, users, method, ..
-                },
-                database,
-            ) = (form, quote_identifier(database));
-            format!("{kind}  {database}{other}  {users}  {network}  {method}  {MARK}\n")
-        };
         let rules = rule::all(text);
         for &network in link {
             // What stands before the link role's lines, and the role's own rules for a part of the network, still come first.
@@ -185,21 +237,16 @@ impl Additions {
                 is_link(rule)
                     || rule.names_user(LINK_ROLE) && rule.network().is_some_and(|part| network.contains(part))
             };
-            let line = line(&style.link, ",replication", network);
+            let databases = quote_identifier(database) + ",replication";
+            let line = style.link.line(&style.link.kind, &databases, network);
             match rules.iter().rfind(precedes) {
                 Some(rule) => self.after.push((rule.last_line.clone(), line)),
                 None => self.top += &line,
             }
         }
-        // A router reaches the other members with its client's login. The command finds ha.database through "postgres".
-        let other = if style.clients.has_postgres {
-            ",postgres"
-        } else {
-            ""
-        };
         let lines = clients
             .iter()
-            .map(|&network| line(&style.clients, other, network));
+            .map(|&network| style.client_line(style.client_kind(network.is_loopback()), database, network));
         self.bottom.extend(lines);
     }
 
@@ -252,7 +299,9 @@ pub(crate) fn lines_to_admit(
     let mut additions = Additions::default();
     for name in &databases {
         let lacking = |of_link, wanted| {
-            let is_alike = |rule: &Rule| is_link(rule) == of_link && database_of(rule).as_ref() == Some(name);
+            let is_alike = |rule: &Rule| {
+                is_link(rule) == of_link && !is_exception(rule) && database_of(rule).as_ref() == Some(name)
+            };
             missing(&networks_of(marked(text).filter(is_alike)), wanted)
         };
         additions.admit(
@@ -265,6 +314,23 @@ pub(crate) fn lines_to_admit(
     additions
 }
 
+/// The lines that a file lacks to admit these networks' clients without TLS, to each of its databases.
+pub(crate) fn lines_without_tls(text: &str, networks: &[Network], style: &Style) -> Result<Additions> {
+    if style.needs_certificate() && !networks.is_empty() {
+        return Err(Error::new(
+            "its clients need a certificate, and so TLS; edit pg_hba.conf yourself",
+        ));
+    }
+    let mut additions = Additions::default();
+    for name in databases_in(text) {
+        let is_alike = |rule: &Rule| is_exception(rule) && database_of(rule).as_ref() == Some(&name);
+        for network in missing(&networks_of(marked(text).filter(is_alike)), networks) {
+            additions.bottom += &style.client_line(WITHOUT_TLS, &name, network);
+        }
+    }
+    Ok(additions)
+}
+
 /// The file's text with the lines that it lacks.
 pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) -> String {
     with_networks_like(text, database, networks, "")
@@ -273,7 +339,12 @@ pub(crate) fn with_networks(text: &str, database: &str, networks: &[Network]) ->
 /// The same in the style of the file `model`, for a kind of line that this one has none of.
 pub(crate) fn with_networks_like(text: &str, database: &str, networks: &[Network], model: &str) -> String {
     let style = Style::new(false).unless_shown_by(model).unless_shown_by(text);
-    missing_lines(text, database, networks, &style).added_to(text)
+    let new = missing(&networks_in(text), networks);
+    let text = missing_lines(text, database, networks, &style).added_to(text);
+    let mut exceptions = networks_without_tls(model);
+    exceptions.retain(|exception| new.iter().any(|network| network.contains(*exception)));
+    let exceptions = lines_without_tls(&text, &exceptions, &style);
+    exceptions.unwrap_or_default().added_to(&text)
 }
 
 /// The file's text with a line for this host's user, who has no password on a new server yet.
@@ -288,14 +359,40 @@ pub(crate) fn with_own_user(text: &str) -> String {
     }
 }
 
-/// The file's text in which the link role's lines require TLS. One that rejects goes on rejecting without TLS too.
-pub(crate) fn with_tls(text: &str) -> String {
-    let admits_link = |line| marked(line).any(|rule| is_link(&rule) && !rule.rejects());
-    let change = |line| match str::strip_prefix(line, "host  ").filter(|_| admits_link(line)) {
-        Some(rest) => format!("hostssl  {rest}"),
-        None => line.to_owned(),
+/// The type that a file's next line for clients on other hosts gets.
+pub(crate) fn remote_client_kind(text: &str) -> String {
+    let style = Style::new(false).unless_shown_by(text);
+    style.client_kind(false).to_owned()
+}
+
+/// Who must use TLS.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TlsScope {
+    Nodes,
+    /// Also clients on other hosts. A container has further lines for them.
+    All {
+        is_container: bool,
+    },
+}
+
+/// The lines that must become `hostssl`. One that rejects goes on rejecting without TLS too.
+pub(crate) fn lines_needing_tls(text: &str, scope: TlsScope) -> Vec<HostLine<'_>> {
+    let mut lines = access::host_lines(text, matches!(scope, TlsScope::All { is_container: true }));
+    lines.retain(|line| line.is_link || !line.is_loopback && matches!(scope, TlsScope::All { .. }));
+    lines
+}
+
+/// The file's text after that change.
+pub(crate) fn with_tls(text: &str, scope: TlsScope) -> String {
+    let lines = lines_needing_tls(text, scope);
+    let change = |(number, line): (usize, &str)| {
+        if lines.iter().any(|it| it.number == number) {
+            line.replacen("host", "hostssl", 1)
+        } else {
+            line.to_owned()
+        }
     };
-    text.split_inclusive('\n').map(change).collect()
+    (1..).zip(text.split_inclusive('\n')).map(change).collect()
 }
 
 #[cfg(test)]
@@ -321,21 +418,63 @@ mod tests {
     }
 
     #[test]
-    fn only_the_link_role_must_use_tls_also_from_later_networks() {
+    fn an_older_groups_clients_need_no_tls_from_later_networks_either() {
         let plain = with_networks(
             "host all ha_link ::1/128 trust\n",
             "shop",
             &networks(&["10.1.0.0/16"]),
         );
-        let text = with_networks(&with_tls(&plain), "shop", &networks(&["10.2.0.0/16"]));
+        let text = with_networks(
+            &with_tls(&plain, TlsScope::Nodes),
+            "shop",
+            &networks(&["10.2.0.0/16"]),
+        );
         let types: Vec<&str> = text.lines().filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(types, ["hostssl", "hostssl", "host", "host", "host"]);
+    }
+
+    const ALL: TlsScope = TlsScope::All { is_container: false };
+
+    /// The type and the network of each of the clients' lines.
+    fn client_lines(text: &str) -> String {
+        let show = |rule: Rule| format!("{} {}", rule.kind, rule.network().unwrap());
+        Vec::from_iter(marked(text).filter(|rule| !is_link(rule)).map(show)).join(", ")
+    }
+
+    #[test]
+    fn clients_beyond_loopback_must_use_tls_unless_their_network_is_an_exception() {
+        let founded = with_tls(&with_networks("", "shop", &networks(&["127.0.0.0/8"])), ALL);
+        let text = with_networks(&founded, "shop", &networks(&["10.1.0.0/16", "::1"]));
+        let exception = networks(&["10.1.2.0/24"]);
+        let style = Style::new(false).unless_shown_by(&text);
+        let text = lines_without_tls(&text, &exception, &style)
+            .unwrap()
+            .added_to(&text);
+        assert_eq!(lines_without_tls(&text, &exception, &style).unwrap().text(), "");
+        let text = with_networks(&text, "shop", &networks(&["10.2.0.0/16"]));
+        assert_eq!(
+            client_lines(&text),
+            "host 127.0.0.0/8, hostssl 10.1.0.0/16, host ::1/128, hostnossl 10.1.2.0/24, hostssl 10.2.0.0/16"
+        );
+        assert_eq!(with_tls(&text, ALL), text);
+        assert_eq!(with_networks(&text, "wiki", &[]).matches(WITHOUT_TLS).count(), 2);
+        assert_eq!(
+            client_lines(&with_networks_like("", "shop", &networks_in(&text), &text)),
+            "host 127.0.0.0/8, hostssl 10.1.0.0/16, host ::1/128, hostssl 10.2.0.0/16, hostnossl 10.1.2.0/24"
+        );
+    }
+
+    #[test]
+    fn no_exception_gets_past_a_client_certificate() {
+        let text = "hostssl  \"shop\"  all  10.1.0.0/16  md5 clientcert=verify-ca  # pg_ha\n";
+        let style = Style::new(true).unless_shown_by(text);
+        assert!(lines_without_tls(text, &networks(&["10.1.0.1"]), &style).is_err());
     }
 
     #[test]
     fn a_dropped_line_returns_as_it_was_but_only_when_asked_for() {
         let wanted = networks(&["10.1.0.0/16"]);
-        let whole = with_tls(&with_networks("", "shop", &wanted))
+        let whole = with_tls(&with_networks("", "shop", &wanted), TlsScope::Nodes)
             .replace("all  10.1.0.0/16  scram-sha-256", "all  10.1.0.0/16  md5");
         let [link, client] = [0, 1].map(|index| format!("{}\n", whole.lines().nth(index).unwrap()));
         assert!(link.starts_with("hostssl") && link.contains(SCRAM) && client.contains("md5"));
@@ -452,6 +591,6 @@ hostssl  \"shop\",postgres  +staff  10.1.0.0/16  ldap ldapprefix=\"cn=#, \"  # p
     fn a_line_that_rejects_admits_no_network_and_stays_as_it_is() {
         assert_eq!(list(&networks_in(NARROWED)), "10.1.0.0/24, ::1/128, 10.1.0.0/16");
         assert_eq!(list(&link_networks(NARROWED, &[])), "10.1.0.0/24, ::1/128");
-        assert_eq!(with_tls(NARROWED), NARROWED);
+        assert_eq!(with_tls(NARROWED, ALL), NARROWED);
     }
 }

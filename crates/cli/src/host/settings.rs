@@ -190,6 +190,11 @@ pub(crate) fn parse_assignment(text: &str) -> std::result::Result<(String, Strin
     Ok((name, value.to_owned()))
 }
 
+/// Whether a boolean setting has this value when it is off.
+pub(crate) fn is_off(value: &str) -> bool {
+    ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,7 @@ use crate::cluster::{citus, node};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::programs::{self, Programs};
 use crate::host::server::{self, Server};
-use crate::host::settings::{self, Settings};
+use crate::host::settings::{self, Settings, is_off};
 use crate::host::{container, debian, hba, machine, password, service};
 use crate::terminal::error::{Context, Error, Result};
 
@@ -333,15 +333,19 @@ impl<'a> Local<'a> {
         }
     }
 
-    /// Whether the user has decided on TLS: with `--set`, or with a certificate that the server uses. One from an earlier
-    /// cluster, as in a restored backup, does not count.
+    /// Whether the server will have `ssl` on.
+    pub(crate) fn has_tls(&self) -> bool {
+        self.configured("ssl").is_some_and(|value| !is_off(&value))
+    }
+
+    /// Whether the user has decided on TLS: with `--set`, or with a certificate that the server uses. Debian's default does
+    /// not count, nor does one from an earlier cluster, as in a restored backup.
     pub(crate) fn has_own_tls(&self) -> bool {
-        let is_from_pg_ha = || {
-            let pem = std::fs::read(self.destination.path.join(self.configured("ssl_cert_file")?)).ok()?;
-            Some(Certificate::parse(&pem).ok()?.is_from_pg_ha)
-        };
+        let file = self.configured("ssl_cert_file").unwrap_or_default();
+        let pem = std::fs::read(self.destination.path.join(&file)).unwrap_or_default();
+        let is_from_pg_ha = Certificate::parse(&pem).is_ok_and(|certificate| certificate.is_from_pg_ha);
         self.given_tls_setting().is_some()
-            || self.configured("ssl").is_some_and(|value| !is_off(&value)) && is_from_pg_ha() != Some(true)
+            || self.has_tls() && !is_from_pg_ha && file != debian::DEFAULT_CERTIFICATE
     }
 
     fn given_tls_setting(&self) -> Option<&'static str> {
@@ -588,10 +592,6 @@ impl<'a> Local<'a> {
         let own = addresses.into_iter().map(hba::Network::only);
         Ok(self.options.allow.iter().copied().chain(own).collect())
     }
-}
-
-fn is_off(value: &str) -> bool {
-    ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str())
 }
 
 /// Where to listen so that `host` leads to the server, and every address in `current` still does.

@@ -11,6 +11,8 @@ pub(crate) enum Cause {
     PasswordNeeded,
     /// No line of the server's `pg_hba.conf` admits the login.
     NotAdmitted,
+    /// The server is not verified, and has not offered SCRAM with channel binding.
+    Unbound,
     /// A password that a statement was given is not the role's.
     WrongPassword,
     /// The connection broke, so the statement's outcome is unknown.
@@ -73,7 +75,7 @@ impl Error {
     /// For an error that says that a server is out of reach, and what to do without it. A server that asks for a password
     /// is there, so that error stays.
     pub(crate) fn unless_locked_out(self, cause: Error) -> Error {
-        if cause.cause == Cause::PasswordNeeded {
+        if matches!(cause.cause, Cause::PasswordNeeded | Cause::Unbound) {
             return cause;
         }
         self.detail(cause.message)

@@ -5,6 +5,7 @@
 //! checked against a list, because newer servers know more of them; libpq itself rejects the ones it does not know.
 
 mod keyword_value;
+mod protection;
 mod statement;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
+pub use protection::{BINDING, Protection, WAIVER};
 pub use statement::{mask_literals, mask_statement};
 
 /// The replacement for a secret.

@@ -35,6 +35,13 @@ const MISMATCH_PAUSE: Duration = Duration::from_secs(10);
 /// How long a server counts as crowded after it has had no connection for the router.
 const CROWDED_FOR: Duration = Duration::from_secs(30);
 
+fn requires_binding(member: &Member) -> bool {
+    member
+        .options
+        .get("channel_binding")
+        .is_some_and(|value| value == "require")
+}
+
 /// The ways to a member, in the order in which they are tried.
 fn ways(
     member: &Member,
@@ -68,6 +75,7 @@ fn ways(
     }
     let modes: &[Encryption] = match member.options.get("sslmode").map(String::as_str) {
         Some("disable") => &[Off],
+        Some("allow" | "prefer") | None if requires_binding(member) => &[IfOffered],
         Some("allow") => &[Off, IfOffered],
         Some("prefer") | None => &[IfOffered, Off],
         Some(_) => &[Required],
@@ -103,7 +111,7 @@ fn startup_message(purpose: Purpose, pool: &PoolData, is_standalone: bool) -> Ve
 fn log_in(
     mut connection: Connection,
     address: &SockAddr,
-    server: &str,
+    (member, is_local): (&Member, bool),
     purpose: Purpose,
     pool: &PoolData,
     access: &PoolLogin,
@@ -115,6 +123,10 @@ fn log_in(
         .tls()
         .and_then(|tls| certificate::binding(&*tls.peer_certificate()?));
     let mut responder = Responder::new(access.credentials.clone(), binding, dial::random()?);
+    if requires_binding(member) && !is_local {
+        responder.require_binding();
+    }
+    let server = member.name.as_str();
     let (mut link, mut is_accepted, mut has_reported) = (Link::default(), false, false);
     let mut turn = None;
     let mut target = cancel::Target {
@@ -267,7 +279,7 @@ pub(super) fn try_ways(
             log_in(
                 connection,
                 &address,
-                &member.name,
+                (member, is_local),
                 purpose,
                 pool,
                 &access,

@@ -4,6 +4,7 @@ use core::net::IpAddr;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use pg_ha_model::conninfo::Protection;
 use pg_ha_router_api::standalone::HOSTADDR;
 use pg_ha_router_api::topology::Member;
 
@@ -61,7 +62,7 @@ impl fmt::Display for Endpoint {
 pub struct Seeds {
     /// In the given order.
     pub endpoints: Vec<Endpoint>,
-    /// `sslmode`, `sslrootcert` and `sslcrl`.
+    /// `sslmode`, `sslrootcert`, `sslcrl` and `channel_binding`.
     pub options: BTreeMap<String, String>,
 }
 
@@ -79,7 +80,10 @@ impl Seeds {
                 "sslmode" if !SSL_MODES.contains(&value) => {
                     return Err(format!("invalid sslmode \"{value}\""));
                 }
-                "sslmode" | "sslrootcert" | "sslcrl" => {
+                "channel_binding" if !["disable", "prefer", "require"].contains(&value) => {
+                    return Err("channel_binding must be disable, prefer or require".to_owned());
+                }
+                "sslmode" | "sslrootcert" | "sslcrl" | "channel_binding" => {
                     _ = seeds.options.insert(keyword.into(), value.into())
                 }
                 "password" | "passfile" | "sslcert" | "sslkey" | "sslpassword" => {
@@ -159,5 +163,12 @@ impl Seeds {
                 .clone()
                 .map(|address| (HOSTADDR.to_owned(), address)),
         );
+        let option = |keyword: &str| match keyword {
+            "host" => Some(member.host.as_str()),
+            _ => member.options.get(keyword).map(String::as_str),
+        };
+        if Protection::of(option) == Protection::Missing {
+            member.options.insert("channel_binding".into(), "require".into());
+        }
     }
 }

@@ -174,6 +174,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
         "cluster",
         &[
             "session_settings",
+            "binding",
             "connection",
             "superuser",
             "target",

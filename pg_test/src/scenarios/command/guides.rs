@@ -133,7 +133,6 @@ fn install(stage: &Stage) -> Result<()> {
     ensure_rows!(lost.is_empty(), "acknowledged rows were lost: {lost}");
     hosts.switch.set_link(1, true)?;
     hosts.until(1, "pg_ha doctor; pg_ha status | grep 'n1.*streaming'")?;
-    hosts.run(1, "postgres", "pg_ha tls enable --force")?;
     verify_host_names(&hosts, 1..=3)?;
 
     let mut page = Page::parse(include_str!("../../../../docs/guides/join-and-part.md"))?;

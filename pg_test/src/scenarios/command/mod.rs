@@ -18,6 +18,7 @@ mod guides;
 mod host_guides;
 mod hosts;
 mod import;
+mod impostor;
 mod in_place;
 mod journey;
 mod load;
@@ -66,6 +67,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     unfinished::SCENARIOS,
     residency::SCENARIOS,
     databases::SCENARIOS,
+    impostor::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
     repeated::SCENARIOS,

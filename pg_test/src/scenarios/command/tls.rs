@@ -212,7 +212,8 @@ fn own(stage: &Stage) -> Result<()> {
         &format!("SELECT ({FINDINGS}) ~ 'own.pem\" has 4 days left'"),
         "t",
     )?;
-    refused(&mut user.on("n1", &["tls", "enable"])?, 1, "With --force")?;
+    user.run("n1", &["tls", "enable"])?;
+    ensure!(user.sql(&admin, "SHOW ssl_cert_file")? == file);
     refused(
         &mut user.on("n1", &["tls", "renew"])?,
         1,
@@ -244,6 +245,8 @@ fn own(stage: &Stage) -> Result<()> {
         "CREATE TABLE orders AS SELECT 1 AS id",
     )?;
     user.wait_for_value(&superuser(&user, "eu1")?, "SELECT id FROM orders", "1")?;
+    let is_bound = "SELECT current_setting('primary_conninfo') ~ 'channel_binding=''?require'";
+    user.wait_for_value(&superuser(&user, "n3")?, is_bound, "t")?;
     user.wait_for("n1", &["tls", "status"], "eu1 require 4")
 }
 
@@ -543,7 +546,13 @@ fn capture(stage: &Stage) -> Result<()> {
             &[&["--dbname", "shop", "-c", UNCOMPRESSED], options].concat(),
         )?;
         user.sql(&regions.local(names[0])?, TABLE)?;
-        regions.set_up(2, "join", names[1], &["--from", &regions.dsn(1, names[0])?])?;
+        let mut from = regions.dsn(1, names[0])?;
+        if options.contains(&"--no-tls") {
+            let mut status = regions.command(2, "pg_ha")?;
+            refused(status.args(["status", "-d", &from]), 1, "channel_binding=disable")?;
+            from += " channel_binding=disable";
+        }
+        regions.set_up(2, "join", names[1], &["--from", &from])?;
         regions.exchange(names, "streamed row")
     };
     let secrets = |name: &str| {
@@ -568,11 +577,21 @@ fn capture(stage: &Stage) -> Result<()> {
     );
     let finding = format!("nodes connect in clear text from {}", Switch::address(2));
     user.wait_for_value(&regions.local("a")?, FINDINGS, &finding)?;
+    let doctor = regions
+        .command(1, "pg_ha")?
+        .args(["doctor", "-d", &regions.local("a")?])
+        .output()?;
+    let advice = String::from_utf8_lossy(&doctor.stdout);
+    ensure!(
+        advice.contains("\"pg_ha router\" needs channel_binding=disable"),
+        "{advice}"
+    );
+    // On a member, the command reaches the others as the nodes do.
     let packets = regions.capture(|| {
         trimmed_output(
             regions
                 .command(1, "pg_ha")?
-                .args(["tls", "enable", "-d", &regions.dsn(1, "a")?]),
+                .args(["tls", "enable", "-d", &regions.local("a")?]),
         )?;
         regions.exchange(["a", "b"], "later row")
     })?;

@@ -9,12 +9,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use postgres::{Client, Config, NoTls};
+use postgres::{Client, Config};
 use testkit::cleanup::{self, Guard, Resource};
 use testkit::command::{tail, trimmed_output};
 
 use crate::faults::{Network, in_namespace};
 use crate::harness::process;
+use crate::harness::sql::any_certificate;
 use crate::harness::sql::{self, SECRET, Session};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
@@ -47,7 +48,7 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn connect(&self) -> Result<Client> {
-        in_namespace(&self.namespace, || Ok(self.config.connect(NoTls)?))
+        in_namespace(&self.namespace, || Ok(self.config.connect(any_certificate()?)?))
     }
 
     pub(super) fn session(&self) -> Result<Session> {

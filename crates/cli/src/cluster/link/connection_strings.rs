@@ -91,7 +91,17 @@ pub(super) fn all(cluster: &Cluster) -> Result<Vec<Conninfo>> {
 
 /// Sets these options in every string, and removes those without a value. The server tests each string first.
 pub(super) fn change(cluster: &Cluster, options: &[(&str, Option<&str>)]) -> Result<()> {
-    let is_current = |dsn: &Conninfo| options.iter().all(|(keyword, value)| dsn.get(keyword) == *value);
+    change_where(cluster, options, |_| true)
+}
+
+/// The same for the strings that fulfil a condition.
+pub(super) fn change_where(
+    cluster: &Cluster,
+    options: &[(&str, Option<&str>)],
+    condition: fn(&Conninfo) -> bool,
+) -> Result<()> {
+    let is_current =
+        |dsn: &Conninfo| !condition(dsn) || options.iter().all(|(keyword, value)| dsn.get(keyword) == *value);
     let outdated = |place| -> Result<Vec<(&Session, StoredDsn)>> {
         let mut outdated = Vec::new();
         for (primary, is_first) in sessions(cluster) {

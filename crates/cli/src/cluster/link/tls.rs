@@ -1,8 +1,11 @@
-//! TLS between the nodes: gives every member a certificate, and makes the nodes verify each other.
+//! TLS between the nodes: gives every member a certificate, and makes the nodes verify each other. With the owner's
+//! certificates they use channel binding instead.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use pg_ha_model::access::UNBOUND_METHODS;
+use pg_ha_model::conninfo::{BINDING, Conninfo};
 use pg_ha_model::sql::quote_literal;
 use pg_ha_tls::Authority;
 
@@ -12,7 +15,8 @@ use crate::cluster::access;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::host::machine;
+use crate::host::hba::{self, Network};
+use crate::host::{debian, machine};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 use crate::terminal::poll::Poll;
@@ -22,18 +26,131 @@ const WRONG_HOST_NAME: &str = "does not match host name";
 
 const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Makes a cluster like a new one. Without `force`, the owner's certificates stay.
+pub(crate) fn enable(session: &Session, force: bool) -> Result<()> {
+    let mut cluster = Cluster::open(session)?;
+    match own_certificate(&cluster)?.filter(|_| !force) {
+        Some(own) => bind_channels(&cluster, own, session.is_sharded)?,
+        None => certify(&mut cluster, None, session.is_sharded)?,
+    }
+    require_tls(&cluster, true)
+}
+
+pub(crate) fn replace_authority(session: &Session, authority: &Authority) -> Result<()> {
+    let mut cluster = Cluster::open(session)?;
+    if let Some(own) = own_certificate(&cluster)? {
+        return Err(own);
+    }
+    certify(&mut cluster, Some(authority), session.is_sharded)?;
+    require_tls(&cluster, false)
+}
+
 /// Gives a group certificates from the authority of the cluster that it is about to be part of.
 pub(crate) fn adopt_authority(session: &Session, authority: &Authority) -> Result<()> {
-    secure(session, true, Some(authority))
+    let mut cluster = Cluster::open(session)?;
+    certify(&mut cluster, Some(authority), session.is_sharded)?;
+    require_tls(&cluster, false)
+}
+
+/// If a member has a certificate that its owner has chosen: the error for a step that would replace it.
+fn own_certificate(cluster: &Cluster) -> Result<Option<Error>> {
+    for member in &cluster.members {
+        let file = member.with(|connection| connection.value("SHOW ssl_cert_file", &[]))?;
+        let file = file.unwrap_or_default();
+        if member.with(certificates::kind)? == CertificateKind::Custom && file != debian::DEFAULT_CERTIFICATE
+        {
+            let message = format!(
+                "node \"{}\" has a certificate that pg_ha has not made",
+                member.node.name
+            );
+            return Ok(Some(Error::new(message).detail(format!("It is \"{file}\".")).hint(
+                "With --force, \"pg_ha tls enable\" replaces it. Clients that verify it then need the new root certificate.",
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Gives channel binding to the links that do not verify. `own` is the error if only new certificates would help.
+fn bind_channels(cluster: &Cluster, own: Error, is_sharded: bool) -> Result<()> {
+    for member in &cluster.members {
+        if member.with(certificates::kind)? == CertificateKind::None {
+            return Err(own.detail(format!("Node \"{}\" has none.", member.node.name)));
+        }
+    }
+    let dsns = connection_strings::all(cluster)?;
+    // These links stay as they are, and pg_hba.conf would no longer admit them.
+    let avoids_tls =
+        |dsn: &&Conninfo| dsn.get("sslmode") == Some("disable") || dsn.get("gssencmode") == Some("require");
+    if dsns
+        .iter()
+        .filter(avoids_tls)
+        .any(|dsn| !dsn.protection().is_open())
+    {
+        return Err(
+            Error::new("cannot require TLS from nodes whose connection strings rule it out")
+                .hint("Take sslmode=disable and gssencmode=require out of them with ha.node_set()."),
+        );
+    }
+    if !dsns.iter().any(|dsn| dsn.protection().is_open()) {
+        return Ok(());
+    }
+    let obstacle = if is_sharded {
+        Some("Citus has no channel binding.".to_owned())
+    } else {
+        obstacle_to_binding(cluster)?
+    };
+    if let Some(obstacle) = obstacle {
+        return Err(Error::new("cannot protect the logins to servers that are not verified").detail(obstacle).hint(
+            "Put sslmode=verify-full and sslrootcert into the nodes' connection strings with ha.node_set(), and run this \
+             command again. With --force, it replaces your certificates instead.",
+        ));
+    }
+    announce("make the nodes require channel binding");
+    let options = BINDING.map(|(keyword, value)| (keyword, Some(value)));
+    connection_strings::change_where(cluster, &options, |dsn| dsn.protection().is_open())
+}
+
+/// Why channel binding would lock out the nodes, or clients of their routers.
+fn obstacle_to_binding(cluster: &Cluster) -> Result<Option<String>> {
+    let lacks_scram = "SELECT FROM pg_authid WHERE rolname = $1 \
+                          AND (rolpassword LIKE 'SCRAM%' IS NOT TRUE OR EXISTS ( \
+                               SELECT FROM pg_hba_file_rules WHERE type <> 'local' AND rolname = ANY (user_name) \
+                                  AND auth_method NOT IN ('scram-sha-256', 'md5', 'reject')))";
+    let roles = link_roles(cluster)?;
+    for member in &cluster.members {
+        let name = &member.node.name;
+        for role in &roles {
+            if member.with(|connection| connection.exists(lacks_scram, &[role]))? {
+                return Ok(Some(format!(
+                    "Role \"{role}\" does not log in to node \"{name}\" by SCRAM."
+                )));
+            }
+        }
+        let methods = member.with(|connection| connection.column(UNBOUND_METHODS, &[]))?;
+        let has_router = "SELECT WHERE current_setting('ha.router') <> 'off'";
+        if !methods.is_empty() && member.with(|connection| connection.exists(has_router, &[]))? {
+            return Ok(Some(format!(
+                "Routers would refuse the clients that log in to node \"{name}\" by {}.",
+                methods.join(", ")
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn link_roles(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    let dsns = connection_strings::all(cluster)?;
+    Ok(dsns
+        .iter()
+        .filter_map(|dsn| dsn.get("user"))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Gives every member a certificate from the `given` authority, or else from the cluster's or a new one.
-pub(crate) fn secure(session: &Session, force: bool, given: Option<&Authority>) -> Result<()> {
-    let mut cluster = Cluster::open(session)?;
-    let kinds = cluster
-        .members
-        .iter()
-        .map(|member| member.with(|connection| check(connection, force)));
+fn certify(cluster: &mut Cluster, given: Option<&Authority>, is_sharded: bool) -> Result<()> {
+    let kinds = cluster.members.iter().map(|member| member.with(check));
     let kinds = kinds.collect::<Result<Vec<CertificateKind>>>()?;
     // The authority's key must not cross the network in clear text, so a member without TLS begins with one of its own.
     for (member, _) in cluster
@@ -69,11 +186,19 @@ pub(crate) fn secure(session: &Session, force: bool, given: Option<&Authority>) 
         let is_trusted = member.with(|connection| connection.exists(sql, &[&authority.root_pem()]))?;
         is_replacing |= *kind == CertificateKind::Custom || *kind == CertificateKind::Managed && !is_trusted;
     }
+    let mut binding = None;
     if is_replacing {
         announce("let the nodes accept any certificate meanwhile");
-        set_sslmode(&cluster, "require")?;
-        if session.is_sharded {
-            await_citus(&cluster)?;
+        binding = obstacle_to_binding(cluster)?
+            .is_none()
+            .then_some("channel_binding");
+        set_sslmode(
+            cluster,
+            "require",
+            binding.map(|keyword| (keyword, Some("require"))),
+        )?;
+        if is_sharded {
+            await_citus(cluster)?;
         }
     }
     announce("give every member the cluster's authority and a certificate");
@@ -81,14 +206,13 @@ pub(crate) fn secure(session: &Session, force: bool, given: Option<&Authority>) 
         install(member, Some(authority))?;
     }
     announce("make the nodes verify each other");
-    set_sslmode(&cluster, "verify-full").map_err(|error| {
+    set_sslmode(cluster, "verify-full", binding.map(|keyword| (keyword, None))).map_err(|error| {
         if error.to_string().contains(WRONG_HOST_NAME) {
             error.hint("Add that name to ha.tls_names on the member, reload, and run this command again.")
         } else {
             error
         }
-    })?;
-    require_tls(&cluster)
+    })
 }
 
 /// Waits until Citus has stopped verifying too. Its connections follow the members' strings a moment later.
@@ -112,15 +236,13 @@ fn await_citus(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn set_sslmode(cluster: &Cluster, mode: &str) -> Result<()> {
-    connection_strings::change(
-        cluster,
-        &[("sslmode", Some(mode)), ("sslrootcert", None), ("sslcrl", None)],
-    )
+fn set_sslmode(cluster: &Cluster, mode: &str, further: Option<(&str, Option<&str>)>) -> Result<()> {
+    let options = [("sslmode", Some(mode)), ("sslrootcert", None), ("sslcrl", None)];
+    connection_strings::change(cluster, &[&options, further.as_slice()].concat())
 }
 
 /// What certificate the member has. Fails if it cannot get one from the cluster's authority.
-fn check(connection: &Connection, force: bool) -> Result<CertificateKind> {
+fn check(connection: &Connection) -> Result<CertificateKind> {
     // A missing view gives the error that asks for an update of the extension.
     connection.execute("SELECT FROM ha.status_tls", &[])?;
     let sql = "SELECT name FROM pg_settings WHERE name IN ('ssl', 'ssl_cert_file', 'ssl_key_file') \
@@ -131,12 +253,7 @@ fn check(connection: &Connection, force: bool) -> Result<CertificateKind> {
         ))
         .hint("Restart the server without it."));
     }
-    match certificates::kind(connection)? {
-        CertificateKind::Custom if !force => Err(Error::new("the server has a certificate that pg_ha has not made")
-            .detail(format!("It is \"{}\".", connection.value("SHOW ssl_cert_file", &[])?.unwrap_or_default()))
-            .hint("With --force the server stops using it. Clients that verify it then need the new root certificate.")),
-        kind => Ok(kind),
-    }
+    certificates::kind(connection)
 }
 
 fn install(member: &MemberConnection, authority: Option<&Authority>) -> Result<()> {
@@ -178,11 +295,13 @@ fn install(member: &MemberConnection, authority: Option<&Authority>) -> Result<(
 }
 
 /// Ends the admission of clear text, once the nodes have stopped using it.
-fn require_tls(cluster: &Cluster) -> Result<()> {
-    announce("require TLS from the nodes in pg_hba.conf");
-    let dsns = connection_strings::all(cluster)?;
-    let roles: BTreeSet<&str> = dsns.iter().filter_map(|dsn| dsn.get("user")).collect();
-    for role in roles {
+fn require_tls(cluster: &Cluster, of_clients: bool) -> Result<()> {
+    announce(if of_clients {
+        "require TLS from the nodes, and from clients on other hosts, in pg_hba.conf"
+    } else {
+        "require TLS from the nodes in pg_hba.conf"
+    });
+    for role in &link_roles(cluster)? {
         let condition = "NOT ssl AND pg_stat_activity.client_addr IS NOT NULL AND application_name LIKE 'pg_ha%' \
                          AND application_name <> 'pg_ha command'";
         let remaining = cluster.await_sessions(condition, role)?;
@@ -193,8 +312,36 @@ fn require_tls(cluster: &Cluster) -> Result<()> {
             ));
         }
     }
-    cluster
-        .members
-        .iter()
-        .try_for_each(|member| member.with(access::require_tls))
+    for member in &cluster.members {
+        member.with(|connection| access::require_tls(connection, of_clients))?;
+    }
+    if of_clients {
+        warn_of_clear_clients(cluster)?;
+    }
+    Ok(())
+}
+
+/// Names the other hosts whose clients are connected without TLS, unless `pg_ha allow --no-tls` has admitted them.
+fn warn_of_clear_clients(cluster: &Cluster) -> Result<()> {
+    let sql = "SELECT host(client_addr) \
+                 FROM (SELECT client_addr FROM pg_stat_activity JOIN pg_stat_ssl USING (pid) \
+                        WHERE NOT ssl AND application_name NOT LIKE 'pg_ha%' \
+                       UNION SELECT client_addr FROM ha.status_router_clients WHERE NOT ssl) c \
+                WHERE NOT client_addr <<= ANY ('{127.0.0.0/8, ::1}'::inet[])";
+    let mut addresses = BTreeSet::new();
+    for member in &cluster.members {
+        let excepted =
+            hba::networks_without_tls(&member.with(|connection| access::read(connection, "hba_file"))?);
+        let found = member.with(|connection| connection.column(sql, &[]))?;
+        let found = Vec::from_iter(found.iter().flat_map(|address| Network::parse(address)));
+        addresses.extend(hba::missing(&excepted, &found).iter().map(Network::to_string));
+    }
+    if !addresses.is_empty() {
+        output::warn(&format!(
+            "clients from {} are connected without TLS, and need it for their next connection\n    \
+             If they cannot use it, run: pg_ha allow NETWORK --no-tls",
+            Vec::from_iter(addresses).join(", ")
+        ));
+    }
+    Ok(())
 }

@@ -9,7 +9,7 @@ use super::staleness::History;
 use super::{sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::{access, dormancy, primary, roles, superuser};
+use crate::cluster::{access, binding, dormancy, primary, roles, superuser};
 use crate::host::password;
 use crate::setup::join;
 use crate::terminal::error::{Error, Result};
@@ -234,7 +234,7 @@ impl<'s> Group<'s> {
         ];
         let session = self
             .first
-            .again_with(&[login, address].concat())
+            .again_with(&[&login, &address, binding::waiver_of(&node.dsn).as_slice()].concat())
             .or_else(|error| self.first.again_with(&login).map_err(|_| error))?;
         sql::execute_all(&session, ["SET client_min_messages = error", "SET jit = off"]).map(|()| session)
     }

@@ -1,11 +1,11 @@
 //! The source: the foreign server, and the login to it.
 
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::record::{Choices, Record};
 use super::sql;
 use crate::cluster::connection::{self, Connection};
-use crate::cluster::{node, session};
+use crate::cluster::{binding, node, session};
 use crate::terminal::error::{Error, Result};
 
 /// libpq's variables that the members' own environment lacks.
@@ -43,6 +43,10 @@ impl Source {
             if let (None, Ok(value)) = (parameters.get(keyword), std::env::var(variable)) {
                 parameters = connection::with(&parameters, &[(keyword, &value)])?;
             }
+        }
+        // The members log in with these parameters too.
+        if parameters.protection() == Protection::Missing {
+            parameters = connection::with(&parameters, &binding::required(&parameters))?;
         }
         let found = session::connect_or_ask(&mut parameters).map_err(unreachable)?;
         parameters.remove("passfile");
@@ -130,7 +134,11 @@ impl Source {
 
 /// The usual hints are about members.
 fn unreachable(error: Error) -> Error {
-    error.within("could not connect to the source").hint(
+    let error = error.within("could not connect to the source");
+    if error.hint.is_some() && binding::is_refusal(&error) {
+        return error;
+    }
+    error.hint(
         "The source must admit this host and every member. Give the password in --from or in ~/.pgpass.",
     )
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use pg_ha_model::access::{self, RULES_BEGIN, RULES_END};
 use pg_ha_model::raw_text;
 
 use super::member::{self, Member};
@@ -12,12 +13,18 @@ use crate::terminal::error::{Error, Result};
 
 /// The record's key for `PG_HA_ALLOW`.
 const ALLOWED: &str = "allow";
-const RULES_BEGIN: &str = "# The rules of PG_HA_HBA, which are replaced at every start.";
-const RULES_END: &str = "# The end of PG_HA_HBA.";
 
-/// The line by which the founder admits a network to all databases.
+/// The line by which the founder admits a network to all databases. `pg_ha init` makes it `hostssl` in a group with TLS.
 pub(super) fn founder_line(network: Network) -> String {
-    format!("host  all  all  {network}  scram-sha-256\n")
+    access::founder_line("host", &network.to_string()) + "\n"
+}
+
+/// The type and the network of such a line.
+fn parse_founder_line(line: &str) -> Option<(&str, Network)> {
+    let mut words = line.split_whitespace();
+    let kind = words.next().filter(|kind| ["host", "hostssl"].contains(kind))?;
+    let network = Network::parse(words.nth(2)?).ok()?;
+    (access::founder_line(kind, &network.to_string()) == line).then_some((kind, network))
 }
 
 pub(super) fn parse_rule(line: &str) -> std::result::Result<String, String> {
@@ -74,10 +81,7 @@ fn admits_own_address(member: &Member, text: &str) -> bool {
 /// The text without pg_ha's lines for those networks of `former` and of the founder that are not `wanted`, and with those
 /// for the new ones.
 fn with_networks(text: &str, database: &str, former: &[Network], wanted: &[Network]) -> String {
-    let of_founder = |line: &str| {
-        let network = Network::parse(line.split_whitespace().nth(3)?).ok()?;
-        (founder_line(network).trim_end() == line).then_some(network)
-    };
+    let of_founder = |line: &str| parse_founder_line(line).map(|(_, network)| network);
     let present: Vec<Network> = text.lines().filter_map(of_founder).collect();
     let is_dropped = |network: &Network| {
         !wanted.contains(network) && (former.contains(network) || present.contains(network))
@@ -96,7 +100,15 @@ fn with_networks(text: &str, database: &str, former: &[Network], wanted: &[Netwo
     // An adopted server has no such lines, and its other databases stay closed.
     if !present.is_empty() {
         let new = wanted.iter().filter(|network| !present.contains(network));
-        kept.extend(new.copied().map(founder_line));
+        let remote_kind = hba::remote_client_kind(text);
+        for network in new.map(Network::to_string) {
+            let kind = if access::is_loopback(&network) {
+                "host"
+            } else {
+                &remote_kind
+            };
+            kept.extend([&access::founder_line(kind, &network), "\n"]);
+        }
     }
     match hba::networks_in(text).is_empty() {
         true => kept,
@@ -131,6 +143,7 @@ fn with_rules(text: &str, rules: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::hba::TlsScope;
 
     fn founded() -> String {
         let all = member::all_networks();
@@ -163,9 +176,34 @@ mod tests {
     }
 
     #[test]
+    fn a_new_network_needs_tls_if_the_former_did() {
+        let narrow = [Network::parse("10.0.0.0/8").unwrap()];
+        for (scope, kinds) in [
+            (
+                TlsScope::All { is_container: true },
+                ["hostssl", "hostssl", "hostssl"],
+            ),
+            (TlsScope::Nodes, ["hostssl", "host", "host"]),
+        ] {
+            let text = with_networks(
+                &hba::with_tls(&founded(), scope),
+                "shop",
+                &member::all_networks(),
+                &narrow,
+            );
+            let lines = text.lines().filter(|line| line.contains("10.0.0.0/8"));
+            assert_eq!(
+                Vec::from_iter(lines.filter_map(|line| line.split(' ').next())),
+                kinds
+            );
+            assert_eq!(text.matches("/0 ").count(), 1, "{text}");
+        }
+    }
+
+    #[test]
     fn a_replaced_network_passes_its_options_on() {
         let [old, new] = ["10.1.0.0/16", "10.2.0.0/16"].map(|text| [Network::parse(text).unwrap()]);
-        let text = hba::with_tls(&hba::with_networks("", "shop", &old));
+        let text = hba::with_tls(&hba::with_networks("", "shop", &old), TlsScope::Nodes);
         let text = text.replacen("  # pg_ha", " clientcert=verify-full  # pg_ha", 1);
         assert_eq!(
             with_networks(&text, "shop", &old, &new),

@@ -122,7 +122,7 @@ pub(super) fn require_one(member: &Member, volume: &Volume) -> Result<()> {
     match is_taken_out {
         true => Err(Error::new("the server has no certificate")
             .detail("The group was founded with one of your own, which the settings no longer name.")
-            .hint("Put it back, run \"pg_ha tls enable --force\", and then take it out. Or set ssl=off.")),
+            .hint("Put it back, run \"pg_ha tls enable --force\", and then take it out.")),
         false => Ok(()),
     }
 }
@@ -174,7 +174,11 @@ fn set_sslmode(member: &Member, primary: &Session, mode: &str) -> Result<()> {
     for session in std::iter::once(primary).chain(&further) {
         let dsn = registration::link_of(&session.connection, &member.name)?;
         if is_ours(&dsn) {
-            let dsn = connection::with(&dsn, &[("sslmode", mode)])?.to_conninfo();
+            let mut dsn = connection::with(&dsn, &[("sslmode", mode)])?;
+            if !dsn.verifies() {
+                dsn.stop_verifying();
+            }
+            let dsn = dsn.to_conninfo();
             session
                 .connection
                 .execute("SELECT ha.node_set($1, 'dsn', $2)", &[&member.name, &dsn])?;

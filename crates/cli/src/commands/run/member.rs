@@ -93,6 +93,8 @@ pub(super) struct Login {
     /// As of the start.
     first_password: String,
     file: Option<PathBuf>,
+    /// The owner has set the group up without TLS, or has waived channel binding for the cluster that it joins.
+    pub(super) waives_binding: bool,
 }
 
 /// The value in the file that a `_FILE` variable names. `None` if it is empty.
@@ -111,6 +113,15 @@ impl Login {
             name,
             first_password,
             file,
+            waives_binding: false,
+        }
+    }
+
+    /// The same login with another password.
+    pub(super) fn with_password(&self, password: String) -> Login {
+        Login {
+            waives_binding: self.waives_binding,
+            ..Login::new(self.name.clone(), password, None)
         }
     }
 
@@ -138,7 +149,8 @@ impl Login {
             ("dbname", "postgres"),
             ("connect_timeout", "5"),
         ];
-        connection::with(&Conninfo::default(), &settings)
+        let waiver = self.waives_binding.then_some(pg_ha_model::conninfo::WAIVER);
+        connection::with(&Conninfo::default(), &[&settings, waiver.as_slice()].concat())
     }
 
     fn parameters(&self, address: &Address) -> Result<Conninfo> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_backup_policy::schedule::Schedule;
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::member::{
     self, Address, Backups, Founding, LONE_HOST, Login, Member, Restore, Role, list, parse_port,
@@ -12,7 +12,7 @@ use super::member::{
 use super::{access, command, configuration, sites};
 use crate::cluster::connection;
 use crate::host::hba::{LINK_ROLE, Network};
-use crate::host::settings::Settings;
+use crate::host::settings::{self, Settings};
 use crate::host::{backup_program, machine};
 use crate::setup::options::{parse_host, parse_node_name, parse_object_name, parse_region};
 use crate::terminal::error::{Context, Error, Result};
@@ -189,11 +189,25 @@ impl Input<'_> {
             );
         }
         let name = self.object_name("POSTGRES_USER", "postgres")?;
-        self.login(name, "POSTGRES_PASSWORD")?.ok_or_else(|| {
+        let mut login = self.login(name, "POSTGRES_PASSWORD")?.ok_or_else(|| {
             Error::new("the superuser's password is not set")
                 .detail("The members log in to each other with it.")
                 .hint("Set POSTGRES_PASSWORD or POSTGRES_PASSWORD_FILE, the same on all members.")
-        })
+        })?;
+        login.waives_binding = self.waives_binding();
+        Ok(login)
+    }
+
+    /// Invalid values are reported where they are read for their own sake.
+    fn waives_binding(&self) -> bool {
+        let clusters = [
+            self.text(&self.options.join, "PG_HA_JOIN"),
+            self.text(&self.options.shard_of, "PG_HA_SHARD_OF"),
+        ];
+        let mut dsns = clusters.iter().flatten().flat_map(|text| Conninfo::parse(text));
+        let settings = self.settings().unwrap_or_default();
+        settings.get("ssl").is_some_and(settings::is_off)
+            || dsns.any(|dsn| dsn.protection() == Protection::Waived)
     }
 
     fn owner(&self, superuser: &Login) -> Result<Option<Login>> {

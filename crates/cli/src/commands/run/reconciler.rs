@@ -11,7 +11,7 @@ use serde_json::json;
 use super::backups::BackupTask;
 use super::log::{self, log};
 use super::logins::{self, LoginTask};
-use super::member::{Login, Member, Role};
+use super::member::{Member, Role};
 use super::record::Record;
 use super::volume::Volume;
 use super::{certificate, monitor, notices, registration, sites};
@@ -168,8 +168,7 @@ fn primary(member: &Member) -> Result<Session> {
         &member.standby_of,
     ]
     .concat();
-    let saved =
-        logins::saved(member).map(|password| Login::new(member.superuser.name.clone(), password, None));
+    let saved = logins::saved(member).map(|password| member.superuser.with_password(password));
     let session = saved.and_then(|login| login.group_session(&members).ok());
     session
         .map_or_else(|| member.superuser.group_session(&members), Ok)?

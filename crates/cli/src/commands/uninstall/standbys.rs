@@ -189,7 +189,7 @@ impl Standbys<'_> {
             .is_some_and(|file| file.ends_with(pg_ha_tls::ROOT_FILE))
         {
             conninfo.remove("sslrootcert");
-            changes.push(("sslmode", "require"));
+            conninfo.stop_verifying();
         }
         Ok(connection::with(&conninfo, &changes)?.to_conninfo())
     }

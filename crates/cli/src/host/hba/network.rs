@@ -46,6 +46,10 @@ impl Network {
         network.ok_or_else(|| "expected an IP address or a network such as 10.1.0.0/16".to_owned())
     }
 
+    pub(super) fn is_loopback(self) -> bool {
+        self.address.is_loopback()
+    }
+
     pub(super) fn contains(self, other: Network) -> bool {
         other.prefix >= self.prefix && Network::around(other.address, self.prefix) == Some(self)
     }

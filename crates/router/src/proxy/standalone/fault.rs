@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pg_ha_router_api::backend::MARKER;
 use pg_ha_router_api::topology::Member;
+use pg_ha_routing::authentication;
 use pg_ha_routing::discovery::Fault;
 use pg_ha_routing::wire::SqlError;
 use socket2::SockAddr;
@@ -31,7 +32,7 @@ pub(super) fn no_view() -> (Fault, SqlError) {
 }
 
 /// For the error of a login.
-pub(super) fn classify(member: &Member, error: SqlError) -> (Fault, SqlError) {
+pub(super) fn classify(member: &Member, is_primary: bool, error: SqlError) -> (Fault, SqlError) {
     let says = |words: &str| error.message.contains(words);
     match &*error.code {
         // The value is out of range, or release 0.1.0 has no such setting.
@@ -44,6 +45,8 @@ pub(super) fn classify(member: &Member, error: SqlError) -> (Fault, SqlError) {
             "the server is a PostgreSQL without pg_ha, or with a release before 0.6.0",
             "Give --from the members of a group. Their \"shared_preload_libraries\" has pg_ha.",
         ),
+        // It may be an impostor, so the other addresses are tried. A known primary just has another method for this role.
+        "55000" if error == authentication::unbound(true) && !is_primary => (Fault::Unfit, error),
         "08001" if says(UNVERIFIED) => unfit(
             "the server's certificate could not be verified",
             "Check \"sslrootcert\" in --from, and that the certificate names this host.",

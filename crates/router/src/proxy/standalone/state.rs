@@ -242,7 +242,9 @@ impl Standalone {
     ) -> Result<Box<Backend>, SqlError> {
         let endpoint = Endpoint::of(member).unwrap_or_default();
         let opened = opened
-            .map_err(|error| fault::classify(member, error))
+            .map_err(|error| {
+                fault::classify(member, lock(&self.state).discovery.is_primary(&endpoint), error)
+            })
             .and_then(|backend| {
                 self.note_answer(&endpoint, backend.link.server_report.as_deref())?;
                 Ok(backend)

@@ -69,10 +69,11 @@ fn follow(hosts: &Hosts) -> Result<()> {
     let schemas = Dumps::of_schemas(&source, &DATABASES)?;
 
     let text = include_str!("../../../../../docs/guides/migration.md");
-    // Page gives each command with that option the group's password, and the report is needed here.
-    let text = text
-        .replace("--dry-run\n", "--dry-run >report\n")
-        .replace("pg_ha import --from", "env -u PGPASSWORD pg_ha import --from");
+    // Page gives each command with that option the group's password, and the report is needed here. The source has no TLS.
+    let text = text.replace("--dry-run\n", "--dry-run >report\n").replace(
+        "pg_ha import --from",
+        "env -u PGPASSWORD PGCHANNELBINDING=disable pg_ha import --from",
+    );
     let mut page = Page::parse(&text)?;
     hosts.create_empty_group()?;
     for heading in ["Rehearse", "Copy"] {

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
-use postgres::NoTls;
+use postgres_openssl::MakeTlsConnector;
 
 use crate::faults::in_namespace;
+use crate::harness::sql::any_certificate;
 use crate::harness::wait::{self, Probe};
 use crate::workload::list_append::errors::{self, BROKEN, Outcome};
 
@@ -132,7 +133,7 @@ impl Application {
         let namespace = self.namespace.clone();
         std::thread::spawn(move || {
             in_namespace(&namespace, || {
-                writer.run();
+                writer.run(&any_certificate()?);
                 Ok(())
             })
         });
@@ -170,8 +171,8 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(&self) {
-        while let Err(error) = self.session() {
+    fn run(&self, tls: &MakeTlsConnector) {
+        while let Err(error) = self.session(tls) {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             locked(&self.shared.failures).push(Failure {
                 code: code_of(&error).to_owned(),
@@ -184,8 +185,8 @@ impl Writer {
         }
     }
 
-    fn session(&self) -> Result<(), postgres::Error> {
-        let mut client = postgres::Client::connect(&self.login, NoTls)?;
+    fn session(&self, tls: &MakeTlsConnector) -> Result<(), postgres::Error> {
+        let mut client = postgres::Client::connect(&self.login, tls.clone())?;
         while !self.shared.stop.load(SeqCst) {
             self.write(&mut client)?;
             self.shared.commits.fetch_add(1, SeqCst);

@@ -135,8 +135,8 @@ impl<'a> Deployment<'a> {
             Variant::Witness => standby.replace("standby", "witness"),
             _ => standby.to_owned(),
         };
-        self.follow(manual::CREATE_GROUP, &[0, 2, 3], &[(standby, &third)])?;
-        self.run(1, POSTGRES, "pg_ha tls enable --force").map(drop)
+        self.follow(manual::CREATE_GROUP, &[0, 2, 3], &[(standby, &third)])
+            .map(drop)
     }
 
     /// Creates the application's tables as the database's owner. Returns the digest of the one with all types.

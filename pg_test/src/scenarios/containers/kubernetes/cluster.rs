@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
-use postgres::{Client, Config, NoTls};
+use postgres::{Client, Config};
 use testkit::command::run;
 use testkit::kubernetes::Kubernetes;
 
+use crate::harness::sql::any_certificate;
 use crate::runner::scenario::{Stage, image};
 
 /// The image has both tags.
@@ -83,7 +84,7 @@ impl Endpoint {
         // A socket stays in the namespace of the thread that made it.
         let connect = || {
             setns(&*self.network, CloneFlags::CLONE_NEWNET)?;
-            Ok(self.config.connect(NoTls)?)
+            Ok(self.config.connect(any_certificate()?)?)
         };
         std::thread::scope(|scope| scope.spawn(connect).join()).map_err(|_| anyhow!("connecting panicked"))?
     }

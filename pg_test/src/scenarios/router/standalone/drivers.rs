@@ -226,7 +226,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
         .on("shop")
         .exec("CREATE TABLE orders (client text, number int); ALTER TABLE orders OWNER TO shop")?;
     let host = cluster.network()?.add_clients()?;
-    let router = StandaloneRouter::start(stage, Some(host), &addresses(&cluster.nodes), &[])?;
+    let router = StandaloneRouter::start_unbound(stage, host, &addresses(&cluster.nodes))?;
     let directory = stage.install.base.join(stage.name).join("application");
     fs::create_dir_all(&directory)?;
     let mut clients = start_clients(stage, &directory, host)?;

@@ -216,7 +216,7 @@ fn console(node: &Node, router: &StandaloneRouter) -> Result<()> {
 
 /// The rules for the router's host apply, and not those for the loopback address from which its clients come.
 fn by_address(stage: &Stage, node: &Node, host: &str) -> Result<()> {
-    let router = StandaloneRouter::start(stage, Some(host), &addresses([node]), &[])?;
+    let router = StandaloneRouter::start_unbound(stage, host, &addresses([node]))?;
     let mut resident = connect(&router)?;
     let own = resident.run("SELECT host(inet_client_addr())")?;
     let direct = format!("host={} port={}", node.address, node.port);

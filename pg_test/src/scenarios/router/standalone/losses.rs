@@ -44,7 +44,7 @@ impl Loss {
 pub(super) fn pgbench(stage: &Stage) -> Result<()> {
     let cluster = trio(stage, |plan| plan.in_namespaces().with("ha.router_retry", "on"))?;
     let host = cluster.network()?.add_clients()?;
-    let router = StandaloneRouter::start(stage, Some(host), &addresses(&cluster.nodes), &[])?;
+    let router = StandaloneRouter::start_unbound(stage, host, &addresses(&cluster.nodes))?;
     lose_each_member(stage, &cluster, &router).map_err(|error| router.explain(error))
 }
 

@@ -186,7 +186,7 @@ pub(super) fn sites(stage: &Stage) -> Result<()> {
     east.exec(ROLE)?;
     // The cut between the sites spares this host.
     let host = sites.cluster.network()?.add_clients()?;
-    let router = StandaloneRouter::start(stage, Some(host), &addresses([east]), &[])?;
+    let router = StandaloneRouter::start_unbound(stage, host, &addresses([east]))?;
     let steps = || {
         let mut client = connect(&router)?;
         client.run("CREATE TABLE t (port text DEFAULT current_setting('port'))")?;

@@ -9,8 +9,7 @@ use super::journal::Identity;
 use super::plan::Answer;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::session;
-use crate::cluster::superuser;
+use crate::cluster::{binding, session, superuser};
 use crate::host::password;
 use crate::host::server::Server;
 use crate::terminal::error::{Cause, Error, Result};
@@ -61,7 +60,11 @@ impl Members {
             ("target_session_attrs", "any"),
         ];
         let parameters = connection::with(&Conninfo::default(), &settings)?;
-        Ok(parameters.with_address_of(&connection::parse(&member.dsn)?))
+        let link = connection::parse(&member.dsn)?;
+        connection::with(
+            &parameters.with_address_of(&link),
+            binding::waiver_of(&link).as_slice(),
+        )
     }
 
     fn connect(&mut self, member: &Member) -> Result<Connection> {
