@@ -7,7 +7,7 @@ use pg_ha_backup_policy::registry::audit::{self, Audit};
 use pg_ha_backup_policy::registry::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
 use serde::Serialize;
 
-use crate::group::entries;
+use crate::node::entries;
 use crate::pg::error::SqlResult;
 
 /// The entries at one moment.

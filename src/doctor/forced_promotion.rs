@@ -4,8 +4,9 @@ use pg_ha_model::NodeId;
 use pg_ha_model::group::{Entries, RETURNING};
 use pgrx::spi::quote_literal;
 
-use crate::group::{entries, lost_commits, membership};
+use crate::group::{lost_commits, membership};
 use crate::node::catalog::Node;
+use crate::node::entries;
 use crate::node::prerequisites::Check;
 use crate::shmem;
 use crate::status::NodeRow;

@@ -327,7 +327,7 @@ fn member(node: &Node) -> Check {
     let name = format!("member \"{}\"", node.node_name);
     let error = row.as_ref().and_then(|row| row.last_error.as_deref());
     // Its state may look normal: a witness is "running" without the log too.
-    if let Some(error) = error.filter(|error| error.contains(crate::group::entries::UNREADABLE)) {
+    if let Some(error) = error.filter(|error| error.contains(crate::node::entries::UNREADABLE)) {
         let hint = "It is not sent the group's log, so it cannot vote or follow a primary. Install this server's release \
                     on it, and restart its server. Or remove it with \"pg_ha part\".";
         return Check::new(

@@ -6,8 +6,8 @@ use pg_ha_backup_policy::config;
 use pg_ha_model::Millis;
 
 use super::schema::none_of;
-use crate::group::entries;
 use crate::guc;
+use crate::node::entries;
 use crate::node::prerequisites::Check;
 use crate::pg::error::{SqlResult, quoted_list};
 use crate::shard::catalog::{self, Cluster};

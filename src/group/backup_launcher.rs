@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use pg_ha_backup_policy::config::{self, Config};
 
-use super::{entries, membership};
+use super::membership;
+use crate::node::entries;
 use crate::node::state_dir;
 use crate::pg::{bgworker, server, wal};
 

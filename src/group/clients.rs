@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use pg_ha_model::group::Entries;
 use serde::{Deserialize, Serialize};
 
-use super::entries;
+use crate::node::entries;
 use crate::pg::error::SqlResult;
 use crate::shmem;
 

@@ -11,7 +11,8 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::{pg_guard, pg_sys};
 use serde_json::json;
 
-use super::{entries, membership};
+use super::membership;
+use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::pg::builtin;
 use crate::pg::error::{Report, SqlResult, or_raise};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use pgrx::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
-use super::entries;
+use crate::node::entries;
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::latch;

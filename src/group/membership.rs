@@ -12,10 +12,10 @@ use pg_ha_model::record::{self, ReadEnd};
 use serde::{Deserialize, Serialize};
 
 use super::rejoin::REWIND_SLOT;
-use super::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir::{
     Error, directory, ensure_directory, private_file, remove, sync_directory, write,
 };
+use crate::node::state_dir::{read_json, write_json};
 use crate::pg::server;
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::layout;

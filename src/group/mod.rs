@@ -6,7 +6,6 @@ pub(crate) mod clients;
 pub(crate) mod consumers;
 pub(crate) mod controller;
 pub(crate) mod databases;
-pub(crate) mod entries;
 pub(crate) mod fence;
 pub(crate) mod lost_commits;
 pub(crate) mod membership;

@@ -14,9 +14,10 @@ use pg_ha_model::parameter::{self, Excluded};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::check::ChangeCheck;
-use super::rejoin::journal::{read_json, write_json};
-use super::{entries, rejoin, restart};
+use super::{rejoin, restart};
 use crate::guc;
+use crate::node::entries;
+use crate::node::state_dir::{read_json, write_json};
 use crate::node::{output_plugin, state_dir};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};

@@ -12,8 +12,9 @@ use pg_ha_model::group::RestartPlan;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::{pg_guard, pg_sys};
 
-use super::{entries, membership, restart, run_id};
+use super::{membership, restart, run_id};
 use crate::guc;
+use crate::node::entries;
 use crate::pg::error::Report;
 use crate::pg::{compat, config, server, wal};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pg_ha_failover::retirement::KEY;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::entries;
+use crate::node::entries;
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::shmem;

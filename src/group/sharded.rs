@@ -18,8 +18,8 @@ use pg_ha_backup_policy::restore_point::{RESTORED_POINT_FILE, SHARDED_FILE};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
-use super::rejoin::journal::{read_json, write_json};
 use super::restart;
+use crate::node::state_dir::{read_json, write_json};
 use crate::node::{durable, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, server};

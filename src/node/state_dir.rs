@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::record;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
 
 use super::durable;
 use crate::guc;
@@ -159,6 +160,28 @@ pub(crate) fn write_sealed(path: &Path, payload: &[u8]) -> Result<(), Error> {
         reason: reason.to_string(),
     })?;
     write(path, &content)
+}
+
+/// [`write_sealed`] for a value in JSON.
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let payload = serde_json::to_vec(value).map_err(|error| Error::Damaged {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    })?;
+    write_sealed(path, &payload)
+}
+
+/// [`read_sealed`] for a value in JSON.
+pub(crate) fn read_json<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<Option<T>, Error> {
+    let Some(payload) = read_sealed(path)? else {
+        return Ok(None);
+    };
+    serde_json::from_slice(&payload)
+        .map(Some)
+        .map_err(|error| Error::Damaged {
+            path: path.to_owned(),
+            reason: error.to_string(),
+        })
 }
 
 /// Replaces a file atomically and durably.

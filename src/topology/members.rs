@@ -9,8 +9,8 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::{commands, further_database, member_id, witness};
-use crate::group::entries;
 use crate::node::catalog::{self, Node};
+use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
 use crate::node::peer::connection::parse_dsn;

@@ -3,7 +3,8 @@
 
 use pg_ha_model::group::{DELAYED, Entries};
 
-use crate::group::{entries, membership, parameters};
+use crate::group::{membership, parameters};
+use crate::node::entries;
 use crate::node::prerequisites::Check;
 use crate::pg::config::{self, Files};
 use crate::pg::server;

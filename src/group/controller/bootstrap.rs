@@ -90,7 +90,7 @@ impl Controller {
                 error.to_string(),
             )
         })?;
-        state.entries = crate::group::entries::recovered();
+        state.entries = crate::node::entries::recovered();
         raft::bootstrap_log(&state).map_err(state_dir::Error::into_brief_report)?;
         membership::save(&membership).map_err(state_dir::Error::into_brief_report)?;
         LocalMember::start(membership, me, self.boot_id)

@@ -18,8 +18,8 @@ use super::log_throttle::log_once;
 
 use super::transport::PeerHealth;
 use super::{Controller, View, application_name};
-use crate::group::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir;
+use crate::node::state_dir::{read_json, write_json};
 use crate::shmem;
 use crate::shmem::mailbox::request::{MemberInfo, RequestResult};
 

@@ -11,7 +11,8 @@ use pg_ha_model::group::{Command, DELAYED, Entries};
 
 use super::Controller;
 use super::log_throttle::log_once;
-use crate::group::{clients, databases, entries};
+use crate::group::{clients, databases};
+use crate::node::entries;
 use crate::pg::wal;
 use crate::shmem;
 

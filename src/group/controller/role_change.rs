@@ -12,10 +12,10 @@ use serde_json::json;
 
 use super::View;
 use super::log_throttle::log_once;
-use crate::group::rejoin::journal::{read_json, write_json};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
+use crate::node::state_dir::{read_json, write_json};
 use crate::pg::encoding;
 use crate::pg::subprocess::ProcessGroup;
 

@@ -12,7 +12,7 @@ use pg_ha_model::{Lsn, Timeline, record};
 use serde::{Deserialize, Serialize};
 
 use crate::node::state_dir::{
-    Error, directory, ensure_directory, private_file, read_sealed, remove, sync_directory, write_sealed,
+    Error, directory, ensure_directory, private_file, read_json, remove, sync_directory, write_json,
 };
 
 /// A restart request, valid only for one run of the postmaster.
@@ -270,24 +270,4 @@ pub(crate) fn discarded_wal() -> PathBuf {
 /// Where release 0.1.0 kept copies of the member's own files during a rejoin.
 pub(crate) fn kept_files() -> PathBuf {
     directory().join("kept-files")
-}
-
-pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
-    let payload = serde_json::to_vec(value).map_err(|error| Error::Damaged {
-        path: path.to_owned(),
-        reason: error.to_string(),
-    })?;
-    write_sealed(path, &payload)
-}
-
-pub(crate) fn read_json<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<Option<T>, Error> {
-    let Some(payload) = read_sealed(path)? else {
-        return Ok(None);
-    };
-    serde_json::from_slice(&payload)
-        .map(Some)
-        .map_err(|error| Error::Damaged {
-            path: path.to_owned(),
-            reason: error.to_string(),
-        })
 }

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::group::rejoin::journal::{read_json, write_json};
 use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, remove, write_sealed};
+use crate::node::state_dir::{read_json, write_json};
 
 fn path() -> PathBuf {
     directory().join("copied-slots")

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pg_ha_model::group::{RestartPlan, StepState};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::group::entries;
+use crate::node::entries;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::latch;
 use crate::shmem;

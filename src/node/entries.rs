@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use pg_ha_model::group::Entries;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::rejoin::journal::{read_json, write_json};
-use crate::node::{identity, state_dir};
+use super::identity;
+use super::state_dir::{self, read_json, write_json};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server};
 use crate::shmem::mailbox::request::{self, Request};
@@ -74,7 +74,7 @@ pub(crate) fn await_controller() {
 }
 
 /// Makes the file agree with the Raft state. For the controller.
-pub(super) fn mirror(entries: &Entries) -> Result<(), state_dir::Error> {
+pub(crate) fn mirror(entries: &Entries) -> Result<(), state_dir::Error> {
     let stored = all();
     if entries
         .iter()
@@ -86,7 +86,7 @@ pub(super) fn mirror(entries: &Entries) -> Result<(), state_dir::Error> {
 }
 
 /// The entries with which a group of one is bootstrapped: those that it had before it lost its log or was restored.
-pub(super) fn recovered() -> Entries {
+pub(crate) fn recovered() -> Entries {
     match all() {
         stored if stored.is_empty() => Entries::default(),
         stored => Entries::of(stored).unwrap_or_default(),
@@ -94,6 +94,6 @@ pub(super) fn recovered() -> Entries {
 }
 
 /// Removes the file, when this server leaves its group.
-pub(super) fn remove_file() -> Result<(), state_dir::Error> {
+pub(crate) fn remove_file() -> Result<(), state_dir::Error> {
     state_dir::remove(&path())
 }
