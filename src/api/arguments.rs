@@ -19,6 +19,11 @@ pub(super) fn text(argument: &str, value: Option<impl Into<String>>) -> String {
     required(argument, value).into()
 }
 
+/// A connection string. It may be made from a stored one, whose password is masked.
+pub(super) fn connection_string(argument: &str, value: Option<impl Into<String>>) -> String {
+    crate::pg::error::or_raise(crate::node::passwords::complete(text(argument, value)))
+}
+
 /// A text that can be null.
 pub(super) fn optional(value: Option<impl Into<String>>) -> Option<String> {
     value.map(Into::into)

@@ -5,7 +5,7 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::iter::TableIterator;
 use pgrx::{name, pg_extern};
 
-use super::arguments::{new_node_name, optional, region_name, required, text};
+use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text};
@@ -27,7 +27,7 @@ fn standby_create(
 ) -> i32 {
     or_raise(members::standby_create(NewStandby {
         name: new_node_name("node_name", node_name),
-        dsn: text("dsn", dsn),
+        dsn: connection_string("dsn", dsn),
         priority: or_raise(options::priority(required("priority", priority))),
         region: region_name(region),
     }))
@@ -37,7 +37,7 @@ fn standby_create(
 fn witness_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Text>) -> i32 {
     or_raise(members::witness_create(
         new_node_name("node_name", node_name),
-        text("dsn", dsn),
+        connection_string("dsn", dsn),
         region_name(region),
     ))
 }

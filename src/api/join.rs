@@ -5,7 +5,9 @@ use pg_ha_replication::dump_script::Part;
 use pgrx::datum::Interval;
 use pgrx::pg_extern;
 
-use super::arguments::{duration, new_node_name, nonempty, optional, region_name, required, text};
+use super::arguments::{
+    connection_string, duration, new_node_name, nonempty, optional, region_name, required, text,
+};
 use crate::group::sharded;
 use crate::logical::join::start::{self, NewJoin};
 use crate::logical::join::{move_clients, part, rehearsal, serve, wait};
@@ -22,9 +24,9 @@ fn node_join(
 ) -> i32 {
     or_raise(sharded::reject("multi-master replication"));
     or_raise(start::node_join(NewJoin {
-        existing_dsn: text("existing_dsn", existing_dsn),
+        existing_dsn: connection_string("existing_dsn", existing_dsn),
         name: new_node_name("node_name", node_name),
-        dsn: text("local_dsn", local_dsn),
+        dsn: connection_string("local_dsn", local_dsn),
         region: region_name(region),
     }))
 }

@@ -4,7 +4,7 @@
 use pgrx::iter::TableIterator;
 use pgrx::{JsonB, name, pg_extern};
 
-use super::arguments::{new_node_name, optional, region_name, required, text};
+use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
 use crate::group::tablespace;
 use crate::logical::dormancy::{self, explain, step};
@@ -30,7 +30,7 @@ fn node_create(
 ) -> i32 {
     or_raise(node::node_create(NewNode {
         name: new_node_name("node_name", node_name),
-        dsn: text("dsn", dsn),
+        dsn: connection_string("dsn", dsn),
         group_name: group_name.map(|name| new_node_name("group_name", Some(name))),
         node_id: node_id.map(|id| or_raise(options::node_id(id))),
         region: region_name(region),
@@ -109,7 +109,7 @@ fn cluster_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Tex
     }
     or_raise(node::cluster_create(
         new_node_name("node_name", node_name),
-        text("dsn", dsn),
+        connection_string("dsn", dsn),
         region_name(region),
     ))
 }

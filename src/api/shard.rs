@@ -5,7 +5,7 @@ use pgrx::datum::Interval;
 use pgrx::pg_extern;
 use serde_json::json;
 
-use super::arguments::{duration, nonempty, optional, required, text};
+use super::arguments::{connection_string, duration, nonempty, optional, required};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 use crate::shard::rebalance::{self, transfer_mode};
@@ -18,12 +18,15 @@ fn shard_cluster_create() {
 
 #[pg_extern(sql = false)]
 fn shard_group_add(dsn: Option<Text>) -> Text {
-    Text(or_raise(commands::add_group(&text("dsn", dsn))))
+    Text(or_raise(commands::add_group(&connection_string("dsn", dsn))))
 }
 
 #[pg_extern(sql = false)]
 fn shard_group_attach(name: Option<Name>, dsn: Option<Text>) -> i32 {
-    let left = or_raise(commands::attach_group(&nonempty("name", name), &text("dsn", dsn)));
+    let left = or_raise(commands::attach_group(
+        &nonempty("name", name),
+        &connection_string("dsn", dsn),
+    ));
     i32::try_from(left).unwrap_or(i32::MAX)
 }
 

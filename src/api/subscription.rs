@@ -6,7 +6,7 @@ use pgrx::iter::TableIterator;
 use pgrx::pg_sys::Oid;
 use pgrx::{name, pg_extern};
 
-use super::arguments::{duration, interval_length, names, nonempty, required, text};
+use super::arguments::{connection_string, duration, interval_length, names, nonempty, required, text};
 use crate::logical::output::origin_progress;
 use crate::logical::subscription::{self, NewSubscription, alter, fetch_row, options, tablesync};
 use crate::pg::error::or_raise;
@@ -34,7 +34,7 @@ fn sub_create(
     or_raise(subscription::sub_create(NewSubscription {
         schema: None,
         name: nonempty("subscription_name", subscription_name),
-        dsn: text("provider_dsn", provider_dsn),
+        dsn: connection_string("provider_dsn", provider_dsn),
         sets: names("replication_sets", replication_sets),
         synchronize_structure: required("synchronize_structure", synchronize_structure),
         synchronize_data: required("synchronize_data", synchronize_data),

@@ -20,6 +20,7 @@ mod member;
 mod other_groups;
 mod other_tools;
 mod outcomes;
+mod passwords;
 mod periodic;
 mod progress;
 mod regions;
@@ -195,7 +196,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     checks.extend(tables.run(|| Ok([run_and_unlock(divergence::delete_triggers)?]))?);
     checks.extend(divergence::checks()?);
     checks.extend((scope >= Scope::Server).then(|| own_dsn(&local)));
-    checks.extend(unfinished_rotation(&local).filter(|_| !is_further));
+    checks.extend(passwords::check(&local, &subscriptions)?);
     checks.extend((!is_further).then(clock::own));
     checks.extend(clock::needless_advance().filter(|_| !is_further));
     let known = catalog::all()?;
@@ -417,21 +418,6 @@ fn own_dsn(local: &Node) -> Check {
         Ok(()) => Check::new(NAME, true, "points to this database", WANTED, ""),
         Err(report) => Check::failed(NAME, WANTED, &report),
     }
-}
-
-/// A finding while the nodes log in as the temporary role of a change of password.
-fn unfinished_rotation(local: &Node) -> Option<Check> {
-    let dsn = pg_ha_model::Conninfo::parse(&local.dsn).ok()?;
-    let user = dsn
-        .get("user")
-        .filter(|user| user.ends_with(pg_ha_model::marker::ROTATING))?;
-    Some(Check::new(
-        "nodes' password",
-        false,
-        format!("it is being changed, and the nodes log in as \"{user}\""),
-        "the nodes' own role",
-        "If \"pg_ha rotate-password\" was interrupted, run it again.",
-    ))
 }
 
 fn peer_checks(node: &Node, known: &[Node]) -> Vec<Check> {

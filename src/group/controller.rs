@@ -310,6 +310,7 @@ impl Controller {
         if let Some(lost) = self.listing.step(&self.view) {
             self.with_core(|core| core.note_lost_commits(lost));
         }
+        self.catch_up_password();
         for command in self.repairs.step(&self.view) {
             self.with_core(|core| core.propose(command));
         }

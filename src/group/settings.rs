@@ -204,6 +204,7 @@ fn apply() {
 /// Puts the settings in force in a postmaster that starts, and at every reload from then on.
 pub(crate) fn register() {
     run_id::register();
+    config::mask_primary_conninfo();
     let prepared = match member_name() {
         // A member without stored settings waits for its controller to name a primary.
         Ok(Some(_)) => change(|stored| {

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::identity::Identity;
+use super::passwords::{self, Place};
 use crate::node::release::catalog_has;
+use crate::pg::error::SqlResult;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
 
@@ -29,6 +31,18 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// The stored row with its password.
+    pub(crate) fn revealed(self) -> Node {
+        let dsn = passwords::reveal(Place::Node, &self.dsn);
+        Node { dsn, ..self }
+    }
+
+    /// The row to store, after its password has been stored elsewhere.
+    pub(crate) fn concealed(&self) -> SqlResult<Node> {
+        let dsn = passwords::conceal(Place::Node, &self.dsn)?;
+        Ok(Node { dsn, ..self.clone() })
+    }
+
     /// Whether its id is the origin of its group's changes, even after it has left the group.
     pub(crate) fn is_origin(&self) -> bool {
         matches!(self.kind.as_str(), "data" | "former")
@@ -64,7 +78,9 @@ pub(crate) fn all() -> Result<Vec<Node>, Error> {
         &[],
         |row| {
             let JsonB(value) = row.get(1)?;
-            serde_json::from_value(value).map_err(|error| content(&error))
+            serde_json::from_value(value)
+                .map(Node::revealed)
+                .map_err(|error| content(&error))
         },
     )
 }
@@ -112,8 +128,8 @@ pub(crate) fn lock() -> Result<(), Error> {
 }
 
 /// Adds a node.
-pub(crate) fn insert(node: &Node) -> Result<(), Error> {
-    let value = serde_json::to_value(node).map_err(|error| content(&error))?;
+pub(crate) fn insert(node: &Node) -> SqlResult<()> {
+    let value = serde_json::to_value(node.concealed()?).map_err(|error| content(&error))?;
     execute(
         "INSERT INTO ha.node_catalog \
          SELECT * FROM pg_catalog.jsonb_populate_record(NULL::ha.node_catalog, $1)",
@@ -123,13 +139,13 @@ pub(crate) fn insert(node: &Node) -> Result<(), Error> {
 }
 
 /// Stores the settings that a known node reports for itself. Its id, name and uid never change.
-pub(crate) fn update_settings(node: &Node) -> Result<(), Error> {
+pub(crate) fn update_settings(node: &Node) -> SqlResult<()> {
     execute(
         "UPDATE ha.node_catalog SET dsn = $2, region = $3, priority = $4, options = $5, info = $6, kind = $7 \
           WHERE node_uid = $1::uuid",
         &[
             node.node_uid.as_str().into(),
-            node.dsn.as_str().into(),
+            node.concealed()?.dsn.into(),
             node.region.clone().into(),
             node.priority.into(),
             JsonB(node.options.clone()).into(),

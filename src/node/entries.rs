@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::group::Entries;
+use pg_ha_model::group::{Entries, passwords};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::identity;
 use super::state_dir::{self, read_json, write_json};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{latch, server};
+use crate::pg::{latch, server, xact};
 use crate::shmem::mailbox::request::{self, Request};
 
 /// Part of the error about a member whose release is too old for the group's entries or settings.
@@ -64,6 +64,20 @@ pub(crate) fn compare_and_set(key: &str, expected: Option<&str>, value: Option<&
     Ok(request::call_controller(&request, TIMEOUT)?.as_bool() == Some(true))
 }
 
+/// [`set`] in the transaction that creates the node, whose group will begin with the file's entries.
+pub(super) fn set_before_bootstrap(key: String, value: Option<String>) -> SqlResult<()> {
+    let mut stored = all();
+    stored.remove(&key);
+    stored.extend(value.clone().map(|value| (key.clone(), value)));
+    state_dir::ensure_directory()?;
+    write_json(&path(), &stored)?;
+    // The controller still has the group of a node that was dropped a moment ago, and will replace or remove the file.
+    if request::members().is_ok() {
+        xact::after_commit(move || set(&key, value.as_deref()).unwrap_or_else(Report::warn));
+    }
+    Ok(())
+}
+
 /// Waits for the controller of a node that has only just been created or started.
 pub(crate) fn await_controller() {
     let start = Instant::now();
@@ -93,7 +107,14 @@ pub(crate) fn recovered() -> Entries {
     }
 }
 
-/// Removes the file, when this server leaves its group.
-pub(crate) fn remove_file() -> Result<(), state_dir::Error> {
-    state_dir::remove(&path())
+/// Forgets the entries, when this server leaves its group. A standby keeps the passwords that its data knows, because
+/// the group must log in with them to take it back.
+pub(crate) fn forget() -> Result<(), state_dir::Error> {
+    let mut kept = all();
+    kept.retain(|key, _| server::in_recovery() && key.starts_with(passwords::PREFIX));
+    if kept.is_empty() {
+        state_dir::remove(&path())
+    } else {
+        write_json(&path(), &kept)
+    }
 }

@@ -11,6 +11,7 @@ pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod lost_slot;
 pub(crate) mod output_plugin;
+pub(crate) mod passwords;
 pub(crate) mod peer;
 pub(crate) mod prerequisites;
 pub(crate) mod recover_identity;

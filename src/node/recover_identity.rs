@@ -48,7 +48,20 @@ pub(crate) fn recover(node: &Node) -> SqlResult<String> {
         .hint("Run ha.rejoin() in that database, and then here."));
     }
     // A copy that runs elsewhere is not the node.
-    dsn_checks::require_local_dsn(&node.dsn)?;
+    let is_password_lost = pg_ha_model::group::passwords::is_concealed(&node.dsn);
+    match dsn_checks::require_local_dsn(&node.dsn) {
+        Err(_) if is_password_lost => dsn_checks::require_local_address(&node.dsn)?,
+        checked => checked?,
+    }
+    if is_password_lost {
+        Report::new(
+            Code::ERRCODE_WARNING,
+            "the nodes' password was lost with the state directory",
+        )
+        .detail("A group that subscribes to this one will pass it on.")
+        .hint("If there is none, run \"pg_ha rotate-password\".")
+        .warn();
+    }
     let lock = identity::lock_for_change()?;
     let first_member = catalog::all()?
         .into_iter()

@@ -68,6 +68,33 @@ extern "C-unwind" fn run_reload_callback() {
     }
 }
 
+/// Masks the password in an overridden `primary_conninfo` for all but superusers: `pg_monitor` may read that setting. Call
+/// it once, in `_PG_init`.
+pub(crate) fn mask_primary_conninfo() {
+    if let Some((_, setting)) = string_setting(c"primary_conninfo") {
+        // SAFETY: in `_PG_init`, in a process with one thread. The setting has no such hook, and the library stays loaded.
+        unsafe { (*setting).show_hook = Some(show_primary_conninfo) };
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn show_primary_conninfo() -> *const c_char {
+    let Some((common, setting)) = string_setting(c"primary_conninfo") else {
+        return c"".as_ptr();
+    };
+    // SAFETY: the record lives as long as the process, and the setting is never null. The caller copies the result.
+    unsafe {
+        let value = *(*setting).variable;
+        if (*common).source != GucSource::PGC_S_OVERRIDE
+            || pg_sys::IsTransactionState() && pg_sys::superuser()
+        {
+            return value;
+        }
+        let masked = CString::new(pg_ha_model::conninfo::mask(&text(value))).unwrap_or_default();
+        pg_sys::pstrdup(masked.as_ptr())
+    }
+}
+
 /// The common fields of a text setting, and those of its kind.
 fn string_setting(name: &CStr) -> Option<(*mut pg_sys::config_generic, *mut pg_sys::config_string)> {
     let setting = find(name);

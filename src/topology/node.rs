@@ -17,6 +17,7 @@ use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
+use crate::node::passwords::{self, Place};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::{dsn_checks, find_primary, handshake as peer_handshake};
 use crate::node::prerequisites;
@@ -87,23 +88,24 @@ pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
         node_uid: spi::new_uid()?,
         system_identifier: server::system_identifier().to_string(),
     };
-    catalog::insert(&node)?;
-    // This may be a database that was restored from a dump, or upgraded by pg_upgrade.
-    conflict_rules::fix_triggers()?;
     let identity = Identity {
         format: identity::FORMAT,
         node_name: name.clone(),
         node_id,
-        node_uid: node.node_uid,
+        node_uid: node.node_uid.clone(),
         group_id: node_id,
         group_name,
         database: server::database_name(database_oid).unwrap_or_default(),
         database_oid,
-        system_identifier: node.system_identifier,
-        created_at: node.created_at,
+        system_identifier: node.system_identifier.clone(),
+        created_at: node.created_at.clone(),
         regained: false,
     };
     identity::create_at_commit(identity, lock);
+    passwords::adopt(&node.dsn, &[])?;
+    catalog::insert(&node)?;
+    // This may be a database that was restored from a dump, or upgraded by pg_upgrade.
+    conflict_rules::fix_triggers()?;
     xact::after_commit(move || {
         subscription_names::clear();
         events::record_for(
@@ -548,7 +550,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
     let required = |value: Option<String>| value.ok_or_else(|| Report::null_argument("value"));
     match option.as_str() {
         "dsn" => {
-            let dsn = required(value)?;
+            let dsn = passwords::complete(required(value)?)?;
             if node.node_uid == local.node_uid {
                 dsn_checks::require_local_dsn(&dsn)?;
             } else {
@@ -584,6 +586,9 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
         }
     }
     catalog::lock()?;
+    if option == "dsn" && node.node_uid == local.node_uid {
+        passwords::adopt(&node.dsn, &other_dsns(&local)?)?;
+    }
     catalog::update_settings(&node)?;
     if !is_further {
         members::set_member(&node, &option)?;
@@ -601,6 +606,16 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
         shmem::catalog_changed();
     });
     Ok(())
+}
+
+/// The connection strings that this database uses, beside the local node's.
+fn other_dsns(local: &Node) -> SqlResult<Vec<(Place, String)>> {
+    let mut nodes = catalog::all()?;
+    nodes.retain(|node| node.node_uid != local.node_uid && node.kind != "former");
+    let of_nodes = nodes.into_iter().map(|node| (Place::Node, node.dsn));
+    let subscriptions = worker_config::subscriptions(None)?.into_iter();
+    let of_subscriptions = subscriptions.map(|subscription| (Place::Subscription, subscription.given_dsn));
+    Ok(of_nodes.chain(of_subscriptions).collect())
 }
 
 /// Gives the subscription to a node's group, if there is one, that node's new connection string.

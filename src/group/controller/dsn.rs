@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::request::{RequestError, no_member};
 use pg_ha_model::NodeId;
+use pg_ha_model::group::passwords;
 use pg_ha_model::group::{Command, GroupState, Member, MemberChange, MemberId, MemberKind, TEXT_MAX_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -178,6 +179,30 @@ impl Controller {
         self.repairs.by_node = repairs;
         self.members_changed();
         Ok(Value::Null)
+    }
+
+    /// Gives this member's DSN the primary's password once its server rejects the former one. A standby that is delayed, or
+    /// was down, replays a change of password after the others.
+    pub(super) fn catch_up_password(&mut self) {
+        let Some((own, dsn)) = self.dsn_with_new_password() else {
+            return;
+        };
+        match self.repair_dsn(own.get().into(), dsn) {
+            Ok(_) => pgrx::log!("pg_ha controller: the nodes now log in here with their new password"),
+            Err(error) => log_once(error.message),
+        }
+    }
+
+    fn dsn_with_new_password(&self) -> Option<(NodeId, String)> {
+        let rejected = self.monitor.sessions.rejected_dsn()?;
+        let local = self.view.local.as_ref()?;
+        let state = local.state()?;
+        let own = state
+            .members
+            .get(&local.me.node)
+            .filter(|own| self.repairs.dsn_of(own) == rejected)?;
+        let primary = state.members.get(&state.confirmed()?)?;
+        Some((own.id.node, passwords::with_password_of(rejected, &primary.dsn)?))
     }
 
     /// The members and how this one reaches them.

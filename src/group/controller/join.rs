@@ -218,7 +218,7 @@ impl Controller {
         self.observer.witness = false;
         if let Err(error) = settings::release()
             .and(parameters::release())
-            .and(entries::remove_file())
+            .and(entries::forget())
             .and(crate::group::databases::publish(std::iter::empty()))
         {
             log_once(error.to_string());

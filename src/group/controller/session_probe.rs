@@ -36,6 +36,14 @@ impl SessionProbe {
         error.filter(|_| self.failures >= FAILED_PROBES)
     }
 
+    /// This member's DSN, if its own server has just rejected the password in it.
+    pub(super) fn rejected_dsn(&self) -> Option<&str> {
+        self.peer
+            .as_ref()
+            .filter(|peer| peer.has_wrong_password)
+            .map(|peer| peer.dsn.as_str())
+    }
+
     /// Advances the probe. `ready`: its socket is.
     pub(super) fn step(&mut self, view: &View, repairs: &Repairs, resolver: &mut DnsResolver, ready: bool) {
         let local = view

@@ -29,6 +29,7 @@ const STICKY_ADDRESS_TIME: Duration = Duration::from_secs(10);
 const OTHER_ADDRESS_EVERY: usize = 4;
 /// The type of the protocol's message ErrorResponse.
 const ERROR_RESPONSE: u8 = b'E';
+const INVALID_PASSWORD: &str = "28P01";
 
 /// How a peer's port was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +76,8 @@ pub(super) struct Peer {
     /// When the peer last responded to a request.
     pub(super) last_answer: Option<Instant>,
     pub(super) last_error: Option<String>,
+    /// The server has rejected the password of the last attempt.
+    pub(super) has_wrong_password: bool,
 }
 
 /// The index of a host in the DSN, and one of its addresses; empty if the host needs no resolution.
@@ -112,6 +115,7 @@ impl Peer {
             health_since: now,
             last_answer: None,
             last_error: None,
+            has_wrong_password: false,
         }
     }
 
@@ -216,6 +220,7 @@ impl Peer {
         self.since = now;
         self.connected = false;
         self.greeting = None;
+        self.has_wrong_password = false;
         let parameters = match self.parameters(resolver) {
             Ok(Some(parameters)) => parameters,
             Ok(None) => {
@@ -241,6 +246,8 @@ impl Peer {
     /// Closes the connection. Returns whether the error reflects the peer's health: at its other addresses nothing has
     /// to listen.
     fn disconnect(&mut self, error: &Error) -> bool {
+        self.has_wrong_password =
+            matches!(error, Error::Connect { sqlstate: Some(sqlstate), .. } if sqlstate == INVALID_PASSWORD);
         let had_socket = self.link.take().is_some();
         let was_connected = std::mem::take(&mut self.connected);
         let was_useful = std::mem::take(&mut self.answered);

@@ -4,7 +4,7 @@ use pg_ha_join::step::Step;
 use pgrx::JsonB;
 
 use crate::node::catalog::Node;
-use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
+use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sqlstate_text};
 use crate::pg::spi::{Error, Row, execute, read_one};
 use crate::pg::xact;
 use crate::shmem;
@@ -43,6 +43,7 @@ fn content(reason: impl ToString) -> Error {
 
 fn from_row(row: &Row<'_>) -> Result<JoinState, Error> {
     let (step, JsonB(nodes)): (String, _) = (row.get(1)?, row.get(3)?);
+    let nodes: Vec<Node> = serde_json::from_value(nodes).map_err(content)?;
     let mut error = None;
     if let Some(sqlstate) = row.maybe::<String>(7)? {
         let mut report = Report::new(code_of_sqlstate(&sqlstate), row.get::<String>(8)?);
@@ -57,7 +58,7 @@ fn from_row(row: &Row<'_>) -> Result<JoinState, Error> {
     Ok(JoinState {
         step: Step::parse(&step).ok_or_else(|| content(format!("unknown step \"{step}\"")))?,
         groups: row.get(2)?,
-        nodes: serde_json::from_value(nodes).map_err(content)?,
+        nodes: nodes.into_iter().map(Node::revealed).collect(),
         undo: row.get(4)?,
         attempts: row.get(5)?,
         failed: row.get(6)?,
@@ -123,7 +124,8 @@ pub(crate) fn note_parted(node_id: i32) -> Result<(), Error> {
 }
 
 /// Stores the groups that take part, and their members.
-pub(crate) fn set_groups(groups: &[String], nodes: &[Node]) -> Result<(), Error> {
+pub(crate) fn set_groups(groups: &[String], nodes: &[Node]) -> SqlResult<()> {
+    let nodes = nodes.iter().map(Node::concealed).collect::<SqlResult<Vec<_>>>()?;
     let nodes = JsonB(serde_json::to_value(nodes).map_err(content)?);
     execute(
         "UPDATE ha.join_state SET groups = $1, nodes = $2",

@@ -5,7 +5,9 @@
 use pg_ha_model::Release;
 
 use super::{ddl_log, dormancy};
+use crate::node::passwords::{self, Place};
 use crate::node::release::catalog_has;
+use crate::pg::error::SqlResult;
 use crate::pg::spi::{Error, execute, read};
 use crate::pg::{bgworker, xact};
 use crate::shmem;
@@ -34,7 +36,9 @@ pub(crate) fn all() -> Result<Vec<Reservation>, Error> {
                 id: row.get(2)?,
                 system_identifier: row.get(3)?,
                 has_turn: row.get(4)?,
-                dsn: row.maybe(5)?,
+                dsn: row
+                    .maybe::<String>(5)?
+                    .map(|dsn| passwords::reveal(Place::Node, &dsn)),
             })
         })
     })
@@ -74,7 +78,8 @@ pub(crate) fn reserve(name: &str, id: i32, system_identifier: &str) -> Result<()
     .map(drop)
 }
 
-pub(crate) fn set_dsn(name: &str, dsn: Option<&str>) -> Result<(), Error> {
+pub(crate) fn set_dsn(name: &str, dsn: Option<&str>) -> SqlResult<()> {
+    let dsn = dsn.map(|dsn| passwords::conceal(Place::Node, dsn)).transpose()?;
     let sql = "UPDATE ha.joins SET dsn = $2 WHERE node_name = $1::name AND dsn IS DISTINCT FROM $2";
     if can_be_watched() && execute(sql, &[name.into(), dsn.into()])? > 0 {
         xact::after_commit(shmem::catalog_changed);

@@ -1,9 +1,12 @@
 //! `ha.subscription_catalog`: this node's subscriptions to other nodes.
 
 use pg_ha_model::Epoch;
+use pg_ha_model::group::passwords::{conceal, fill, is_concealed};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
 use pgrx::JsonB;
 
+use crate::node::passwords::{self, Place};
+use crate::pg::error::SqlResult;
 use crate::pg::spi::{Error, Row, execute, read, read_one, write};
 
 /// A row of the table.
@@ -27,7 +30,7 @@ fn from_row(row: &Row<'_>) -> Result<Subscription, Error> {
         id: row.get(1)?,
         name: row.get(2)?,
         provider_node_id: row.get(3)?,
-        provider_dsn: row.get(4)?,
+        provider_dsn: present_dsn(row.maybe(11)?, &given_dsn(row.get(4)?)),
         slot_name: row.get(5)?,
         enabled: row.get(6)?,
         replication_sets: row.get(7)?,
@@ -35,6 +38,16 @@ fn from_row(row: &Row<'_>) -> Result<Subscription, Error> {
         apply_delay: row.get(9)?,
         options: options(row.get(10)?)?,
     })
+}
+
+/// The column `provider_dsn` with its password.
+pub(super) fn given_dsn(stored: String) -> String {
+    passwords::reveal(Place::Subscription, &stored)
+}
+
+/// How the present provider is reached: the column `present_dsn` with the password of the `given` string, or that string.
+pub(super) fn present_dsn(stored: Option<String>, given: &str) -> String {
+    stored.map_or_else(|| given.to_owned(), |stored| fill(&stored, given))
 }
 
 /// The options as the catalog keeps them.
@@ -57,8 +70,8 @@ pub(crate) fn interval_length(text: &str) -> Result<Option<i64>, Error> {
 pub(crate) fn all() -> Result<Vec<Subscription>, Error> {
     read(
         "SELECT subscription_id, subscription_name::text, provider_node_id, \
-                coalesce(present_dsn, provider_dsn), slot_name::text, enabled, replication_sets, \
-                forward_origins, (extract(epoch FROM apply_delay) * 1000000)::bigint, options \
+                provider_dsn, slot_name::text, enabled, replication_sets, \
+                forward_origins, (extract(epoch FROM apply_delay) * 1000000)::bigint, options, present_dsn \
            FROM ha.subscription_catalog ORDER BY subscription_id",
         &[],
         from_row,
@@ -72,7 +85,8 @@ pub(crate) fn by_name(name: &str) -> Result<Option<Subscription>, Error> {
 
 /// Adds a subscription whose slot begins at this position of the provider; returns its id. The `id` given is not looked
 /// at.
-pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> Result<i32, Error> {
+pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> SqlResult<i32> {
+    let dsn = passwords::conceal(Place::Subscription, &subscription.provider_dsn)?;
     write(
         "INSERT INTO ha.subscription_catalog \
              (subscription_name, provider_node_id, provider_dsn, slot_name, enabled, replication_sets, \
@@ -83,7 +97,7 @@ pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> Result<i32, 
         &[
             subscription.name.as_str().into(),
             subscription.provider_node_id.into(),
-            subscription.provider_dsn.as_str().into(),
+            dsn.into(),
             subscription.slot_name.as_str().into(),
             subscription.enabled.into(),
             subscription.replication_sets.clone().into(),
@@ -96,7 +110,7 @@ pub(crate) fn insert(subscription: &Subscription, slot_lsn: u64) -> Result<i32, 
     )?
     .into_iter()
     .next()
-    .ok_or(Error::Null { column: 1 })
+    .ok_or_else(|| Error::Null { column: 1 }.into())
 }
 
 /// Removes a subscription.
@@ -114,12 +128,23 @@ pub(crate) fn delete(id: i32) -> Result<(), Error> {
 }
 
 /// Gives a subscription a new connection string; `present` as in [`CurrentProvider::dsn`].
-pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> Result<(), Error> {
+pub(crate) fn set_dsn(id: i32, dsn: &str, present: Option<String>) -> SqlResult<()> {
+    let dsn = passwords::conceal(Place::Subscription, dsn)?;
+    let present = present.map(|present| stored_like(&present, &dsn));
     execute(
         "UPDATE ha.subscription_catalog SET provider_dsn = $2, present_dsn = $3 WHERE subscription_id = $1",
         &[id.into(), dsn.into(), present.into()],
     )?;
     Ok(())
+}
+
+/// The column `present_dsn` has a password only if `provider_dsn` does.
+fn stored_like(present: &str, provider_dsn: &str) -> String {
+    if is_concealed(provider_dsn) {
+        conceal(present)
+    } else {
+        present.to_owned()
+    }
 }
 
 /// The member from which a subscription currently receives changes.
@@ -133,20 +158,20 @@ pub(crate) struct CurrentProvider {
 }
 
 /// Records the current provider; false if it is unchanged. Its connection string is not stored if the subscription's is
-/// no longer `given_dsn`, because it has the old password.
-pub(crate) fn set_current_provider(
-    id: i32,
-    given_dsn: &str,
-    present: &CurrentProvider,
-) -> Result<bool, Error> {
+/// no longer `given`, because it has the old password.
+pub(crate) fn set_current_provider(id: i32, given: &str, present: &CurrentProvider) -> Result<bool, Error> {
+    let sql = "SELECT provider_dsn FROM ha.subscription_catalog WHERE subscription_id = $1";
+    let stored: String = read_one(sql, &[id.into()], |row| row.get(1))?.unwrap_or_default();
+    let present_dsn = present.dsn.as_ref().map(|dsn| stored_like(dsn, &stored));
+    let unchanged = Some(stored.clone()).filter(|_| given_dsn(stored) == given);
     let arguments = [
         id.into(),
         present.node.as_str().into(),
-        present.dsn.clone().into(),
+        present_dsn.into(),
         present.epoch.generation.cast_signed().into(),
         present.epoch.number.cast_signed().into(),
         present.timeline_history.as_str().into(),
-        given_dsn.into(),
+        unchanged.into(),
     ];
     // Without a transaction number where nothing is new.
     let is_new = read_one(

@@ -130,7 +130,7 @@ pub(crate) fn nodes() -> Result<Vec<KnownNode>, Error> {
 pub(crate) fn subscriptions(id: Option<i32>) -> Result<Vec<PlannedSubscription>, Error> {
     read(
         "SELECT s.subscription_id, s.subscription_name::text, s.provider_node_id, n.node_name::text, \
-                    coalesce(s.present_dsn, s.provider_dsn), s.slot_name::text, s.enabled, s.replication_sets, s.forward_origins, s.created_at, \
+                    s.present_dsn, s.slot_name::text, s.enabled, s.replication_sets, s.forward_origins, s.created_at, \
                     n.node_uid::text, (extract(epoch FROM s.apply_delay) * 1000000)::bigint, s.options, \
                     (s.slot_lsn - '0/0'::pg_lsn)::bigint, (s.skip_lsn - '0/0'::pg_lsn)::bigint, \
                     s.provider_dsn, s.present_node::text, s.generation, s.epoch, s.lineage \
@@ -138,13 +138,14 @@ pub(crate) fn subscriptions(id: Option<i32>) -> Result<Vec<PlannedSubscription>,
              WHERE $1 IS NULL OR s.subscription_id = $1 ORDER BY 1",
         &[id.into()],
         |row| {
+            let given_dsn = subscriptions::given_dsn(row.get(16)?);
             Ok(PlannedSubscription {
                 id: row.maybe::<i32>(1)?.unwrap_or_default(),
                 name: row.maybe::<String>(2)?.unwrap_or_default(),
                 provider_node: row.maybe::<i32>(3)?.unwrap_or_default(),
                 provider_uid: row.maybe::<String>(11)?.unwrap_or_default(),
                 provider_name: row.maybe::<String>(4)?.unwrap_or_default(),
-                dsn: row.maybe::<String>(5)?.unwrap_or_default(),
+                dsn: subscriptions::present_dsn(row.maybe(5)?, &given_dsn),
                 slot_name: row.maybe::<String>(6)?.unwrap_or_default(),
                 enabled: row.maybe::<bool>(7)?.unwrap_or_default(),
                 replication_sets: row.maybe::<Vec<String>>(8)?.unwrap_or_default(),
@@ -155,7 +156,7 @@ pub(crate) fn subscriptions(id: Option<i32>) -> Result<Vec<PlannedSubscription>,
                 apply_delay: Duration::from_micros(row.maybe::<i64>(12)?.unwrap_or_default().max(0) as u64),
                 options: subscriptions::options(row.maybe::<JsonB>(13)?.ok_or(Error::Null { column: 13 })?)?,
                 skip_lsn: row.maybe::<i64>(15)?.map(i64::cast_unsigned),
-                given_dsn: row.maybe::<String>(16)?.unwrap_or_default(),
+                given_dsn,
                 present_node: row.maybe::<String>(17)?,
                 epoch: Epoch {
                     generation: row.maybe::<i32>(18)?.unwrap_or_default().unsigned_abs(),

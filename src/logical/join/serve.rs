@@ -236,7 +236,7 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
 fn confirm(local: &Node, name: &str) -> SqlResult<()> {
     catalog::lock()?;
     bgworker::with_latest_snapshot(|| describe(local))?.require_turn(name)?;
-    Ok(joins::set_dsn(name, None)?)
+    joins::set_dsn(name, None)
 }
 
 fn release(name: &str) -> SqlResult<()> {

@@ -38,7 +38,7 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
     let groups = member::names(&members);
     if groups != attempt.state.groups {
         // A cancellation must know whom this attempt has asked.
-        return attempt.commit(|| Ok(join_state::set_groups(&groups, &nodes)?));
+        return attempt.commit(|| join_state::set_groups(&groups, &nodes));
     }
     if let Some(source) = members.first_mut().filter(|source| source.about.is_dormant) {
         transaction(|| contents::rehearse(source))?;
@@ -65,7 +65,7 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
     attempt.keep(members);
     attempt.finish(|| {
         position.adopt()?;
-        Ok(join_state::set_groups(&groups, &nodes)?)
+        join_state::set_groups(&groups, &nodes)
     })
 }
 

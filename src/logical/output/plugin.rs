@@ -25,10 +25,11 @@ use super::{cork, holdback, publication};
 use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::logical::catalog::row_filter::{self, FilterResult};
+use crate::node::peer::handshake::{MEMBERS_MESSAGE, reveal_members_message};
 use crate::pg::error::{Report, or_raise};
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
-use crate::pg::{bgworker, compat, pinned_settings};
+use crate::pg::{bgworker, compat, permissions, pinned_settings};
 use preimage::PendingPreImages;
 use tuple::write_row;
 
@@ -46,6 +47,8 @@ struct Plugin {
     skipped_transactions: Skipped,
     /// Changes skipped since the last progress update.
     skipped: u32,
+    /// The stream goes to a role that a handshake would give the nodes' passwords.
+    serves_node: bool,
 }
 
 #[pg_guard]
@@ -86,6 +89,7 @@ unsafe extern "C-unwind" fn startup(
             super::copy_guard::note_slot();
             return;
         }
+        let serves_node = crate::pg::slot::streams_persistent() && is_role_of_nodes();
         let pairs = option_pairs((*ctx).output_plugin_options);
         let session = match Session::start(&pairs, client_encoding_differs()) {
             Ok(session) => session,
@@ -123,11 +127,24 @@ unsafe extern "C-unwind" fn startup(
             pre_images: PendingPreImages::default(),
             skipped_transactions: Skipped::start(),
             skipped: 0,
+            serves_node,
         };
         (*ctx).output_plugin_private = pgrx::PgMemoryContexts::For((*ctx).context)
             .leak_and_drop_on_delete(plugin)
             .cast();
     }
+}
+
+/// Whether the role of this walsender, which is in no transaction, is a member of `ha_replication`.
+fn is_role_of_nodes() -> bool {
+    // SAFETY: a variable of this process. The context is the decoding context's, which outlives the transaction.
+    let context = unsafe { pg_sys::CurrentMemoryContext };
+    // SAFETY: reads this process's own state.
+    let is_member =
+        bgworker::in_transaction(|| permissions::inherits(unsafe { pg_sys::GetUserId() }, c"ha_replication"));
+    // SAFETY: as above.
+    unsafe { pg_sys::CurrentMemoryContext = context };
+    is_member.unwrap_or(false)
 }
 
 #[pg_guard]
@@ -421,6 +438,9 @@ unsafe extern "C-unwind" fn message(
         }
         let prefix = prefix.to_string_lossy();
         or_raise(plugin.session.require_understood(&prefix, content));
+        let has_passwords = plugin.serves_node && prefix == MEMBERS_MESSAGE;
+        let revealed = has_passwords.then(|| reveal_members_message(content)).flatten();
+        let content = revealed.as_deref().unwrap_or(content);
         if encode_or_raise(plugin.session.message(transactional, lsn, &prefix, content)) && !transactional {
             send(ctx, &mut plugin.session, true);
         }

@@ -8,6 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::group::passwords;
 use pg_ha_model::{Conninfo, Lsn};
 use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pgrx::prelude::*;
@@ -18,8 +19,10 @@ use crate::logical::catalog::worker_config::{self, PlannedSubscription};
 use crate::logical::catalog::{join_state, subscription_tables, subscriptions};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
+use crate::node::local::require_local_node;
+use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::find_primary::{self, FindPrimaryError};
-use crate::node::peer::handshake::{self, Response};
+use crate::node::peer::handshake::{self, Request, Response};
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
 use crate::pg::libpq::{FirstValue, InterruptMode};
@@ -83,6 +86,14 @@ pub(super) fn connect(
     shared.contact.note_attempt(accepts_writes);
     refuse_if_parted(&answer)?;
     check(subscription, &answer, start)?;
+    if answer
+        .node
+        .as_ref()
+        .is_some_and(|node| passwords::is_concealed(&node.dsn))
+        && let Err(report) = return_password(&dsn)
+    {
+        report.log_as("pg_ha could not give the provider the nodes' password");
+    }
     if read(|| record_provider(subscription, &dsn, &answer)).map_err(StreamEnd::Catalog)? {
         // Tablesync and retry workers read the provider's address when they start.
         shmem::catalog_changed();
@@ -110,6 +121,20 @@ pub(super) fn connect(
             .map_err(|error| StreamEnd::Refused(mask_secrets(&dsn, &error)))?;
     }
     Ok(connection)
+}
+
+/// Tells a provider that has lost its state directory of the local group's members, and so of the nodes' password.
+fn return_password(dsn: &str) -> Result<(), Report> {
+    let local = read(require_local_node)?;
+    let mut nodes = read(catalog::all)?;
+    nodes.retain(|node| node.group_name == local.group_name);
+    let request = Request {
+        from: Some(local.node_uid),
+        nodes,
+        ..Request::default()
+    };
+    let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
+    handshake::ask(&mut peer, &request).map(drop)
 }
 
 /// Has the walsender stream transactions from this size on. It would otherwise hold back what could be applied early.

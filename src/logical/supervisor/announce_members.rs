@@ -3,10 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use pgrx::prelude::*;
-
 use crate::node::catalog::Node;
-use crate::node::peer::handshake::MEMBERS_MESSAGE;
+use crate::node::peer::handshake::{self, MEMBERS_MESSAGE};
 use crate::pg::bgworker::read;
 use crate::pg::error::Report;
 use crate::pg::slot::view;
@@ -30,8 +28,7 @@ impl MemberAnnouncer {
         if before.is_none_or(|before| before == members) {
             return Ok(());
         }
-        let content = serde_json::to_string(&members)
-            .map_err(|error| Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, error.to_string()))?;
+        let content = handshake::members_message(&members)?;
         origin::log_message(MEMBERS_MESSAGE, &content, false);
         Ok(())
     }

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::node::catalog::{self, Node};
+use crate::node::passwords::{self, Place};
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, spi};
 use crate::shmem::mailbox::request;
@@ -54,7 +55,7 @@ fn update() -> SqlResult<bool> {
     for node in outdated()? {
         spi::execute(
             "UPDATE ha.node_catalog SET dsn = $2 WHERE node_id = $1",
-            &[node.node_id.into(), node.dsn.into()],
+            &[node.node_id.into(), node.concealed()?.dsn.into()],
         )?;
     }
     Ok(true)
@@ -65,8 +66,8 @@ fn outdated() -> SqlResult<Vec<Node>> {
     let members = request::members()?;
     let with_group_dsn = |node: Node| {
         let member = members.iter().find(|member| member.name == node.node_name)?;
-        let differs = !member.repairing && !member.dsn.is_empty() && member.dsn != node.dsn;
-        let dsn = member.dsn.clone();
+        let dsn = passwords::reveal(Place::Node, &member.dsn);
+        let differs = !member.repairing && !dsn.is_empty() && dsn != node.dsn;
         (differs && members.len() > 1).then_some(Node { dsn, ..node })
     };
     Ok(catalog::all()?.into_iter().filter_map(with_group_dsn).collect())

@@ -1,8 +1,10 @@
 //! DSN checks: that a DSN reaches this server, and that its role has the privileges of a peer.
 
+use std::net::{ToSocketAddrs, UdpSocket};
+
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use super::connection::{Peer, Purpose};
+use super::connection::{Peer, Purpose, parse_dsn};
 use crate::pg::advisory::AdvisoryLock;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
@@ -78,6 +80,38 @@ pub(crate) fn require_local_dsn(dsn: &str) -> SqlResult<()> {
         ))
     };
     Err(report.hint(hint))
+}
+
+/// Fails unless a DSN has this server's port, and an address of this host. For one with which nobody can log in.
+pub(crate) fn require_local_address(dsn: &str) -> SqlResult<()> {
+    let conninfo = parse_dsn(dsn)?;
+    let hosts = conninfo
+        .get("hostaddr")
+        .or(conninfo.get("host"))
+        .unwrap_or_default();
+    let port = server::port().to_string();
+    let mut ports = conninfo.get("port").unwrap_or("5432").split(',');
+    if hosts.split(',').any(is_this_host) && ports.any(|other| other == port) {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_INVALID_PARAMETER_VALUE,
+        "DSN points to another server",
+    )
+    .detail(format!(
+        "\"{}\" does not have an address of this host and port {port}.",
+        conninfo.to_masked()
+    ))
+    .hint("If it does lead here, let pg_hba.conf admit its role without a password for this call."))
+}
+
+fn is_this_host(host: &str) -> bool {
+    let is_socket = host.is_empty() || host.starts_with(['/', '@']);
+    // Only an address of this host can be bound.
+    is_socket
+        || (host, 0)
+            .to_socket_addrs()
+            .is_ok_and(|mut all| all.any(|own| UdpSocket::bind(own).is_ok()))
 }
 
 /// Fails unless the connection's role has `REPLICATION` and is a member of `ha_replication`.

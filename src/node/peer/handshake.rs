@@ -17,7 +17,7 @@ use super::connection::Peer;
 use crate::guc;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
-use crate::node::identity;
+use crate::node::{identity, passwords};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::libpq::FirstValue;
 use crate::pg::{server, wal, xact};
@@ -249,7 +249,7 @@ pub(crate) fn plan(
             if same.node_id != node.node_id || same.node_name != node.node_name {
                 return Err(duplicate(same, node, "node", &node.node_name, theirs));
             }
-            if is_theirs(node) && same != node {
+            if is_theirs(node) && *same != node.clone().revealed() {
                 plan.update.push(node.clone());
             }
             continue;
@@ -403,6 +403,21 @@ pub(crate) fn parted_error(group: &str) -> Report {
     )
     .detail("It has missed changes, and may have changes that the cluster lacks.")
     .hint("To bring that server back, run ha.node_drop() on it, and ha.node_join() in a new, empty database.")
+}
+
+/// The content of a [`MEMBERS_MESSAGE`] for the WAL, which backups and other consumers read.
+pub(crate) fn members_message(members: &[Node]) -> SqlResult<String> {
+    let mut masked = members.to_vec();
+    for member in &mut masked {
+        member.dsn = passwords::mask_if_stored(&member.dsn);
+    }
+    serde_json::to_string(&masked).map_err(|error| invalid("message", &error))
+}
+
+/// The content of a [`MEMBERS_MESSAGE`] as a node gets it: with the passwords, as in a handshake.
+pub(crate) fn reveal_members_message(content: &[u8]) -> Option<Vec<u8>> {
+    let members: Vec<Node> = serde_json::from_slice(content).ok()?;
+    serde_json::to_vec(&Vec::from_iter(members.into_iter().map(Node::revealed))).ok()
 }
 
 /// Merges the content of a [`MEMBERS_MESSAGE`]. In a transaction.

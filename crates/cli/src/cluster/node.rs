@@ -2,6 +2,9 @@
 
 use pg_ha_model::Conninfo;
 
+use super::connection::{self, Connection};
+use crate::terminal::error::Result;
+
 /// A row of `ha.nodes`.
 #[derive(Clone)]
 pub(crate) struct Node {
@@ -34,4 +37,23 @@ pub(crate) fn address(host: &str, port: &str) -> String {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     }
+}
+
+/// The nodes' connection strings with their passwords, as nodes exchange them. The catalog has only masks.
+const LINKS: &str = "SELECT dsn FROM jsonb_to_recordset(ha.node_exchange('{\"format\": 1, \"knows_databases\": true}') -> 'nodes') \
+                         AS node (node_name text, dsn text)";
+
+/// The connection string by which the other nodes reach this one, with its password. Empty if there is no such node.
+pub(crate) fn link(connection: &Connection, name: &str) -> Result<Conninfo> {
+    let sql = format!("{LINKS} WHERE node_name = $1");
+    connection::parse(&connection.value(&sql, &[&name])?.unwrap_or_default())
+}
+
+/// The [`link`] of every node that a server knows.
+pub(crate) fn links(connection: &Connection) -> Result<Vec<Conninfo>> {
+    connection
+        .column(LINKS, &[])?
+        .iter()
+        .map(|dsn| connection::parse(dsn))
+        .collect()
 }

@@ -298,7 +298,7 @@ fn create_node(options: &InitOptions, local: &Local<'_>, requires_tls: bool) -> 
     if Destination::has_become_node(&options.server, &connection)? {
         return Ok(());
     }
-    // Only the catalog keeps this password. New members read it there.
+    // Only the state directories keep this password. The command gets it from a node.
     let password = password::generate()?;
     roles::put_link(
         &connection,

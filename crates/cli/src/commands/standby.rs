@@ -8,7 +8,7 @@ use pg_ha_model::Conninfo;
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::sites::GroupView;
-use crate::cluster::{citus, residency};
+use crate::cluster::{citus, node, residency};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::server::Server;
 use crate::host::{hba, machine, programs, settings};
@@ -154,15 +154,9 @@ impl Upstream {
         };
         let session = &source.session;
         let connection = session.login.connect(session.node(&relay.name)?);
-        let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
         Ok(Upstream {
             name: relay.name.clone(),
-            link: connection::parse(
-                &source
-                    .connection()
-                    .value(sql, &[&relay.name])?
-                    .unwrap_or_default(),
-            )?,
+            link: node::link(source.connection(), &relay.name)?,
             relay: Some(connection.map_err(|error| error.within(&format!("relay \"{}\"", relay.name)))?),
         })
     }

@@ -10,7 +10,7 @@ use super::options::MemberOptions;
 use super::source::Source;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::{roles, superuser};
+use crate::cluster::{node, roles, superuser};
 use crate::host::directory::NewDirectory;
 use crate::host::settings::{self, Settings};
 use crate::host::{hba, programs};
@@ -211,9 +211,11 @@ fn show_comparison(connection: &Connection) -> Result<()> {
 
 /// The name and the DSN of the connected node.
 pub(crate) fn own_node(connection: &Connection) -> Result<[String; 2]> {
-    let sql = "SELECT node_name, dsn FROM ha.node_catalog JOIN ha.node_info() USING (node_name)";
-    let rows = connection.query(sql, &[])?;
-    Ok(["node_name", "dsn"].map(|column| rows.iter().map(|row| row.text(column)).collect()))
+    let name = connection
+        .value("SELECT node_name FROM ha.node_info()", &[])?
+        .unwrap_or_default();
+    let dsn = node::link(connection, &name)?.to_conninfo();
+    Ok([name, dsn])
 }
 
 /// Creates the extension in a database of the server that `first` is connected to. Returns the node's name and DSN there.

@@ -80,8 +80,7 @@ impl Source {
         superuser::require(&session.connection)?;
         let authority = take_authority(&mut session)?.map(Rc::new);
         let connection = &session.connection;
-        let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
-        let link = connection::parse(&connection.value(sql, &[&session.name])?.unwrap_or_default())?;
+        let link = node::link(connection, &session.name)?;
         let major = connection.value(
             "SELECT current_setting('server_version_num')::integer / 10000",
             &[],

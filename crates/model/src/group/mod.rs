@@ -4,6 +4,7 @@
 mod command;
 mod entries;
 mod generation;
+pub mod passwords;
 mod regions;
 mod restart;
 mod settings;

@@ -96,7 +96,8 @@ fn a_new_password(stage: &Stage, cluster: &Cluster) -> Result<()> {
     let set_dsn = format!("SELECT ha.node_set('n1', 'dsn', {new})");
     one.exec(&set_dsn)?;
     // By then n2 has received the change through the stream, and its subscription's DSN differs from n1's entry there.
-    let has_new_dsn = format!("SELECT dsn = {new} FROM ha.node_catalog WHERE node_name = 'n1'");
+    let has_new_dsn =
+        format!("SELECT ha.node_exchange('{{\"format\": 1}}') -> 'nodes' -> 0 ->> 'dsn' = {new}");
     two.eventually(&has_new_dsn, "t")?;
     two.exec(&set_dsn)?;
     one.restart()?;

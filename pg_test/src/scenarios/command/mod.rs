@@ -21,6 +21,7 @@ mod import;
 mod impostor;
 mod in_place;
 mod journey;
+mod link_password;
 mod load;
 mod machines;
 mod members;
@@ -68,6 +69,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     residency::SCENARIOS,
     databases::SCENARIOS,
     impostor::SCENARIOS,
+    link_password::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
     repeated::SCENARIOS,

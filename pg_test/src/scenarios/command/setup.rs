@@ -87,10 +87,7 @@ fn group(stage: &Stage) -> Result<()> {
     );
     ensure!(user.sql(&superuser, "SHOW ha.router_refuse_after")? == "10s");
     ensure!(user.sql(&superuser, "SHOW ha.router_retry")? == "on");
-    let link = user.sql(
-        &superuser,
-        "SELECT substring(min(dsn) FROM 'password=(\\w+)') FROM ha.node_catalog",
-    )?;
+    let link = user.sql(&superuser, super::link_password::LINK_PASSWORD)?;
     let (log, saved) = (
         fs::read_to_string(user.home.join("n1.log"))?,
         fs::read_to_string(user.home.join(".pgpass"))?,

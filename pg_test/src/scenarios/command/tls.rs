@@ -64,10 +64,7 @@ const FINDINGS: &str = "SELECT coalesce(string_agg(found, '; '), 'none') FROM ha
 const DAYS_LEFT: &str = "SELECT days_left > 85 FROM ha.status_tls WHERE kind = 'server'";
 
 fn link_password(user: &Operator<'_>, admin: &str) -> Result<String> {
-    user.sql(
-        admin,
-        "SELECT DISTINCT substring(dsn FROM 'password=''?(\\w+)') FROM ha.node_catalog",
-    )
+    user.sql(admin, super::link_password::LINK_PASSWORD)
 }
 
 /// A line from the middle of the authority's key.

@@ -38,14 +38,14 @@ const TABLES: &str = "
 const COUNTS: &str = "SELECT (SELECT count(*) FROM orders), (SELECT sum(id) FROM notes)";
 
 /// A copy of the server's files that has the release.
-fn released(stage: &Stage) -> Result<Install> {
+pub(super) fn released(stage: &Stage, release: &str) -> Result<Install> {
     let install = stage.install.scratch_copy(stage.name)?;
-    install.replace_extension(&release_files(RELEASE)?)?;
+    install.replace_extension(&release_files(release)?)?;
     Ok(install)
 }
 
 /// The command of an installation.
-fn pg_ha(user: &Operator<'_>, install: &Install, arguments: &[&str]) -> Command {
+pub(super) fn pg_ha(user: &Operator<'_>, install: &Install, arguments: &[&str]) -> Command {
     let mut command = user.program(&install.bin.join("pg_ha").to_string_lossy());
     command.args(arguments);
     command
@@ -118,7 +118,7 @@ fn import(stage: &Stage) -> Result<()> {
     let identity = "SELECT relreplident FROM pg_class WHERE relname = 'notes'";
 
     for (name, ending) in [("n1", "--cancel"), ("n2", "--finish")] {
-        let install = released(stage)?;
+        let install = released(stage, RELEASE)?;
         init(&user, &install, name)?;
         let import = ["import", "-d", &user.superuser(name, "shop")?];
         let mut begin = pg_ha(&user, &install, &import);
@@ -160,8 +160,8 @@ fn in_place(stage: &Stage) -> Result<()> {
         ("n3", None, &["--back", "--finish"]),
     ];
     for (name, killed_at, endings) in cases {
-        let old = released(stage)?;
-        let new = released(stage)?;
+        let old = released(stage, RELEASE)?;
+        let new = released(stage, RELEASE)?;
         init(&user, &old, name)?;
         let dsn = user.superuser(name, "shop")?;
         user.sql(&dsn, TABLES)?;

@@ -345,7 +345,7 @@ fn dsn_repair(stage: &Stage) -> Result<()> {
     cluster.node(2)?.exec(&set(cluster.node(3)?, SECRET))?;
     group::wait_complete(&cluster)?;
     let primary = group::primary(&cluster)?;
-    let outdated = "SELECT count(*) FROM ha.node_catalog WHERE dsn LIKE '%outdated%'";
+    let outdated = "SELECT strpos(ha.node_exchange('{\"format\": 1}')::text, 'outdated')";
     wait_rows(primary, outdated, |seen| seen == "0")?;
     wait_healthy(primary)?;
     no_secret_in_logs(&cluster)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::MASK;
 
 use super::members::Cluster;
 use crate::cluster::connection;
@@ -76,7 +77,7 @@ fn sessions(cluster: &Cluster) -> impl Iterator<Item = (&Session, bool)> {
     })
 }
 
-/// All strings that are in use, with their secrets.
+/// All strings that are in use, as they are stored.
 pub(super) fn all(cluster: &Cluster) -> Result<Vec<Conninfo>> {
     let mut all = Vec::new();
     for (primary, is_first) in sessions(cluster) {
@@ -87,6 +88,13 @@ pub(super) fn all(cluster: &Cluster) -> Result<Vec<Conninfo>> {
         }
     }
     Ok(all)
+}
+
+/// A masked password passes for any. It changes only together with the role.
+fn has_options(dsn: &Conninfo, options: &[(&str, Option<&str>)]) -> bool {
+    options
+        .iter()
+        .all(|(keyword, value)| [*value, Some(MASK)].contains(&dsn.get(keyword)))
 }
 
 /// Sets these options in every string, and removes those without a value. The server tests each string first.
@@ -100,12 +108,14 @@ pub(super) fn change_where(
     options: &[(&str, Option<&str>)],
     condition: fn(&Conninfo) -> bool,
 ) -> Result<()> {
-    let is_current =
-        |dsn: &Conninfo| !condition(dsn) || options.iter().all(|(keyword, value)| dsn.get(keyword) == *value);
+    let is_current = |dsn: &Conninfo| !condition(dsn) || has_options(dsn, options);
     let outdated = |place| -> Result<Vec<(&Session, StoredDsn)>> {
         let mut outdated = Vec::new();
         for (primary, is_first) in sessions(cluster) {
             let mut stored = read(primary, is_first, place)?;
+            stored.retain(|stored| {
+                !cluster.left_out.contains(&stored.node) || matches!(place, Place::Subscriptions)
+            });
             stored.retain(|stored| !is_current(&stored.dsn) || !stored.other.iter().all(is_current));
             outdated.extend(stored.into_iter().map(|stored| (primary, stored)));
         }

@@ -52,6 +52,8 @@ pub(super) struct Cluster {
     pub(super) members: Vec<MemberConnection>,
     /// For each group, its primary in each replicated database, beginning with the first.
     pub(super) primaries: Vec<Vec<Session>>,
+    /// The names of the members whose connection strings stay as they are.
+    pub(super) left_out: Vec<String>,
 }
 
 impl Cluster {
@@ -89,7 +91,24 @@ impl Cluster {
             }
             primaries.push(sessions);
         }
-        Ok(Cluster { members, primaries })
+        Ok(Cluster {
+            members,
+            primaries,
+            left_out: Vec::new(),
+        })
+    }
+
+    /// Takes the delayed standbys out of the members, for a change that they will follow by themselves.
+    pub(super) fn leave_out_delayed(&mut self) -> Result<()> {
+        let sql = "SELECT WHERE pg_is_in_recovery() AND current_setting('recovery_min_apply_delay') <> '0'";
+        for member in &self.members {
+            if member.with(|connection| connection.exists(sql, &[]))? {
+                self.left_out.push(member.node.name.clone());
+            }
+        }
+        self.members
+            .retain(|member| !self.left_out.contains(&member.node.name));
+        Ok(())
     }
 
     /// Waits for the end of the sessions that fulfil a condition on `pg_stat_activity` and `pg_stat_ssl`. Returns those

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::MASK;
 use pg_ha_model::marker::ROTATING;
 use pg_ha_model::sql::quote_identifier;
 
@@ -11,7 +12,7 @@ use super::members::Cluster;
 use super::{announce, connection_strings};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::{access, citus, roles};
+use crate::cluster::{access, citus, node, roles};
 use crate::host::password;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -23,7 +24,8 @@ const PURPOSE: &str = "Used by pg_ha rotate-password while the nodes' password c
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
-    let cluster = Cluster::open(session)?;
+    let mut cluster = Cluster::open(session)?;
+    cluster.leave_out_delayed()?;
     let dsns = connection_strings::all(&cluster)?;
     let role = link_role(&dsns)?;
     let second = format!("{role}{ROTATING}");
@@ -31,9 +33,7 @@ pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
 
     announce(&format!("let the nodes log in as \"{second}\" meanwhile"));
     // An interrupted run has left strings that must go on working.
-    let in_use = dsns.iter().find(|dsn| dsn.get("user") == Some(&second));
-    let interim = in_use.and_then(|dsn| dsn.get("password")).map(str::to_owned);
-    let interim = interim.map_or_else(password::generate, Ok)?;
+    let interim = password_in_use(&cluster, &second)?.map_or_else(password::generate, Ok)?;
     for member in &cluster.members {
         member.with(|connection| access::admit_like(connection, &second, &role))?;
     }
@@ -65,10 +65,25 @@ pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
         ));
     }
     say!(
-        "Role \"{role}\" has a new password on all {} members.",
+        "Role \"{role}\" has a new password on {} members.",
         cluster.members.len()
     );
+    for name in &cluster.left_out {
+        say!("Delayed standby \"{name}\" accepts the former password until it has replayed the change.");
+    }
     Ok(())
+}
+
+/// The password with which some node logs in as this role.
+fn password_in_use(cluster: &Cluster, role: &str) -> Result<Option<String>> {
+    for primary in cluster.primaries.iter().flatten() {
+        for mut link in node::links(&primary.connection)? {
+            if link.get("user") == Some(role) && link.get("password") != Some(MASK) {
+                return Ok(link.remove("password"));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Fails while the nodes log in as the second role. A new database or group would come to depend on it.
@@ -123,12 +138,6 @@ fn check(cluster: &Cluster, role: &str, second: &str) -> Result<()> {
             second,
             format!("role \"{second}\" exists already"),
             "The command needs that name. Rename the role.",
-        ),
-        (
-            "SELECT WHERE pg_is_in_recovery() AND current_setting($1) <> '0'",
-            "recovery_min_apply_delay",
-            "a delayed standby would learn the new password too late".to_owned(),
-            "Reset its recovery_min_apply_delay for the time of the rotation.",
         ),
     ];
     for member in &cluster.members {

@@ -122,14 +122,6 @@ impl Reconciler {
             ));
         }
         let mut warnings = notices::overridden_settings(own)?;
-        if status.text("role") == "standby"
-            && let Err(error) = registration::catch_up_login(member, own, || primary(member))
-        {
-            let error = log::describe(&error);
-            warnings.insert(format!(
-                "could not check how the other members log in here: {error}"
-            ));
-        }
         warnings.extend(notices::founding_changes(member, record)?);
         let failures = results
             .into_iter()

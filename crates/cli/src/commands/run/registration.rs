@@ -6,16 +6,15 @@ use super::log::log;
 use super::member::{Address, LONE_HOST, Member, Role};
 use super::private_server;
 use crate::cluster::connection::{self, Connection};
-use crate::cluster::session::Session;
-use crate::cluster::{operations, roles, superuser};
+use crate::cluster::{node, operations, roles, superuser};
 use crate::host::server::Server;
 use crate::terminal::error::{Error, Result};
 
 /// Adds a member without a membership to its group again, if it was removed.
 ///
 /// The primary invites it by logging in to its server, which may have missed a change of the nodes' password. A witness
-/// takes the new one. A standby can get it only with the WAL, so it is registered with the old one until
-/// [`catch_up_login`].
+/// takes the new one. A standby can get it only with the WAL, so it is registered with the old one. Its controller
+/// changes that when the server has replayed the new one.
 pub(super) fn register(member: &Member, server: &Server, primary: &Address) -> Result<()> {
     let session = member.superuser.session(primary)?.into_primary()?;
     let (connection, own) = (&session.connection, private_server::connect(member, server)?);
@@ -77,36 +76,6 @@ pub(super) fn is_removed_unawares(member: &Member, server: &Server, primary: &Ad
     }
 }
 
-/// Replaces the old password in this member's connection string, once its server has replayed the new one.
-pub(super) fn catch_up_login(
-    member: &Member,
-    own: &Connection,
-    primary: impl FnOnce() -> Result<Session>,
-) -> Result<()> {
-    let sql = "SELECT node_name FROM ha.status WHERE role = 'primary' \
-                  AND group_name = (SELECT group_name FROM ha.status WHERE is_local)";
-    let Some(name) = own.value(sql, &[])? else {
-        return Ok(());
-    };
-    // Comparing a password is slow on purpose, and as a rule the nodes have the same.
-    let link = link_of(own, &member.name)?;
-    if with_login_of(&link, &link_of(own, &name)?)? == link || accepts(own, &link)? {
-        return Ok(());
-    }
-    let session = primary()?;
-    let stored = link_of(&session.connection, &member.name)?;
-    let current = with_login_of(&stored, &link_of(&session.connection, &session.name)?)?;
-    if accepts(own, &stored)? || !accepts(own, &current)? {
-        return Ok(());
-    }
-    let sql = "SELECT ha.node_set($1, 'dsn', $2)";
-    session
-        .connection
-        .execute(sql, &[&member.name, &current.to_conninfo()])?;
-    log("the other members now log in here with the nodes' new password");
-    Ok(())
-}
-
 /// Whether a server would accept the login of a connection string. True if it has no password that could be compared.
 fn accepts(server: &Connection, link: &Conninfo) -> Result<bool> {
     let Some((role, password)) = link.get("user").zip(link.get("password")) else {
@@ -120,8 +89,7 @@ fn accepts(server: &Connection, link: &Conninfo) -> Result<bool> {
 
 /// A connection string from a standby's own catalog whose login it accepts.
 fn former_link(own: &Connection) -> Result<Conninfo> {
-    for row in own.query("SELECT dsn FROM ha.node_catalog", &[])?.iter() {
-        let link = connection::parse(row.text("dsn"))?;
+    for link in node::links(own)? {
         if link.get("password").is_some() && accepts(own, &link)? {
             return Ok(link);
         }
@@ -171,8 +139,7 @@ pub(super) fn leave_localhost(member: &Member, own: &Connection) -> Result<()> {
 pub(super) fn link_of(connection: &Connection, name: &str) -> Result<Conninfo> {
     // The connection string goes back as a parameter, and must not reach the log.
     superuser::require(connection)?;
-    let link = connection.value("SELECT dsn FROM ha.node_catalog WHERE node_name = $1", &[&name])?;
-    connection::parse(&link.unwrap_or_default())
+    node::link(connection, name)
 }
 
 fn at(address: &Address, link: &Conninfo) -> Result<String> {

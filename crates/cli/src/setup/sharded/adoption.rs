@@ -5,10 +5,10 @@
 
 use super::logins;
 use crate::cluster::certificates::{self, CertificateKind};
-use crate::cluster::connection::{self, Connection};
+use crate::cluster::connection::Connection;
 use crate::cluster::link::{rotation, tls};
 use crate::cluster::session::Session;
-use crate::cluster::{access, superuser};
+use crate::cluster::{access, node, superuser};
 use crate::host::{hba, machine, password};
 use crate::setup::options::ServerOptions;
 use crate::setup::source::Source;
@@ -17,13 +17,7 @@ use crate::terminal::output;
 
 /// The connection string by which other groups reach this primary, with its password.
 pub(crate) fn link_of(primary: &Session) -> Result<pg_ha_model::Conninfo> {
-    let sql = "SELECT dsn FROM ha.node_catalog WHERE node_name = $1";
-    connection::parse(
-        &primary
-            .connection
-            .value(sql, &[&primary.name])?
-            .unwrap_or_default(),
-    )
+    node::link(&primary.connection, &primary.name)
 }
 
 /// Fails if the group cannot become a shard group of this cluster.

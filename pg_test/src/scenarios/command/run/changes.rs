@@ -9,6 +9,7 @@ use super::super::operator::refused;
 use super::containers::{Containers, PASSWORD, host};
 use super::{BACKED_UP, MEMBERS, PRIMARY};
 use crate::runner::scenario::Stage;
+use crate::scenarios::command::link_password::LINK_PASSWORD;
 
 const PEERS: [u8; 3] = [1, 2, 3];
 const WITNESS: (&str, &str) = ("PG_HA_ROLE", "witness");
@@ -50,8 +51,11 @@ pub(super) fn rotated(stage: &Stage) -> Result<()> {
 
         start_others()?;
         all.await_local(1, MEMBERS, "n1 n2 n3 n4")?;
-        let passwords = "SELECT count(DISTINCT substring(dsn FROM 'password=(\\w+)')) FROM ha.node_catalog";
-        all.await_local(1, passwords, "1")?;
+        all.await_local(
+            1,
+            &format!("SELECT count(*) FROM ({LINK_PASSWORD}) passwords"),
+            "1",
+        )?;
         all.exec(1, &["switchover", "n3"])?;
         all.await_local(3, "INSERT INTO orders VALUES (3) RETURNING true", "t")?;
         all.await_local(2, "SELECT sum(id) FROM orders", "6")

@@ -8,9 +8,11 @@ use std::path::Path;
 
 use pg_ha_backup_policy::config::{ENTRIES_FILE, SAVED_CONFIGURATION};
 use pg_ha_failover::retirement::LINEAGE;
+use pg_ha_model::group::passwords;
 use pg_ha_model::{auto_conf, record};
 use pg_ha_tls::Files;
 
+use super::description;
 use super::description::{PARAMETER, feeds_backups};
 use super::files;
 use super::journal::{Journal, Workspace};
@@ -149,8 +151,8 @@ fn adapt_to_version(workspace: &Workspace, layout: &Layout) -> Result<()> {
     })
 }
 
-/// Leaves only the certificate authority in the new state directory and, on the primary, the group's parameters and
-/// lineage. A group that is founded takes its entries from that file.
+/// Leaves only the certificate authority in the new state directory and, on the primary, the group's parameters,
+/// passwords and lineage. A group that is founded takes its entries from that file.
 pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     let [old, new] = [Side::Old, Side::New].map(|side| Files {
         data_directory: journal.layout.data(side),
@@ -184,6 +186,12 @@ pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     let inherited = journal.description.lineage.clone();
     let lineage = inherited.unwrap_or_else(|| old_identifier.cast_unsigned().to_string());
     entries.insert(LINEAGE.to_owned(), lineage);
+    let old_state = description::read_log(&old.state_directory)?;
+    let secrets = old_state
+        .entries
+        .iter()
+        .filter(|(key, _)| key.starts_with(passwords::PREFIX));
+    entries.extend(secrets.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let text = serde_json::to_vec(&entries).context(failed)?;
     directory::write_file(
         &new.state_directory.join(ENTRIES_FILE),
