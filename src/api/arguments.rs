@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use pg_ha_model::conninfo::pasted;
 use pgrx::datum::Interval;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
+use crate::node::passwords;
+use crate::node::peer::connection::PeerError;
 use crate::pg::error::{Report, or_raise};
 use crate::pg::text::TextArray;
 use crate::topology::options;
@@ -19,9 +22,11 @@ pub(super) fn text(argument: &str, value: Option<impl Into<String>>) -> String {
     required(argument, value).into()
 }
 
-/// A connection string. It may be made from a stored one, whose password is masked.
+/// A connection string, in a form that libpq reads. It may be made from a stored one, whose password is masked.
 pub(super) fn connection_string(argument: &str, value: Option<impl Into<String>>) -> String {
-    crate::pg::error::or_raise(crate::node::passwords::complete(text(argument, value)))
+    let given = text(argument, value);
+    let cleaned = or_raise(pasted::clean(&given).map_err(|error| Report::from(PeerError::from(error))));
+    or_raise(passwords::complete(cleaned.into_owned()))
 }
 
 /// A text that can be null.

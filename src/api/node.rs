@@ -48,11 +48,14 @@ fn node_drop(node_name: Option<Name>, if_exists: Option<bool>) -> bool {
 
 #[pg_extern(sql = false)]
 fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
-    or_raise(node::node_set(
-        text("node_name", node_name),
-        text("option", option),
-        optional(value),
-    ));
+    let node_name = text("node_name", node_name);
+    let option = text("option", option);
+    let value = if option == "dsn" {
+        Some(connection_string("value", value))
+    } else {
+        optional(value)
+    };
+    or_raise(node::node_set(node_name, option, value));
 }
 
 #[pg_extern(sql = false)]

@@ -2,8 +2,9 @@
 
 use std::io::{self, Write};
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory, FromArgMatches};
+use pg_ha_model::conninfo::pasted;
 
 use crate::arguments::Arguments;
 
@@ -106,7 +107,28 @@ pub(crate) fn arguments_or_exit() -> Arguments {
     with_sections(definition())
         .try_get_matches()
         .and_then(|matches| Arguments::from_arg_matches(&matches))
-        .unwrap_or_else(|error| exit(&error))
+        .unwrap_or_else(|error| exit(&without_secrets(error)))
+}
+
+/// clap quotes an argument that it does not expect, which may be a connection string or a part of one.
+fn without_secrets(mut error: clap::Error) -> clap::Error {
+    for kind in [
+        ContextKind::InvalidArg,
+        ContextKind::InvalidValue,
+        ContextKind::InvalidSubcommand,
+    ] {
+        let Some(ContextValue::String(text)) = error.get(kind) else {
+            continue;
+        };
+        let shown = pasted::shown(text).to_owned();
+        // The other errors name our own option there.
+        let is_users = kind != ContextKind::InvalidArg || error.kind() == ErrorKind::UnknownArgument;
+        if is_users && shown != *text {
+            error.insert(kind, ContextValue::String(shown));
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
 }
 
 /// The command line with its examples.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
-use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::pasted::{self, Bare, split_address};
 use pg_ha_router_api::config::{Config, PoolMode, TlsConfig};
 use pg_ha_routing::discovery::Seeds;
 
@@ -42,16 +42,6 @@ impl std::str::FromStr for ListenAddress {
 }
 
 /// The host and the port of `host`, `host:port`, `[address]:port` or an IPv6 address.
-fn split_address(text: &str) -> (&str, &str) {
-    match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, rest)) => (host, rest.strip_prefix(':').unwrap_or(rest)),
-        None => text
-            .split_once(':')
-            .filter(|(_, port)| !port.contains(':'))
-            .unwrap_or((text, "")),
-    }
-}
-
 /// The command's options.
 pub struct Options {
     /// Hosts with optional ports, or a connection string.
@@ -68,19 +58,7 @@ pub struct Options {
 
 /// Reads `--from`. Of libpq's variables only those count that say how to verify a server.
 fn seeds(from: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Seeds, String> {
-    let mut conninfo = Conninfo::default();
-    if from.contains('=') || from.contains("://") {
-        conninfo = Conninfo::parse(from).map_err(|error| error.to_string())?;
-    } else if from.contains('@') {
-        return Err("a list of hosts has no role and no password".to_owned());
-    } else {
-        let (hosts, ports): (Vec<_>, Vec<_>) = from.split(',').map(|host| split_address(host.trim())).unzip();
-        for (keyword, list) in [("host", hosts), ("port", ports)] {
-            conninfo
-                .set(keyword, &list.join(","))
-                .map_err(|error| error.to_string())?;
-        }
-    }
+    let mut conninfo = pasted::read(from, Bare::Hosts).map_err(|error| error.to_string())?;
     let home_root = variable("HOME").map(|home| format!("{home}/.postgresql/root.crt"));
     let root = variable("PGSSLROOTCERT").or(home_root.filter(|file| std::path::Path::new(file).exists()));
     for (keyword, value) in [

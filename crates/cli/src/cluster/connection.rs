@@ -10,6 +10,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::pasted::{self, Bare};
 use pq_sys as pq;
 use serde_json::Value;
 
@@ -681,9 +682,9 @@ pub(crate) fn parse(dsn: &str) -> Result<Conninfo> {
     Conninfo::parse(dsn).context(invalid)
 }
 
-/// Whether the text is a connection string or URI, by libpq's rule, rather than a name.
-pub(crate) fn is_dsn(text: &str) -> bool {
-    text.contains('=') || text.starts_with("postgresql://") || text.starts_with("postgres://")
+/// Reads what a user has typed or pasted.
+pub(crate) fn read(text: &str, bare: Bare) -> Result<Conninfo> {
+    pasted::read(text, bare).context(invalid)
 }
 
 /// The words of a server's message that may be names, whichever quotation marks its language has.

@@ -1,9 +1,10 @@
 //! The connection options of the command line.
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::pasted::{self, Bare};
 
 use super::connection;
-use crate::terminal::error::Result;
+use crate::terminal::error::{Context, Result};
 
 /// libpq's connection options.
 #[derive(Debug, Clone, clap::Args)]
@@ -36,19 +37,30 @@ pub(crate) fn parameters(targets: &[&Target]) -> Result<Conninfo> {
     let first =
         |option: fn(&Target) -> &Option<String>| targets.iter().find_map(|target| option(target).as_deref());
     let mut parameters = Conninfo::default();
-    for (keyword, value) in [
-        ("host", first(|target| &target.host)),
-        ("port", first(|target| &target.port)),
-        ("user", first(|target| &target.username)),
-        ("dbname", first(|target| &target.dbname)),
+    let mut inherited = Vec::new();
+    for (keyword, variable, value) in [
+        ("host", "PGHOST", first(|target| &target.host)),
+        ("port", "PGPORT", first(|target| &target.port)),
+        ("user", "PGUSER", first(|target| &target.username)),
+        ("dbname", "PGDATABASE", first(|target| &target.dbname)),
     ] {
+        inherited.extend(std::env::var(variable).map(|value| (keyword, variable, value)));
         parameters = match value {
-            Some(dsn) if keyword == "dbname" && connection::is_dsn(dsn) => {
-                connection::with(&parameters, &connection::parse(dsn)?.iter().collect::<Vec<_>>())?
+            Some(text) if keyword == "dbname" => {
+                let given = connection::read(text, Bare::Database)?;
+                connection::with(&parameters, &Vec::from_iter(given.iter()))?
             }
-            Some(value) => connection::with(&parameters, &[(keyword, value)])?,
+            Some(value) => {
+                pasted::check([(keyword, value)]).context(|| format!("invalid {keyword}"))?;
+                connection::with(&parameters, &[(keyword, value)])?
+            }
             None => continue,
         };
+    }
+    for (keyword, variable, value) in inherited {
+        if parameters.get(keyword).is_none() {
+            pasted::check([(keyword, &*value)]).context(|| format!("invalid {variable}"))?;
+        }
     }
     Ok(parameters)
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
+use pg_ha_model::conninfo::pasted::Bare;
 use pg_ha_model::text::shell_word;
 use pg_ha_model::{Conninfo, auto_conf, raw_text};
 use pg_ha_tls::Authority;
@@ -69,10 +70,7 @@ impl Source {
     }
 
     fn open_at(from: &str, primary: impl FnOnce(Session) -> Result<Session>) -> Result<Source> {
-        let parameters = match connection::is_dsn(from) {
-            true => connection::parse(from)?,
-            false => connection::with(&Conninfo::default(), &[("host", from)])?,
-        };
+        let parameters = connection::read(from, Bare::Hosts)?;
         let first = Session::open(&parameters)?;
         superuser::require(&first.connection)?;
         let saved = password::saved_for(&first.connection.host(), &first.connection.port());

@@ -5,6 +5,7 @@
 //! checked against a list, because newer servers know more of them; libpq itself rejects the ones it does not know.
 
 mod keyword_value;
+pub mod pasted;
 mod protection;
 mod statement;
 #[cfg(test)]
@@ -43,6 +44,39 @@ pub enum ConninfoError {
     /// A value that was passed to [`Conninfo::set`] has a zero byte.
     #[error("a connection value cannot have a zero byte")]
     ZeroByte,
+    /// A quotation mark at the start has no partner at the end.
+    #[error("the text begins with a quotation mark, and does not end with one")]
+    Quote,
+    /// The URI is not one of PostgreSQL's.
+    #[error("a URI must begin with \"postgresql://\"")]
+    Scheme,
+    /// A login, as in a URI, without the URI's start.
+    #[error("a role and a password before the host need \"postgresql://\" before them")]
+    NoScheme,
+    /// A URI has a line break, or another control character.
+    #[error("the URI has a line break or a tab within it")]
+    LineBreak,
+    /// An `@` that does not end the login of a URI.
+    #[error(
+        "the URI has an \"@\" or a \"/\" within a role, a password or a database; write %40 and %2F for them"
+    )]
+    Unescaped,
+    /// A password or a URI within another setting's value.
+    #[error(
+        "a password or a URI is within another value; separate settings by spaces, or by \"&\" after the \"?\" of a URI"
+    )]
+    Misplaced,
+    /// An unknown keyword, which may be the rest of a password.
+    #[error(
+        "an unknown option follows the password; remove it, or quote the password (in a URI, write %26 for \"&\")"
+    )]
+    AfterPassword,
+    /// A host with characters that no host has.
+    #[error("a host is no name, IP address or directory")]
+    Host,
+    /// A port with other characters than digits.
+    #[error("a port is no number")]
+    Port,
 }
 
 fn expected(position: usize, expected: &'static str) -> ConninfoError {
@@ -74,18 +108,28 @@ pub fn is_secret(keyword: &str) -> bool {
 }
 
 /// `text` with the values of all secrets replaced by [`MASK`] and the rest as it is; [`HIDDEN`] where the text does
-/// not parse, or parses in a way that suggests an unescaped `@` in a password.
+/// not parse, or parses in a way that suggests a password in another place.
 pub fn mask(text: &str) -> String {
     let Ok(entries) = entries(text) else {
         return HIDDEN.to_owned();
     };
     let is_uri = uri::prefix_length(text).is_some();
-    if is_uri && uri::has_stray_at(text) {
+    let settings = entries.iter().map(|it| {
+        (
+            if hides(&it.keyword, &it.value) {
+                "password"
+            } else {
+                &*it.keyword
+            },
+            &*it.value,
+        )
+    });
+    if is_uri && uri::after_login(text).contains('@') || pasted::check(settings).is_err() {
         return HIDDEN.to_owned();
     }
     let mut shown = String::with_capacity(text.len());
     let mut copied = 0;
-    for entry in entries.iter().filter(|entry| hides(entry)) {
+    for entry in entries.iter().filter(|entry| hides(&entry.keyword, &entry.value)) {
         shown.push_str(text.get(copied..entry.span.start).unwrap_or_default());
         shown.push_str(MASK);
         copied = entry.span.end;
@@ -101,9 +145,8 @@ pub fn mask(text: &str) -> String {
 
 /// Whether an entry is masked: a secret, or a `dbname` that is itself a connection string (libpq expands those in some
 /// calls).
-fn hides(entry: &Entry<'_>) -> bool {
-    let nested = || entry.value.contains('=') || uri::prefix_length(&entry.value).is_some();
-    is_secret(&entry.keyword) || (entry.keyword == "dbname" && nested())
+fn hides(keyword: &str, value: &str) -> bool {
+    is_secret(keyword) || keyword == "dbname" && (value.contains('=') || uri::prefix_length(value).is_some())
 }
 
 /// A connection string's settings, in the order in which they were given; of a keyword given twice the last value
@@ -219,6 +262,42 @@ impl Conninfo {
         }
     }
 
+    /// These settings with [`MASK`] for each secret, to be stored where the secrets must not be.
+    pub fn concealed(&self) -> Conninfo {
+        let mut concealed = self.clone();
+        for (_, value) in concealed
+            .settings
+            .iter_mut()
+            .filter(|(keyword, _)| is_secret(keyword))
+        {
+            MASK.clone_into(value);
+        }
+        concealed
+    }
+
+    /// Whether [`MASK`] stands for a secret.
+    pub fn is_concealed(&self) -> bool {
+        self.iter()
+            .any(|(keyword, value)| is_secret(keyword) && value == MASK)
+    }
+
+    /// These concealed settings with the secrets of `whole`. None unless both log in to the same server in the same way.
+    pub fn revealed(&self, whole: &Conninfo) -> Option<Conninfo> {
+        let login = |conninfo: &Conninfo| {
+            let mut settings = conninfo.concealed().settings;
+            settings.retain(|(keyword, _)| {
+                !["dbname", "application_name", "options"].contains(&keyword.as_str())
+            });
+            settings.sort();
+            settings
+        };
+        let mut revealed = self.clone();
+        for (keyword, value) in whole.iter().filter(|(keyword, _)| is_secret(keyword)) {
+            revealed.put(keyword.to_owned(), value.to_owned());
+        }
+        (login(self) == login(whole)).then_some(revealed)
+    }
+
     /// The settings as a keyword/value string that libpq reads back to exactly these settings. With secrets.
     pub fn to_conninfo(&self) -> String {
         keyword_value::write(self.iter())
@@ -226,7 +305,10 @@ impl Conninfo {
 
     /// The settings as a keyword/value string, with secrets replaced by [`MASK`].
     pub fn to_masked(&self) -> String {
-        mask(&self.to_conninfo())
+        keyword_value::write(self.iter().map(|(keyword, value)| {
+            let is_safe = !hides(keyword, value) && pasted::check([(keyword, value)]).is_ok();
+            (keyword, if is_safe { value } else { MASK })
+        }))
     }
 
     fn put(&mut self, keyword: String, value: String) {

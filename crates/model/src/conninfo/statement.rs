@@ -1,5 +1,6 @@
 //! Masking of connection strings in SQL statements, for the server log.
 
+use super::pasted::has_login;
 use super::{HIDDEN, MASK, mask};
 use crate::sql::lexer::{Token, TokenKind, skip_space, split_token};
 
@@ -47,12 +48,13 @@ fn mask_literal(literal: &str) -> Option<String> {
     let suspicious = ["password", "secret", "scram_", "://"]
         .iter()
         .any(|word| lower.contains(word));
-    if !suspicious {
+    if !suspicious && !has_login(literal) {
         return None;
     }
     let masked = mask(literal);
     // Text that only mentions passwords is not a connection string.
-    let speaks = masked == HIDDEN && !literal.contains('=') && !literal.contains("://");
+    let speaks =
+        masked == HIDDEN && !literal.contains('=') && !literal.contains("://") && !has_login(literal);
     (masked != literal && !speaks).then_some(masked)
 }
 

@@ -141,8 +141,8 @@ fn masks_hide_secrets_and_nothing_else() {
             "postgresql://u:********@h:1/db?a=b",
         ),
         (
-            "postgres://u@h/db?password=secret&sslpassword=secret&a=b",
-            "postgres://u@h/db?password=********&sslpassword=********&a=b",
+            "postgres://u@h/db?a=b&password=secret&sslpassword=secret",
+            "postgres://u@h/db?a=b&password=********&sslpassword=********",
         ),
         (
             "postgres://u@h/db?pass%77ord=secret",
@@ -244,6 +244,32 @@ proptest! {
         let text = if uri { format!("postgresql://{text}") } else { text };
         let _ = Conninfo::parse(&text);
         let _ = mask(&text);
+    }
+}
+
+#[test]
+fn a_secret_is_revealed_only_for_its_own_login() {
+    let whole = Conninfo::parse("host=a user=u password=p sslmode=verify-full dbname=d").unwrap();
+    let stored = whole.concealed().to_conninfo();
+    assert_eq!(
+        stored,
+        "host=a user=u password=******** sslmode=verify-full dbname=d"
+    );
+    let with = |change: &str| Conninfo::parse(&format!("{stored} {change}")).unwrap();
+    assert!(with("").is_concealed() && !whole.is_concealed());
+    let revealed = with("dbname=e").revealed(&whole).unwrap();
+    assert_eq!(
+        [revealed.get("password"), revealed.get("dbname")],
+        [Some("p"), Some("e")]
+    );
+    for change in [
+        "host=b",
+        "hostaddr=10.0.0.1",
+        "port=1",
+        "user=v",
+        "sslmode=disable",
+    ] {
+        assert_eq!(with(change).revealed(&whole), None, "{change}");
     }
 }
 

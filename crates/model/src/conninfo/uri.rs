@@ -12,11 +12,11 @@ pub(super) fn prefix_length(text: &str) -> Option<usize> {
         .map(str::len)
 }
 
-/// Whether an `@` stands where only a password with an unescaped `@` or `/` is likely to have put it.
-pub(super) fn has_stray_at(text: &str) -> bool {
+/// All that follows `user:password@`, or the prefix if there is no such login.
+pub(super) fn after_login(text: &str) -> &str {
     let prefix = prefix_length(text).unwrap_or(0);
-    let after_user = user_end(text, prefix).map_or(prefix, |at| at + 1);
-    text.get(after_user..).is_some_and(|rest| rest.contains('@'))
+    let start = user_end(text, prefix).map_or(prefix, |at| at + 1);
+    text.get(start..).unwrap_or_default()
 }
 
 /// The offset of the `@` that ends `user:password`, if there is one before the first slash.

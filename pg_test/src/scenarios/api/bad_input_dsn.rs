@@ -43,7 +43,7 @@ fn invalid_dsns(database: &str, node: &Node) -> Result<Vec<InvalidDsn>> {
         ),
         (
             "unknown option",
-            format!("{here} dbname={database} password={SECRET} colour=red"),
+            format!("{here} dbname={database} colour=red password={SECRET}"),
             invalid,
             &["colour"],
         ),

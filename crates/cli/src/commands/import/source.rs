@@ -1,5 +1,6 @@
 //! The source: the foreign server, and the login to it.
 
+use pg_ha_model::conninfo::pasted::Bare;
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::record::{Choices, Record};
@@ -25,10 +26,7 @@ pub(super) struct Source {
 impl Source {
     /// Logs in as `--from` says.
     pub(super) fn log_in(from: &str, choices: &Choices) -> Result<Source> {
-        let mut parameters = match connection::is_dsn(from) {
-            true => connection::parse(from)?,
-            false => connection::with(&Conninfo::default(), &[("host", from)])?,
-        };
+        let mut parameters = connection::read(from, Bare::Hosts)?;
         if parameters.get("service").is_some()
             || parameters.get("host").or(parameters.get("hostaddr")).is_none()
         {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
+use pg_ha_model::conninfo::pasted;
 
 use crate::cluster::connection::{Connection, INVALID_PASSWORD};
 use crate::cluster::session::Session;
@@ -34,7 +35,7 @@ impl Address {
             _ => (text, default_port),
         };
         let host = parse_host(host.trim_start_matches('[').trim_end_matches(']'));
-        let host = host.map_err(|_| format!("\"{text}\" is not HOST or HOST:PORT"))?;
+        let host = host.map_err(|_| format!("\"{}\" is not HOST or HOST:PORT", pasted::shown(text)))?;
         Ok(Address { host, port })
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_backup_policy::schedule::Schedule;
+use pg_ha_model::conninfo::pasted::{self, Bare};
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::member::{
@@ -412,9 +413,10 @@ impl Input<'_> {
         superuser: &Login,
     ) -> Result<Option<Conninfo>> {
         self.parsed(option, variable, |text| {
-            let mut dsn = match connection::is_dsn(text) {
-                true => connection::parse(text),
-                false => superuser.dsn(&Address::parse(text, 5432)?),
+            let mut dsn = if pasted::is_connection_string(text) {
+                connection::read(text, Bare::Hosts)
+            } else {
+                superuser.dsn(&Address::parse(text, 5432)?)
             }
             .map_err(|error| error.message)?;
             if dsn
