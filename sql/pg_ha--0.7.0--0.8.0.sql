@@ -45,6 +45,23 @@ BEGIN
 END
 $suspend$;
 
+-- Imports -----------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.import_login()
+    RETURNS text
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'import_login_wrapper';
+COMMENT ON FUNCTION ha.import_login() IS 'internal: the login to the source of an import, with its password';
+REVOKE ALL ON FUNCTION ha.import_login() FROM PUBLIC;
+
+CREATE FUNCTION ha.import_login_set(dsn text, is_local boolean)
+    RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'import_login_set_wrapper';
+COMMENT ON FUNCTION ha.import_login_set(text, boolean) IS
+    'internal: keeps that login in the members'' state directories, or only in this session; NULL removes it';
+REVOKE ALL ON FUNCTION ha.import_login_set(text, boolean) FROM PUBLIC;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -54,6 +54,7 @@ extern "C-unwind" fn _PG_init() {
         recovery_settings::raise_at_start();
         tls::repair_at_start();
         wal::torn_record::register();
+        crate::pg::compat::subscription::complete_with(crate::group::import_login::reveal);
     }
     xact::register();
     clock::register();

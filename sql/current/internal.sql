@@ -765,6 +765,18 @@ CREATE OR REPLACE FUNCTION ha.history_read(OUT epoch bigint, OUT node_name name,
 AS '$libdir/pg_ha', $function$history_read_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.history_read() TO pg_monitor;
 
+CREATE OR REPLACE FUNCTION ha.import_login()
+ RETURNS text
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$import_login_wrapper$function$;
+
+CREATE OR REPLACE FUNCTION ha.import_login_set(dsn text, is_local boolean)
+ RETURNS void
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$import_login_set_wrapper$function$;
+
 CREATE TABLE ha.import_state (
     kind text NOT NULL,
     state jsonb NOT NULL,

@@ -14,6 +14,7 @@ mod consistency;
 mod ddl;
 mod forced_promotion;
 mod group;
+mod import;
 mod install_script;
 mod join;
 mod large_object;

@@ -1,5 +1,6 @@
 //! An import that is under way: its subscriptions, and the WAL that its source retains for them.
 
+use crate::group::import_login;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
@@ -47,7 +48,8 @@ impl Import {
     /// Asks the source for the bytes of WAL that it keeps for the slot. `None` if it does not answer, or has lost the slot.
     pub(crate) fn retained_bytes(&self) -> Option<i64> {
         let query = "SELECT pg_catalog.pg_current_wal_lsn() - restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = $1";
-        let mut source = Peer::connect(&self.dsn, Purpose::Sql, InterruptMode::Interruptible).ok()?;
+        let dsn = import_login::reveal(&self.dsn).unwrap_or_else(|| self.dsn.clone());
+        let mut source = Peer::connect(&dsn, Purpose::Sql, InterruptMode::Interruptible).ok()?;
         source.query(query, &[&self.slot]).ok()?.value()?.parse().ok()
     }
 

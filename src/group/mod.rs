@@ -7,6 +7,7 @@ pub(crate) mod consumers;
 pub(crate) mod controller;
 pub(crate) mod databases;
 pub(crate) mod fence;
+pub(crate) mod import_login;
 pub(crate) mod lost_commits;
 pub(crate) mod membership;
 pub(crate) mod parameters;

@@ -25,6 +25,7 @@ const CONNINFO_FUNCTIONS: &[&str] = &[
     "node_exchange",
     "node_join",
     "join_request",
+    "import_login_set",
     "shard_group_add",
     "shard_group_attach",
 ];

@@ -18,6 +18,7 @@ pub(crate) mod repack;
 pub(crate) mod session;
 pub(crate) mod slot;
 pub(crate) mod storage;
+pub(crate) mod subscription;
 pub(crate) mod wal;
 
 use pgrx::pg_sys;

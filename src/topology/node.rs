@@ -550,7 +550,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
     let required = |value: Option<String>| value.ok_or_else(|| Report::null_argument("value"));
     match option.as_str() {
         "dsn" => {
-            let dsn = passwords::complete(required(value)?)?;
+            let dsn = required(value)?;
             if node.node_uid == local.node_uid {
                 dsn_checks::require_local_dsn(&dsn)?;
             } else {

@@ -9,7 +9,7 @@ use super::publication::Publication;
 use super::record::{CopyState, Record, Stage};
 use super::selection::Selection;
 use super::source::Source;
-use super::{ImportOptions, access, lockout, sql, stream};
+use super::{ImportOptions, access, lockout, login, sql, stream};
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
@@ -26,14 +26,14 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
             )?;
         }
         say!("No import is under way.");
-        return Ok(());
+        return login::forget(&group.first);
     };
     if record.stage >= Stage::Decided {
         return Err(Error::new("cannot cancel the import: the cut-over is decided")
             .detail("Clients may have written to this group since.")
             .hint("\"pg_ha import --finish\" does what is left to do."));
     }
-    let source = match Source::of(&mut record, options.from.as_deref()) {
+    let source = match Source::of(&group.first, &mut record, options.from.as_deref()) {
         Err(error) if !options.force => return Err(error),
         source => source,
     };
@@ -52,8 +52,9 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
             .map_err(|error| error.hint("Run this command again. If the source is gone, add --force."))?,
     }
     restore_group(group, &mut record)?;
-    say!("The import is canceled. {}", stream::PASSWORD_ADVICE);
-    Ok(())
+    say!("The import is canceled.");
+    login::advise_change(&record);
+    login::forget(&group.first)
 }
 
 fn subscribed(group: &Group<'_>, record: &Record) -> Result<Vec<String>> {

@@ -70,7 +70,7 @@ impl<'a> Database<'a> {
         let name = here.database();
         Ok(Database {
             publication: Publication::new(source.connect(&name)?, &group.id)?,
-            login: source.parameters(&name)?,
+            login: source.for_subscription(&name)?,
             name,
             here,
             programs,

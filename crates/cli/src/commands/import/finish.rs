@@ -67,7 +67,7 @@ fn decide(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
     if !record.is_prepared {
         return Err(pause::incomplete());
     }
-    let source = Source::of(&mut record, from)?;
+    let source = Source::of(&group.first, &mut record, from)?;
     let programs = start::programs(group, options)?;
     let mut databases = Vec::new();
     for name in &record.databases {
@@ -126,7 +126,7 @@ fn complete_if_decided(
 fn reopen_source(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
     let mut record = start::load(group)?;
     start::resume(&mut record, options)?;
-    let source = Source::of(&mut record, options.from.as_deref())?;
+    let source = Source::of(&group.first, &mut record, options.from.as_deref())?;
     release_all(&source, &record.databases, &group.id)
 }
 

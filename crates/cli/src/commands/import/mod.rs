@@ -12,6 +12,7 @@ mod group;
 mod jobs;
 mod keys;
 mod lockout;
+mod login;
 mod members;
 mod model;
 mod opening;

@@ -9,7 +9,7 @@ use super::lockout::{self, Lockout};
 use super::publication::Publication;
 use super::record::{CopyState, Record, Stage};
 use super::source::Source;
-use super::{ImportOptions, cancel, schema, sql, start, stream};
+use super::{ImportOptions, cancel, login, schema, sql, start, stream};
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
@@ -40,7 +40,7 @@ pub(super) fn complete(
     }
     if record.stage == Stage::Opened {
         output::step("- remove the import's objects");
-        let source = Source::of(record, options.from.as_deref());
+        let source = Source::of(&group.first, record, options.from.as_deref());
         if let Err(error) = source.and_then(|source| tidy_source(group, &source, record, pause)) {
             if !options.force {
                 let detail = "The databases are open here. The source may retain WAL for the import's slots. If it is gone, add --force.";
@@ -48,12 +48,12 @@ pub(super) fn complete(
             }
             output::warn(&cancel::leftovers(group, &error));
         }
+        login::advise_change(record);
         *record = record.finished();
         group.drop_role(&record.databases, || record.save(&group.first))?;
-        say!("{}", stream::PASSWORD_ADVICE);
     }
     start::say_finished(record);
-    Ok(())
+    login::forget(&group.first)
 }
 
 /// Makes each schema whole, and then lets the clients into all databases at once. It needs nothing of the source.

@@ -74,7 +74,7 @@ pub(super) struct Record {
     pub(super) stage: Stage,
     /// The source's host and port.
     pub(super) address: String,
-    /// With the password. It has a column of its own, which only superusers can read.
+    /// The [login](super::login). It has a column of its own, which only superusers can read.
     #[serde(skip)]
     pub(super) source_dsn: Option<String>,
     pub(super) choices: Choices,

@@ -4,7 +4,7 @@ use pg_ha_model::conninfo::pasted::Bare;
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::record::{Choices, Record};
-use super::sql;
+use super::{login, sql};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::{binding, node, session};
 use crate::terminal::error::{Error, Result};
@@ -21,6 +21,8 @@ const VARIABLES: [(&str, &str); 5] = [
 pub(super) struct Source {
     /// Complete, with the password, so that any member can use them.
     parameters: Conninfo,
+    /// See [`login::is_in_database`].
+    is_in_database: bool,
 }
 
 impl Source {
@@ -57,20 +59,32 @@ impl Source {
             .collect();
         Ok(Source {
             parameters: connection::with(&parameters, &known)?,
+            is_in_database: false,
         })
     }
 
-    /// The source of an import that is under way. With `from`, the record gets that login, such as a new password.
-    pub(super) fn of(record: &mut Record, from: Option<&str>) -> Result<Source> {
-        let stored = Source {
-            parameters: connection::parse(record.source_dsn.as_deref().unwrap_or_default())?,
-        };
+    /// The source of an import that is under way. With `from`, the import gets that login, such as a new password.
+    pub(super) fn of(first: &Connection, record: &mut Record, from: Option<&str>) -> Result<Source> {
+        let source = Source::read(first, record, from)?;
+        if from.is_some() {
+            source.store(first, record)?;
+        }
+        Ok(source)
+    }
+
+    /// The same, but it changes nothing.
+    pub(super) fn read(first: &Connection, record: &Record, from: Option<&str>) -> Result<Source> {
+        let is_in_database = login::is_in_database(record);
         let Some(from) = from else {
-            return Ok(stored);
+            return Ok(Source {
+                parameters: login::load(first, record)?,
+                is_in_database,
+            });
         };
+        let recorded = login::recorded(record)?;
         let source = Source::log_in(from, &record.choices)?;
         let database = source.first_database();
-        let is_known = ["postgres", stored.first_database()].contains(&database)
+        let is_known = ["postgres", recorded.get("dbname").unwrap_or_default()].contains(&database)
             || record.databases.iter().any(|name| name == database);
         if source.address() != record.address || !is_known {
             return Err(
@@ -79,12 +93,32 @@ impl Source {
                     .hint("End it with \"pg_ha import --finish\" or \"pg_ha import --cancel\"."),
             );
         }
-        record.source_dsn = Some(source.dsn());
-        Ok(source)
+        Ok(Source {
+            is_in_database,
+            ..source
+        })
     }
 
-    pub(super) fn dsn(&self) -> String {
-        self.parameters.to_conninfo()
+    /// Makes this the import's login. The caller saves the record.
+    pub(super) fn store(&self, first: &Connection, record: &mut Record) -> Result<()> {
+        if !self.is_in_database {
+            login::store(first, &self.parameters)?;
+        }
+        record.source_dsn = Some(self.for_catalog(&self.parameters).to_conninfo());
+        Ok(())
+    }
+
+    /// The parameters of a database's subscription.
+    pub(super) fn for_subscription(&self, database: &str) -> Result<Conninfo> {
+        Ok(self.for_catalog(&self.parameters(database)?))
+    }
+
+    fn for_catalog(&self, parameters: &Conninfo) -> Conninfo {
+        if self.is_in_database {
+            parameters.clone()
+        } else {
+            parameters.concealed()
+        }
     }
 
     pub(super) fn address(&self) -> String {
@@ -95,7 +129,7 @@ impl Source {
         )
     }
 
-    /// The parameters for a database, of the command's sessions and of the subscription.
+    /// The parameters for a database, with the password.
     pub(super) fn parameters(&self, database: &str) -> Result<Conninfo> {
         let options =
             sql::options(self.parameters.get("options")) + " -c role=none -c search_path=pg_catalog,pg_temp";

@@ -76,7 +76,6 @@ fn select(
     report: &mut Report,
 ) -> Result<Record> {
     let mut record = Record {
-        source_dsn: Some(source.dsn()),
         choices: options.choices.clone(),
         ..Record::next(&group.first, source.address())?
     };
@@ -171,7 +170,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         Some(mut record) if record.stage != Stage::Finished => {
             resume(&mut record, options)?;
             group.require_plain()?;
-            let source = Source::of(&mut record, options.from.as_deref())?;
+            let source = Source::of(&group.first, &mut record, options.from.as_deref())?;
             Passwords::collect(
                 &source.connect_first()?,
                 &group.first,
@@ -200,6 +199,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
     }
     plan(group, &source, &mut record, options, &mut report)?;
     report.require_none("import", super::STAYS_OPEN)?;
+    source.store(&group.first, &mut record)?;
     group.begin(&record).map(|()| Some((record, source)))
 }
 

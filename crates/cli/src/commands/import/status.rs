@@ -20,7 +20,7 @@ const CONTINUE: &str = "\"pg_ha import\" continues it.";
 
 /// Returns false if something is in the way.
 pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
-    let Some(mut record) = Record::load(&group.first)? else {
+    let Some(record) = Record::load(&group.first)? else {
         say!("No import is under way.");
         return Ok(true);
     };
@@ -33,13 +33,13 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
         Stage::Copying if !record.is_prepared => {
             say!("The import has not added its databases yet. {CONTINUE}")
         }
-        Stage::Copying => return show_copy(group, &mut record, options),
+        Stage::Copying => return show_copy(group, &record, options),
     }
     Ok(record.stage == Stage::Finished)
 }
 
-fn show_copy(group: &Group<'_>, record: &mut Record, options: &ImportOptions) -> Result<bool> {
-    let source = Source::of(record, options.from.as_deref())?;
+fn show_copy(group: &Group<'_>, record: &Record, options: &ImportOptions) -> Result<bool> {
+    let source = Source::read(&group.first, record, options.from.as_deref())?;
     let programs = start::programs(group, options)?;
     let mut databases = Vec::new();
     for name in &record.databases {

@@ -29,13 +29,11 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 /// How long the worker of a table may take to end, once its slot is gone.
 const EXIT_LIMIT: Duration = Duration::from_secs(3);
 
-pub(super) const PASSWORD_ADVICE: &str =
-    "Change the password of the import's role on the source: it stays in this group's WAL and backups.";
-
 /// ANALYZE keeps no longer value in `pg_statistic`, which `pg_read_all_data` can read.
 const SAMPLED_WIDTH: usize = 1024;
 
-/// The subscription's connection string, padded with spaces so that no statistics have it.
+/// The subscription's connection string, padded with spaces so that no statistics have it. That of an import which 0.7.0
+/// has begun has the password.
 fn conninfo(source: &Conninfo) -> String {
     format!("{:<width$}", source.to_conninfo(), width = SAMPLED_WIDTH + 1)
 }

@@ -5,7 +5,7 @@ use super::publication::{self, Publication};
 use super::record::{Choices, Record};
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, existing, lockout, members, renames, sql, stream};
+use super::{access, existing, lockout, login, members, renames, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -159,13 +159,7 @@ pub(super) fn before_start(
     }
     note_roles(&group.first, &there, &record.choices, report)?;
     note_settings(&group.session.connection, &there, report)?;
-    if there.password().is_some() && !record.choices.offline {
-        report.note(
-            "The group stores the password of this role, also in a dry run",
-            &[there.user()],
-            "It stays in the WAL and in backups. Change it on the source when the import has ended.",
-        );
-    }
+    login::lend(&group.first, &source.parameters(&there.database())?)?;
     if !record.choices.offline {
         check_replication(group, source, record, report)?;
     }
@@ -279,7 +273,8 @@ fn check_replication(group: &Group<'_>, source: &Source, record: &Record, report
             &[error.message],
             "Give it the attribute REPLICATION, or your provider's role for that. Or pass --offline.",
         );
-    } else if let Some(error) = stream::objection(&group.first, &source.parameters(&there.database())?)? {
+    } else if let Some(error) = stream::objection(&group.first, &source.for_subscription(&there.database())?)?
+    {
         let advice = "The source must admit every member, and each must have the files that the connection string names.";
         report.obstacle(
             "The group's primary cannot reach the source",

@@ -84,7 +84,7 @@ fn failed_cut_over(servers: &Servers<'_>) -> Result<()> {
     expect(
         &mut servers.command(&["--finish", "--no-compare"])?,
         true,
-        &["Change the password"],
+        &["is finished"],
     )?;
     let rows = servers.on_group("shop", "SELECT count(*), min(id) FROM keyless")?;
     ensure_rows!(rows == "50|51", "the table has {rows}");

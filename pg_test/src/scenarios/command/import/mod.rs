@@ -4,6 +4,7 @@ mod attempts;
 mod guide;
 mod inputs;
 mod interruptions;
+mod logins;
 mod migrations;
 mod oracle;
 mod owners;
@@ -111,6 +112,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         inputs::left_behind,
     )
     .needs(&[Need::Extensions])
+    .full_only(),
+    Scenario::new(
+        "import_pasted_login",
+        "a pasted URL counts as a host name, or an error shows its password",
+        logins::pasted,
+    )
+    .full_only(),
+    Scenario::new(
+        "import_stored_login",
+        "the source's password outlasts the import, or one that 0.7.0 has begun cannot end",
+        logins::stored,
+    )
     .full_only(),
     Scenario::new(
         "import_owners",
