@@ -26,6 +26,7 @@ mod remainder;
 mod renames;
 mod reopening;
 mod rights;
+mod role_names;
 mod schema;
 mod selection;
 mod server_log;

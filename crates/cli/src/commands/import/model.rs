@@ -8,7 +8,7 @@ use pg_ha_model::sql::quote_identifier;
 use super::group::{self, ROLE};
 use super::record::{Choices, Record};
 use super::schema::{self, Schema};
-use super::{access, sql};
+use super::{access, renames, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::machine;
@@ -132,6 +132,7 @@ impl<'a> Model<'a> {
             rename_role(&renamer, from, to)?;
         }
         let (failures, differences) = outcome?;
+        renames::apply_to_functions(&connection, &self.record.choices)?;
         Ok(Restored {
             connection,
             failures,

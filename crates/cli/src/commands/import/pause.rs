@@ -12,7 +12,7 @@ use super::selection::Selection;
 use super::source::Source;
 use super::staleness::History;
 use super::tables::{self, Kind, Relation};
-use super::{ImportOptions, jobs, rehearsal, rights, schema, sql, start, stream, survey, views};
+use super::{ImportOptions, jobs, rehearsal, rights, role_names, schema, sql, start, stream, survey, views};
 use crate::cluster::access;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
@@ -187,6 +187,7 @@ impl<'a> Move<'a> {
         if !database.choices.offline {
             stream::await_mark(&database.here, &database.publication, mark, Some(STALL_LIMIT))?;
         }
+        role_names::require_none_in_extensions(there, &database.here, &relations, &database.choices)?;
         let late = tables::of_kind(&relations, Kind::Table)
             .filter(|table| !self.copy.followed.contains_key(&table.name));
         remainder::copy_tables(&mut self.copiers, late.collect())?;

@@ -36,7 +36,7 @@ pub(super) struct Choices {
     #[arg(long = "rename-role", value_name = "OLD=NEW")]
     #[serde(default)]
     pub(super) renames: Vec<Rename>,
-    /// Run this role's code although it could reach other roles' data, or would be a superuser's here; can be repeated
+    /// Run this role's code although it could reach other roles' data or gain rights here, and keep its name in texts; can be repeated
     #[arg(long = "trust-role", value_name = "ROLE")]
     pub(super) trusted_roles: Vec<String>,
 }

@@ -163,6 +163,8 @@ pub(super) fn compare(
         // On the source, an owner's function would run as the import's role.
         let digests = if table.has_planned_code {
             unplanned_digests([reader, writer], table)
+        } else if table.role_column().is_some() {
+            renamed_digests([reader, writer], table)
         } else {
             reader.value_beside(writer, &digest(&table.columns, &table.rows()))
         };
@@ -180,6 +182,14 @@ pub(super) fn compare(
         differing.insert("the large objects".to_owned(), "have other bytes".to_owned());
     }
     Ok(differing)
+}
+
+/// The digests of a table whose roles have other names here.
+fn renamed_digests([there, here]: [&Connection; 2], table: &Relation) -> Result<[Option<String>; 2]> {
+    Ok([
+        there.value(&digest(&table.on_source(&table.columns), &table.rows()), &[])?,
+        here.value(&digest(&table.columns, &table.rows()), &[])?,
+    ])
 }
 
 /// The number of a table's rows and the sum of their hashes on each server, computed here.

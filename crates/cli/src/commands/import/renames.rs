@@ -1,10 +1,11 @@
 //! Renames of roles, by `--rename-role`. The roles' own description is data, and is renamed here. A schema is text, so
-//! the [model](super::model) renames its roles instead.
+//! the [model](super::model) renames its roles instead. [Other texts](super::role_names) are obstacles.
 
 use std::str::FromStr;
 
 use pg_ha_join::roles::Access;
 use pg_ha_join::shared_objects::Kind;
+use pg_ha_model::sql::quote_literal;
 use serde::{Deserialize, Serialize};
 
 use super::record::Choices;
@@ -12,10 +13,12 @@ use super::{access, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
-use crate::terminal::report::Report;
 
 /// The server would cut a longer name short.
 const LONGEST_NAME: usize = 63;
+
+/// The settings whose value is a role's name.
+const ROLE_SETTINGS: [&str; 3] = ["role", "session_authorization", "pgaudit.role"];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rename {
@@ -67,27 +70,22 @@ pub(super) fn require_valid(there: &Connection, here: &Connection, choices: &Cho
     Ok(())
 }
 
-/// Names what may refer to a renamed role by a text.
-pub(super) fn note_old_names(there: &Connection, choices: &Choices, report: &Report) -> Result<()> {
-    if choices.renames.is_empty() {
-        return Ok(());
-    }
-    let query = "SELECT format('column %s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
-                  WHERE attrelid >= 16384 AND relkind = 'r' AND atttypid = ANY ('{regrole, regrole[], aclitem, aclitem[]}'::regtype[]) \
-                 UNION ALL SELECT format('schema %I, which \"$user\" no longer finds', nspname) FROM pg_namespace WHERE nspname = ANY (\
-                                  SELECT \"old\" FROM json_to_recordset($1) AS renames (\"old\" name)) \
-                 UNION ALL SELECT DISTINCT format('function %s', oid::regprocedure) \
-                             FROM pg_proc p, json_to_recordset($1) AS renames (\"old\" text) \
-                            WHERE oid >= 16384 AND strpos(prosrc, quote_literal(\"old\")) > 0 \
-                 UNION ALL SELECT DISTINCT format('policy %I on %I.%I', policyname, schemaname, tablename) \
-                             FROM pg_policies, json_to_recordset($1) AS renames (\"old\" text) \
-                            WHERE strpos(concat(qual, with_check), quote_literal(\"old\")) > 0";
-    report.note(
-        "These may name a renamed role, and keep the old name",
-        &there.column(query, &[&sql::json(&choices.renames)])?,
-        "Change them here after the cut-over.",
-    );
-    Ok(())
+/// Renames the roles in the settings of a model's functions.
+pub(super) fn apply_to_functions(model: &Connection, choices: &Choices) -> Result<()> {
+    let query = "SELECT format('ALTER ROUTINE %s SET %s = %L', p.oid::regprocedure, setting, \"new\") \
+                   FROM pg_proc p, json_to_recordset($1) AS renames (\"old\" text, \"new\" text), json_array_elements_text($2) setting \
+                  WHERE setting || '=' || \"old\" = ANY (proconfig)";
+    let statements = model.column(query, &[&sql::json(&choices.renames), &sql::json(&ROLE_SETTINGS)])?;
+    sql::execute_all(model, statements)
+}
+
+/// The expression for a column's value, if that is a role's name.
+pub(super) fn renamed_value(column: &str, choices: &Choices) -> String {
+    let cases = choices
+        .renames
+        .iter()
+        .map(|Rename { old, new }| format!("WHEN {} THEN {} ", quote_literal(old), quote_literal(new)));
+    format!("CASE {column} {}ELSE {column} END", cases.collect::<String>())
 }
 
 /// Gives the roles in the source's access the names that they have here.
@@ -109,7 +107,7 @@ pub(super) fn apply(access: &mut Access, choices: &Choices) {
     for setting in &mut access.settings {
         names.extend(&mut setting.role);
         names.extend(
-            ["role", "session_authorization"]
+            ROLE_SETTINGS
                 .contains(&&*setting.name)
                 .then_some(&mut setting.value),
         );

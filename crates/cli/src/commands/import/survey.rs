@@ -5,7 +5,7 @@ use super::publication::{self, Publication};
 use super::record::{Choices, Record};
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, existing, lockout, login, members, renames, sql, stream};
+use super::{access, existing, lockout, login, members, role_names, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -312,14 +312,15 @@ pub(super) fn database(
         &owners,
         &advice,
     );
-    renames::note_old_names(there, choices, report)?;
     let excluded = "SELECT nspname FROM pg_namespace WHERE nspname IN (SELECT json_array_elements_text($1))";
     report.note(
         "These schemas are left out",
         &there.column(excluded, &[&sql::json(&choices.excluded_schemas)])?,
         "",
     );
-    check_relations(&tables::read(there, choices)?, choices, report);
+    let relations = tables::read(there, choices)?;
+    check_relations(&relations, choices, report);
+    role_names::check(there, &group.first, &relations, choices, report)?;
     members::check(group, there, choices, report)
 }
 
@@ -343,9 +344,7 @@ fn check_relations(all: &[Relation], choices: &Choices, report: &mut Report) {
     );
     report.obstacle(
         "Reading these extensions' tables would run an index's function as the import's role",
-        &names(&|relation| {
-            relation.has_planned_code && relation.condition.as_ref().is_some_and(|text| !text.is_empty())
-        }),
+        &names(&|relation| relation.has_planned_code && relation.is_read_by_query()),
         "Drop their indexes and statistics on expressions until after the cut-over.",
     );
     report.note(

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 
 use super::record::Choices;
-use super::sql;
 use super::staleness::Files;
+use super::{renames, sql};
 use crate::cluster::connection::Connection;
 use crate::terminal::error::Result;
 
@@ -57,6 +57,9 @@ pub(super) struct Relation {
     /// Whether it has no key, and a column whose type has no equality.
     #[serde(skip)]
     is_incomparable: bool,
+    /// The expression that gives its [role column](Relation::role_column) the names that the roles have here.
+    #[serde(skip)]
+    renamed_role: Option<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -105,16 +108,32 @@ impl Relation {
         }
     }
 
+    /// The column in which an extension keeps the role that it runs a job as.
+    pub(super) fn role_column(&self) -> Option<&'static str> {
+        let is_of_cron = [r#""cron"."job""#, r#""cron"."job_run_details""#].contains(&&*self.name);
+        (is_of_cron && self.condition.is_some()).then_some("\"username\"")
+    }
+
+    /// Whether reading its rows on the source takes a query, which is planned.
+    pub(super) fn is_read_by_query(&self) -> bool {
+        self.renamed_role.is_some() || self.condition.as_ref().is_some_and(|text| !text.is_empty())
+    }
+
+    /// A list of its columns, as the source must give them.
+    pub(super) fn on_source(&self, columns: &str) -> String {
+        match self.role_column().zip(self.renamed_role.as_ref()) {
+            Some((column, value)) => columns.replace(column, value),
+            None => columns.to_owned(),
+        }
+    }
+
     /// The COPY that reads its rows.
     pub(super) fn copy_out(&self, options: &str) -> String {
-        match self.condition.as_deref().unwrap_or_default() {
-            "" => format!("COPY {} TO STDOUT {options}", self.copy_target()),
-            _ => format!(
-                "COPY (SELECT {} {}) TO STDOUT {options}",
-                self.stored_columns,
-                self.rows()
-            ),
+        if !self.is_read_by_query() {
+            return format!("COPY {} TO STDOUT {options}", self.copy_target());
         }
+        let columns = self.on_source(&self.stored_columns);
+        format!("COPY (SELECT {columns} {}) TO STDOUT {options}", self.rows())
     }
 
     /// The rows that are copied, as the end of a query.
@@ -131,6 +150,11 @@ impl Relation {
 pub(super) fn read(there: &Connection, choices: &Choices) -> Result<Vec<Relation>> {
     let excluded = sql::json(&choices.excluded_schemas);
     let mut all: Vec<Relation> = sql::rows(there, include_str!("tables.sql"), &[&excluded])?;
+    for table in all.iter_mut().filter(|_| !choices.renames.is_empty()) {
+        table.renamed_role = table
+            .role_column()
+            .map(|column| renames::renamed_value(column, choices));
+    }
     let mut keyless: Vec<&mut Relation> = all
         .iter_mut()
         .filter(|it| it.kind == Kind::Table && !it.has_key)

@@ -10,6 +10,7 @@ mod oracle;
 mod owners;
 mod real_schemas;
 mod rehearsal;
+mod role_names;
 mod servers;
 mod services;
 mod stops;
@@ -112,6 +113,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         inputs::left_behind,
     )
     .needs(&[Need::Extensions])
+    .full_only(),
+    Scenario::new(
+        "import_role_names",
+        "a job, a function or a row keeps the name postgres, which is the superuser's here",
+        role_names::run,
+    )
+    .needs(&[Need::Extensions])
+    .run_by(POSTGRES)
     .full_only(),
     Scenario::new(
         "import_pasted_login",
