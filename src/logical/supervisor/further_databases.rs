@@ -10,10 +10,10 @@ use pgrx::PgSqlErrorCode as Code;
 
 use crate::group::databases::unregister;
 use crate::node::catalog::{self, Node};
-use crate::node::peer::handshake;
+use crate::node::peer::handshake::{self, NodeMergePlan};
 use crate::node::{group_members, identity};
 use crate::pg::error::{LastLogged, Report, SqlResult};
-use crate::pg::{bgworker, server, spi};
+use crate::pg::{bgworker, injection, server, spi};
 use crate::shmem::databases::{self, Registration};
 use crate::shmem::{self, fence};
 
@@ -120,6 +120,17 @@ impl MemberMirror {
 
 fn mirror(salt: u64) -> SqlResult<()> {
     let first = group_members::load(None)?.unwrap_or_default();
+    if changes(&first, salt)?.is_empty() {
+        return Ok(());
+    }
+    injection::point!("mirror_found_changes");
+    // The rows keep their connection strings, which ha.node_set() may have changed before this lock.
+    catalog::lock()?;
+    changes(&first, salt)?.perform().map(drop)
+}
+
+/// What gives this database the members of the `first`.
+fn changes(first: &[Node], salt: u64) -> SqlResult<NodeMergePlan> {
     let known = nodes()?;
     let row_of = |member: &Node| {
         let uid = uid::salted(&member.node_uid, salt);
@@ -131,11 +142,12 @@ fn mirror(salt: u64) -> SqlResult<()> {
         .filter(|member| member.kind != "witness")
         .find_map(row_of)
     else {
-        return Ok(());
+        return Ok(NodeMergePlan::default());
     };
     let wanted: Vec<Node> = first
         .iter()
         .map(|member| group_members::in_further_database(member, row_of(member), &model.dsn, salt))
         .collect();
-    handshake::merge_own_group(&wanted)
+    let from = wanted.first().map(|member| member.node_uid.as_str());
+    handshake::plan(&known, &wanted, from, "the server's first database")
 }

@@ -207,7 +207,7 @@ impl NodeMergePlan {
     }
 
     /// Changes the catalog, which must be locked. Returns the uids of the new nodes.
-    fn perform(self) -> SqlResult<Vec<String>> {
+    pub(crate) fn perform(self) -> SqlResult<Vec<String>> {
         // An id or a name that was released may have been reused.
         for node in &self.gone {
             catalog::delete(node.node_id)?;
@@ -363,17 +363,6 @@ pub(crate) fn merge(
         .hint("Increase \"ha.max_nodes\" on that node and restart it."));
     }
     plan.perform()
-}
-
-/// Gives a further database these members of the local group.
-pub(crate) fn merge_own_group(members: &[Node]) -> SqlResult<()> {
-    let from = members.first().map(|member| member.node_uid.as_str());
-    let changes = || plan(&catalog::all()?, members, from, "the server's first database");
-    if !changes()?.is_empty() {
-        catalog::lock()?;
-        changes()?.perform()?;
-    }
-    Ok(())
 }
 
 /// Leaves out the members of parted groups, which another node may still know. Fails if `from` is one of them.

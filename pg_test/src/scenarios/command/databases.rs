@@ -8,6 +8,7 @@ use super::load::{Background, Load};
 use super::operator::{Operator, refused};
 use super::setup::init;
 use crate::harness::http;
+use crate::harness::injection::Points;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -26,6 +27,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         daily,
     )
     .weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_databases_new_dsn",
+        "a further database copies the members from the first, and undoes a change of a connection string",
+        new_dsn,
+    )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
 ];
 
@@ -351,4 +359,31 @@ fn life(stage: &Stage) -> Result<()> {
     }
     await_rows(&["m1", "e1", "e2"], &write(["n2", "e1"])?)?;
     user.wait_for("m1", &["diff"], "No differences.")
+}
+
+fn new_dsn(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let points = Points::new(stage, "n1")?;
+    trimmed_output(
+        user.setup("init", "n1", None)?
+            .args(["--dbname", "shop"])
+            .envs([points.variable()]),
+    )?;
+    user.run("n1", &["database", "add", "wiki"])?;
+    let wiki = user.superuser("n1", "wiki")?;
+    let pause = points.pause("mirror_found_changes")?;
+    user.sql(
+        &user.superuser("n1", "shop")?,
+        "SELECT ha.node_set('n1', 'priority', '7')",
+    )?;
+    pause.wait_reached()?;
+    user.sql(
+        &wiki,
+        "SELECT ha.node_set('n1', 'dsn', dsn || ' keepalives=1') FROM ha.node_catalog",
+    )?;
+    pause.release();
+    user.wait_for_value(&wiki, "SELECT priority FROM ha.node_catalog", "7")?;
+    let dsn = user.sql(&wiki, "SELECT dsn FROM ha.node_catalog")?;
+    ensure!(dsn.contains("keepalives=1"), "the change is undone: {dsn}");
+    Ok(())
 }
