@@ -37,6 +37,7 @@ mod repeated;
 mod residency;
 mod run;
 mod second_site;
+mod secrets;
 mod service;
 mod setup;
 mod suites;
@@ -63,6 +64,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     uninstall::SCENARIOS,
     patroni::SCENARIOS,
     second_site::SCENARIOS,
+    secrets::SCENARIOS,
     import::SCENARIOS,
     german::SCENARIOS,
     unfinished::SCENARIOS,
