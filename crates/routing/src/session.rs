@@ -36,7 +36,7 @@ use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use pg_ha_router_api::backend::{Command, EMPTY_STATE};
+use pg_ha_router_api::backend::EMPTY_STATE;
 use pg_ha_router_api::directive::{Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pg_ha_router_api::sequences::SequenceValues;
 
@@ -338,10 +338,7 @@ impl Session {
     /// Whether a backend has rights or defaults that had ended when this client logged in.
     pub fn is_outdated(&self, link: &Link, opened_at: u64) -> bool {
         self.login.is_some_and(|login| {
-            opened_at < login.time
-                && login.digest != link.first_login
-                && login.digest != 0
-                && link.takes_directives()
+            opened_at < login.time && login.digest != link.first_login && login.digest != 0
         })
     }
 
@@ -353,11 +350,7 @@ impl Session {
     /// How well a free backend suits it; higher is better.
     pub fn affinity(&self, link: &Link) -> u8 {
         let is_own = link.last_client == self.id;
-        let has_sequences = match link.takes_directives() {
-            true => link.sequences == self.sequences_stamp(),
-            false => is_own || !link.used_sequences,
-        };
-        match (link.state == self.state, has_sequences) {
+        match (link.state == self.state, link.sequences == self.sequences_stamp()) {
             (true, true) => 2 + u8::from(is_own),
             (true, false) => 1,
             (false, _) => 0,
@@ -379,11 +372,7 @@ impl Session {
             self.attach_channels(link, to_server);
         }
         let (state, sequences) = (&*self.state, self.sequences.as_str());
-        if !link.takes_directives() {
-            if affinity < 2 || has_aliases || !self.is_checked() {
-                self.command(&Command::Adopt(state).encode(), Reply::Command, to_server);
-            }
-        } else if affinity == 0 || link.last_client == 0 || !self.is_checked() {
+        if affinity == 0 || link.last_client == 0 || !self.is_checked() {
             let adopt = Directive::Adopt {
                 state,
                 sequences,
@@ -406,10 +395,7 @@ impl Session {
     }
 
     /// Asks a standby to wait for a position. Its answer is [`Link::position`].
-    pub fn await_position(&mut self, link: &Link, position: u64, to_server: &mut Vec<u8>) {
-        if !link.takes_directives() {
-            return self.command(&Command::Await(position).encode(), Reply::Command, to_server);
-        }
+    pub fn await_position(&mut self, position: u64, to_server: &mut Vec<u8>) {
         put_between(&Directive::Await(position), to_server);
         self.expect(Reply::Command, false, Undo::Nothing);
     }
@@ -436,22 +422,20 @@ impl Session {
     pub fn reset(&mut self, link: &mut Link, discard: bool, to_server: &mut Vec<u8>) {
         self.listening = Listening::default();
         if std::mem::take(&mut self.transaction).status != IDLE {
-            self.command("ROLLBACK", Reply::Command, to_server);
+            self.command("ROLLBACK", to_server);
         }
         if !discard {
             return;
         }
         // DISCARD ALL must not run with the client's timeouts and isolation level.
-        if link.takes_directives() {
-            let adopt = Directive::Adopt {
-                state: EMPTY_STATE,
-                sequences: "",
-                is_login: false,
-            };
-            put_between(&adopt, to_server);
-            self.expect(Reply::Command, false, Undo::Nothing);
-        }
-        self.command("DISCARD ALL", Reply::Command, to_server);
+        let adopt = Directive::Adopt {
+            state: EMPTY_STATE,
+            sequences: "",
+            is_login: false,
+        };
+        put_between(&adopt, to_server);
+        self.expect(Reply::Command, false, Undo::Nothing);
+        self.command("DISCARD ALL", to_server);
         link.aliases.clear();
     }
 
@@ -462,10 +446,10 @@ impl Session {
         }
     }
 
-    fn command(&mut self, text: &str, reply: Reply, to_server: &mut Vec<u8>) {
+    fn command(&mut self, text: &str, to_server: &mut Vec<u8>) {
         wire::put(to_server, b'Q', &[text.as_bytes(), b"\0"]);
         self.unnamed.is_on_backend = false;
-        self.expect(reply, false, Undo::Nothing);
+        self.expect(Reply::Command, false, Undo::Nothing);
     }
 
     fn expect(&mut self, reply: Reply, is_for_client: bool, undo: Undo) {

@@ -149,10 +149,12 @@ fn requests() -> Vec<u8> {
 }
 
 fn replies() -> Vec<u8> {
-    let messages: [(u8, &[u8]); 10] = [
+    let messages: [(u8, &[u8]); 12] = [
         (b'Z', b"I"),
         (b'3', b""),
         (b'1', b""),
+        (b'1', b""),
+        (b'T', b"\0\0"),
         (b'T', b"\0\0"),
         (b'2', b""),
         (b'C', b"SELECT 0\0"),

@@ -102,7 +102,6 @@ impl Client {
     }
 }
 
-/// As release 0.6.0 answers.
 fn committed(results: u32, flags: u8) -> Answer {
     let completion = Completion::parse(b"INSERT 0 2\0");
     let tag = Tag {
@@ -110,6 +109,7 @@ fn committed(results: u32, flags: u8) -> Answer {
         results,
         flags,
         request: BOOKMARK.request + 1,
+        statements: Some(0),
         ..Tag::default()
     };
     Answer::Committed(tag, 0)
@@ -203,7 +203,7 @@ fn a_request_is_sent_again_only_once() {
 #[test]
 fn what_cannot_be_proved_stays_unknown() {
     for (bookmark, request) in [
-        // A backend of release 0.5.0, or one without a synchronous standby.
+        // A backend without a synchronous standby.
         (None, messages(&[INSERT])),
         (
             Some(BOOKMARK),
@@ -413,36 +413,6 @@ fn the_tenth_error_without_a_rollback_to_ends_the_connection() {
     }
 }
 
-#[test]
-fn a_backend_of_an_earlier_release_gets_a_request_only_after_its_begin() {
-    let mut client = Client::new(Some(BOOKMARK));
-    client.session.inherit_check(0, 1);
-    assert!(client.session.defer_begin(&query("BEGIN"), &mut client.got));
-    assert_eq!(client.take_answer(), "BEGIN T");
-    client.attach(Some(BOOKMARK));
-    let earlier_release = format!("{REPORT}\x000 600 0  1 0 0  0 0\0");
-    assert!(client.link.note_parameter(earlier_release.as_bytes()).is_ok());
-
-    let insert = query("insert");
-    let used = (client.session).requests(&mut client.link, &client.registry, &insert, 1, &mut Vec::new());
-    assert_eq!(used, Ok(0));
-    client.receive(&messages(&[(b'C', "BEGIN\0"), (b'Z', "T")]));
-    assert_eq!(client.send(&insert), insert);
-    assert!(client.got.is_empty());
-}
-
-#[test]
-fn a_block_on_a_backend_that_hides_its_locks_ends_with_its_connection() {
-    for in_flight in [Vec::new(), query("select 1"), query("rollback")] {
-        let mut client = Client::new(Some(BOOKMARK));
-        let earlier_release = format!("{REPORT}\x000 600 0  1 0 0  0 0\0");
-        client.send(&query("begin; select pg_advisory_lock(1)"));
-        client.receive(&messages(&[(b'S', &earlier_release), (b'Z', "T")]));
-        client.send(&in_flight);
-        assert_eq!(code(client.lose()), "40001");
-    }
-}
-
 /// What has reached the router, such as `1 2 n C T D Z`. A `C` is the completion of one insert.
 fn replies(tags: &str) -> Vec<u8> {
     let body = |tag| match tag {
@@ -595,8 +565,7 @@ fn a_request_stays_unknown_if_its_tag_does_not_cover_all_of_it() {
             tagged(0, 0, "INSERT 0 1\0"),
         ),
         ([query("insert"), query("insert")].concat(), "", aborted),
-        // The primary runs release 0.6.0.
-        (query("insert; insert"), "C", committed(0, 0)),
+        // The primary does not say what it has found.
         (synced(&[insert(), insert()]), "", unstated),
     ] {
         let outcome = Client::new(Some(BOOKMARK)).outcome(&request, received, &answer);

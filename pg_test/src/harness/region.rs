@@ -286,17 +286,7 @@ pub(crate) struct Writer {
 impl Writer {
     /// Writes rows whose numbers have the remainder `share` by 10.
     pub(crate) fn start(region: &Region, share: i64) -> Result<Self> {
-        Self::start_at(region, share, |node| {
-            (node.directory.display().to_string(), node.port)
-        })
-    }
-
-    /// Writes rows like [`Self::start`], through the members' routers.
-    pub(crate) fn start_routed(region: &Region, share: i64) -> Result<Self> {
-        Self::start_at(region, share, |node| (node.address.clone(), node.router_port()))
-    }
-
-    fn start_at(region: &Region, share: i64, host: fn(&Node) -> (String, u16)) -> Result<Self> {
+        let host = |node: &Node| (node.directory.display().to_string(), node.port);
         let hosts: Vec<(String, u16)> = region.nodes()?.into_iter().map(host).collect();
         let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicI64::new(0)));
         let (database, stopped, count) = (

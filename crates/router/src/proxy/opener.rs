@@ -165,7 +165,11 @@ fn log_in(
             }
             b'N' => {}
             _ if !is_accepted => return Err(SqlError::protocol("the server skipped authentication")),
-            b'S' => has_reported |= link.note_parameter(body)?.is_some(),
+            b'S' => {
+                has_reported |= link
+                    .note_parameter(body)?
+                    .is_some_and(|it| it.reports_pins_at_once)
+            }
             b'K' => {
                 (target.pid, target.key) = wire::number(body)
                     .map(|(pid, key)| (pid, key.to_vec()))
@@ -406,10 +410,8 @@ fn send_away(shared: &Shared, subpool: SubpoolKey) {
     }
 }
 
-/// The error for a backend that has not reported its session's state.
+/// The error for a backend that has not reported its session's state, or has done so as a release before 0.7.0.
 pub(super) fn no_extension() -> SqlError {
-    SqlError::new(
-        "55000",
-        "the server has not loaded a version of pg_ha that supports the router",
-    )
+    SqlError::new("55000", "the server has not loaded pg_ha 0.7.0 or later")
+        .hint("A rolling upgrade starts from the previous release. Upgrade that server, or connect to its own port.")
 }

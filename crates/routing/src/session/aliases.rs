@@ -58,7 +58,7 @@ impl Session {
             true => uses::uses(text, is_conforming(link)).collect(),
             false => Vec::new(),
         };
-        self.references(uses, uses::lists_statements(text), link.takes_directives())
+        self.references(uses, uses::lists_statements(text), true)
     }
 
     /// What a Parse, Describe or Bind needs, if anything. Only the last `runs` its statement.
@@ -72,11 +72,7 @@ impl Session {
             [None, None] => None,
             by_setting => by_setting[usize::from(is_conforming(link))].clone(),
         };
-        self.references(
-            Vec::from_iter(first_use),
-            mentions.lists_statements,
-            runs && link.takes_directives(),
-        )
+        self.references(Vec::from_iter(first_use), mentions.lists_statements, runs)
     }
 
     fn references(&self, uses: Vec<Use>, names_list: bool, may_list: bool) -> Option<References> {

@@ -1,8 +1,7 @@
 //! A block that no backend has begun: the router has answered its `BEGIN` itself, or has lost the backend that did.
 //!
 //! The `BEGIN` goes to the next backend in front of the block's first request. If it fails, that request would commit by
-//! itself. So a mark in its text makes the backend exit then. A backend that does not know the mark gets the request only
-//! after it has answered.
+//! itself. So a mark in its text makes the backend exit then.
 
 use pg_ha_router_api::backend::{BEGIN_ALONE, BEGIN_WITH_REQUEST};
 

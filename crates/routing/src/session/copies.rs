@@ -36,14 +36,13 @@ impl Prepared {
         (self.parsed_at, self.last_use) = (0, 0);
     }
 
-    /// Whether it means what the client's statement means. Release 0.2.0 reports no shapes.
-    fn serves(&self, named: &Named, has_shapes: bool) -> bool {
+    /// Whether it means what the client's statement means.
+    fn serves(&self, named: &Named) -> bool {
         let is_alike = || match (self.shape.get(), named.shape.get()) {
             (Some(own), Some(wanted)) => own.identity == wanted.identity,
             _ => false,
         };
-        self.parsed_at >= named.parsed_at
-            && (!has_shapes || Arc::ptr_eq(&self.shape, &named.shape) || is_alike())
+        self.parsed_at >= named.parsed_at && (Arc::ptr_eq(&self.shape, &named.shape) || is_alike())
     }
 }
 
@@ -61,9 +60,9 @@ pub(super) struct Copies {
 
 impl Copies {
     /// Uses the copy of a client's statement. False means that none serves it.
-    pub(super) fn reuse(&mut self, named: &Named, has_shapes: bool) -> bool {
+    pub(super) fn reuse(&mut self, named: &Named) -> bool {
         let copy = self.prepared.get_mut(&named.statement.id);
-        let Some(copy) = copy.filter(|copy| copy.serves(named, has_shapes)) else {
+        let Some(copy) = copy.filter(|copy| copy.serves(named)) else {
             return false;
         };
         self.uses += 1;

@@ -93,8 +93,6 @@ pub struct Link {
     pub pid: u32,
     /// What ties a client to it.
     pub pins: Pins,
-    /// [`BackendReport::reports_pins_at_once`].
-    pub(super) reports_pins_at_once: bool,
     /// It must not serve another client.
     pub is_tainted: bool,
     /// It runs split reads.
@@ -127,7 +125,6 @@ pub struct Link {
     pub(super) channels: Arc<str>,
     pub(super) preferences: Preferences,
     pub(super) last_client: u64,
-    pub(super) used_sequences: bool,
     /// The client whose sequence values it has, and their version. None if it has no values.
     pub(super) sequences: Option<(u64, u64)>,
     pub(super) copies: Copies,
@@ -147,7 +144,6 @@ impl Default for Link {
             parameters: Parameters::default(),
             pid: 0,
             pins: Pins::default(),
-            reports_pins_at_once: false,
             is_tainted: false,
             is_guarded: false,
             needs_primary: false,
@@ -166,7 +162,6 @@ impl Default for Link {
             channels: Arc::default(),
             preferences: Preferences::default(),
             last_client: 0,
-            used_sequences: false,
             sequences: None,
             copies: Copies::default(),
             tags: Tags::default(),
@@ -199,8 +194,7 @@ impl Link {
         }
         let report = BackendReport::decode(value).ok_or_else(invalid)?;
         (self.pins, self.catalog) = (report.pins, report.catalog);
-        (self.used_sequences, self.pool_limit) = (report.used_sequences, report.pool_limit);
-        self.reports_pins_at_once = report.reports_pins_at_once;
+        self.pool_limit = report.pool_limit;
         self.is_terminated |= report.is_terminated;
         self.needs_primary |= report.needs_primary;
         self.preferences = Preferences {
@@ -236,10 +230,5 @@ impl Link {
     /// Whether the server has reported that it is a standby.
     pub fn is_standby(&self) -> bool {
         self.parameters.is_standby
-    }
-
-    /// Whether its server runs release 0.3.0 or later.
-    pub fn takes_directives(&self) -> bool {
-        self.catalog != 0
     }
 }

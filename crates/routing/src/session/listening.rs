@@ -306,8 +306,7 @@ impl Session {
 
     /// Gives the backend the session's channels, if it has others.
     pub(super) fn attach_channels(&mut self, link: &mut Link, to_server: &mut Vec<u8>) {
-        // Only a backend of release 0.5.0 or later reports a pool limit.
-        if link.channels != self.listening.list && link.pool_limit.is_some() {
+        if link.channels != self.listening.list {
             put_between(&Directive::Channels(&self.listening.list), to_server);
             self.expect(Reply::Command, false, Undo::Nothing);
             link.channels = Arc::clone(&self.listening.list);

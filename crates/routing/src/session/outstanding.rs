@@ -69,8 +69,6 @@ pub(super) struct Outstanding {
     pub(super) begin: Vec<u8>,
     /// The [BEGIN](super::begin) of such a block that each new backend gets, until a request in it has been answered.
     pub(super) unsent_begin: Option<Box<[u8]>>,
-    /// No request is sent until the backend has answered that BEGIN.
-    pub(super) awaits_begin: bool,
     /// The present backend has got that BEGIN, and what a second attempt needs.
     pub(super) is_restored: bool,
     /// The status after the statements that the backend has answered.
@@ -246,7 +244,6 @@ impl Outstanding {
     /// Forgets the requests, as if they had not been sent.
     pub(super) fn take_back(&mut self) {
         self.phase = Phase::Nothing;
-        self.awaits_begin = false;
         self.has_work = false;
         self.latest = Outline::default();
         self.facts = Facts::default();

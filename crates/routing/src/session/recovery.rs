@@ -9,8 +9,6 @@ use super::{Flow, IDLE, Link, Loss, Pending, Remainder, Reply, Session, Transact
 use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
-const NEEDS_RELEASE: &str = "Such a request needs pg_ha 0.7.0 on the lost server and on the primary.";
-
 /// What the caller must do after the loss of a backend.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Recovery {
@@ -76,21 +74,7 @@ impl Session {
         if self.outstanding.is_untagged() {
             return Err("The request may take effect without a commit that the primary could find.");
         }
-        let question = link.question()?;
-        if !(link.tags.counts_statements || self.is_one_plain_statement()) {
-            return Err(NEEDS_RELEASE);
-        }
-        Ok(question)
-    }
-
-    /// Whether the request is one for which the tags and answers of release 0.6.0 are enough.
-    fn is_one_plain_statement(&self) -> bool {
-        let outstanding = &self.outstanding;
-        outstanding.is_single()
-            && outstanding.phase == Phase::Sent
-            && outstanding.facts.ends_with_statement
-            && outstanding.latest.statements == 1
-            && matches!(outstanding.latest.last, Kind::Read | Kind::Write | Kind::Commit)
+        link.question()
     }
 
     /// Takes the next primary's answer to [`Recovery::Ask`]. An error ends the client's connection, after what it was sent.
@@ -101,11 +85,8 @@ impl Session {
         to_client: &mut Vec<u8>,
     ) -> Result<Recovery, SqlError> {
         match answer {
-            Answer::Later => Err(in_doubt("")),
+            Answer::Later | Answer::NotCommitted(Evidence::Unstated) => Err(in_doubt("")),
             Answer::Unknown(reason) => Err(in_doubt(reason)),
-            Answer::NotCommitted(Evidence::Unstated) if !self.is_one_plain_statement() => {
-                Err(in_doubt(NEEDS_RELEASE))
-            }
             // The primary has not looked beyond the first tag.
             Answer::Committed(..) | Answer::NotCommitted(Evidence::AbortedTag)
                 if !self.outstanding.is_single() =>
@@ -199,8 +180,6 @@ impl Session {
             "A message to the client was incomplete."
         } else if outstanding.facts.is_uncertain || may_have_passed_commit {
             "The router cannot tell whether the session is in a transaction block."
-        } else if !link.reports_pins_at_once && (self.transaction.status != IDLE || is_open && has_results) {
-            "The server ran a release of pg_ha before 0.7.0, so the session may have held a lock."
         } else {
             return Ok(());
         };
@@ -311,7 +290,7 @@ impl Session {
             Some(complete) => {
                 complete.checked_add(1) == Some(outline.statements) && facts.ends_with_statement
             }
-            None => self.is_one_plain_statement(),
+            None => false,
         };
         let is_whole = self.outstanding.phase == Phase::Sent && !(outline.ends_in_block || facts.has_failed);
         if !(is_own && is_last_commit && is_whole) || tag.flags & Tag::PARTIAL != 0 {
@@ -333,7 +312,6 @@ impl Session {
         }
         match outline.statements.checked_sub(link.tags.completions) {
             Some(0) => Ok(None),
-            Some(1) if is_commit && tag.statements.is_none() => Ok(Some(Completion::commit())),
             Some(1) if tag.completion.message().is_some() => Ok(Some(tag.completion.clone())),
             _ => Err(RESULT_LOST),
         }

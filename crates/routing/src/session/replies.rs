@@ -85,7 +85,7 @@ impl Session {
                 Some(Reply::Command | Reply::FailingCommand | Reply::Handover | Reply::Begin)
             );
             let is_forwarded = match is_routers {
-                _ if tag == b'A' && is_read && link.takes_directives() => {
+                _ if tag == b'A' && is_read => {
                     self.receive_notification(link, body, to_client)?;
                     false
                 }
@@ -151,10 +151,7 @@ impl Session {
                 link.has_failed_begin = self.next_reply() == Some(Reply::Begin) && !is_fatal(body);
                 link.fatal = Some(SqlError::parse(body));
             }
-            b'Z' => {
-                self.outstanding.awaits_begin &= self.next_reply() != Some(Reply::Begin);
-                self.pending.pop_front();
-            }
+            b'Z' => _ = self.pending.pop_front(),
             b'N' => _ = link.note_notice(body),
             _ => {}
         }

@@ -100,7 +100,7 @@ impl Session {
         to_server: &mut Vec<u8>,
     ) -> Result<usize, SqlError> {
         self.type_oids.enter(link.catalog)?;
-        self.restore(link, input, to_server);
+        self.restore(input, to_server);
         if self.flow == Flow::Preparing && self.pending.is_empty() && self.request.length == 0 {
             self.outstanding.forget_preparation();
         }
@@ -130,7 +130,7 @@ impl Session {
             if matches!(request.tag, b'P' | b'B' | b'D' | b'C' | b'Q') {
                 self.close_useless_copies(link, registry, to_server);
             }
-            let waits = self.wait_before(link, &request, to_server);
+            let waits = self.wait_before(&request, to_server);
             let may_fail =
                 references.is_some_and(|references| self.provide(link, references, now, to_server));
             let sent = self.send(link, registry, &request, now, to_server)?;
@@ -158,7 +158,6 @@ impl Session {
     /// Whether the backend must answer before [`Session::requests`] is called again.
     pub fn is_congested(&self) -> bool {
         (self.pending.len() >= MAX_PENDING && self.request.length == 0)
-            || self.outstanding.awaits_begin
             || (self.awaits_replies && !self.flow.is_copying() && self.has_open_request())
     }
 
@@ -214,10 +213,7 @@ impl Session {
             }
             b'S' if self.flow.is_copying() => return Ok(None),
             b'S' => {
-                if std::mem::take(&mut self.unnamed.is_unused)
-                    && self.flow != Flow::Skipping
-                    && link.takes_directives()
-                {
+                if std::mem::take(&mut self.unnamed.is_unused) && self.flow != Flow::Skipping {
                     self.describe_hidden(b"", Undo::UnnamedShape(self.unnamed.serial), out);
                 }
                 self.outstanding.note_message(b'S', self.transaction.status);
@@ -351,7 +347,7 @@ impl Session {
             self.names.check_room(name, &named)?;
             let undo = Undo::Name(self.names.begin(name, Some(named.clone()), link.batch));
             let copy = self.add_copy(link, &named, now, out);
-            self.prepare_first(link, &copy.0, &named, (true, undo), out);
+            self.prepare_first(&copy.0, &named, (true, undo), out);
             self.note_kind(named.statement.summary.kind);
             return Ok(None);
         }

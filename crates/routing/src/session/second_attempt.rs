@@ -158,13 +158,10 @@ impl Session {
         let has_crashed = attempt.suspect_of.is_some_and(|lost| {
             crashes.contains(lost) || link.tags.server_run.is_some_and(|run| run.is_restart_of(lost))
         });
-        let reason = if has_crashed {
-            "It was not sent again, because it may have crashed the server."
-        } else if attempt.needs_same_data && !link.tags.counts_statements {
-            "It was not sent again, because the server runs a release of pg_ha before 0.7.0."
-        } else {
+        if !has_crashed {
             return Ok(false);
-        };
+        }
+        let reason = "It was not sent again, because it may have crashed the server.";
         if attempt.may_be_pools_own {
             return Err(in_doubt(reason));
         }
@@ -174,14 +171,12 @@ impl Session {
 
     /// Gives a new backend the block that it has not begun, and announces a second attempt.
     #[inline]
-    pub(super) fn restore(&mut self, link: &Link, input: &[u8], to_server: &mut Vec<u8>) {
+    pub(super) fn restore(&mut self, input: &[u8], to_server: &mut Vec<u8>) {
         if std::mem::replace(&mut self.outstanding.is_restored, true) {
             return;
         }
         if let Some(text) = &self.outstanding.unsent_begin {
             begin::put_marked(text, input, to_server);
-            // The mark came with the same release as that report.
-            self.outstanding.awaits_begin = !link.reports_pins_at_once;
             self.expect(Reply::Begin, false, Undo::Nothing);
         }
         if self

@@ -29,13 +29,12 @@ impl Session {
     }
 
     /// Puts that wait in front of a message that may take a snapshot. Returns whether it has.
-    pub(super) fn wait_before(&mut self, link: &Link, request: &Request<'_>, out: &mut Vec<u8>) -> bool {
+    pub(super) fn wait_before(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> bool {
         if self.standby.position == 0 {
             return false;
         }
         let waits = matches!(request.tag, b'Q' | b'F' | b'P' | b'B')
             && !(self.standby.has_waited || self.flow == Flow::Skipping)
-            && link.takes_directives()
             && !self.text(request, None).is_some_and(lexer::needs_no_snapshot);
         if waits {
             self.direct_within(&Directive::Await(self.standby.position), out);

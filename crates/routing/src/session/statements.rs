@@ -267,7 +267,6 @@ impl Session {
     /// Sends a statement whose shape is not known, and asks for that. `parsed` is the entry for its ParseComplete.
     pub(super) fn prepare_first(
         &mut self,
-        link: &Link,
         name: &[u8],
         named: &Named,
         parsed: (bool, Undo),
@@ -275,15 +274,16 @@ impl Session {
     ) {
         // Closing a statement that does not exist is no error, so a wrong belief about the backend cannot hurt.
         self.close_hidden(name, Undo::Nothing, out);
-        if link.takes_directives() {
-            let (name, expected) = (name.to_vec(), None);
-            self.direct_within(&Directive::Prepare { name, expected }, out);
-        }
+        self.direct_within(
+            &Directive::Prepare {
+                name: name.to_vec(),
+                expected: None,
+            },
+            out,
+        );
         wire::put(out, b'P', &[name, b"\0", &named.statement.definition]);
         self.expect(Reply::Parsed, parsed.0, parsed.1);
-        if link.takes_directives() {
-            self.describe_hidden(name, Undo::Shape(named.shape.clone()), out);
-        }
+        self.describe_hidden(name, Undo::Shape(named.shape.clone()), out);
     }
 
     /// Sends a statement that the backend must refuse unless it gets this shape.
@@ -311,7 +311,7 @@ impl Session {
     ) {
         match named.shape.get().filter(|shape| shape.holds_in(link.catalog)) {
             Some(shape) => self.prepare_as(name, &named.statement.definition, shape, undo, out),
-            None => self.prepare_first(link, name, named, (false, undo), out),
+            None => self.prepare_first(name, named, (false, undo), out),
         }
     }
 
@@ -366,18 +366,16 @@ impl Session {
         };
         self.type_oids.note_statement(named.statement.type_use)?;
         // After a move to another group, the same types have other OIDs.
-        let has_shapes = link.takes_directives();
-        if has_shapes
-            && named
-                .shape
-                .get()
-                .is_some_and(|shape| shape.catalog != link.catalog)
+        if named
+            .shape
+            .get()
+            .is_some_and(|shape| shape.catalog != link.catalog)
         {
             named.shape = SharedShape::default();
         }
         let id = named.statement.id;
         let summary = named.statement.summary;
-        if !link.copies.reuse(named, has_shapes) {
+        if !link.copies.reuse(named) {
             let named = named.clone();
             let copy = self.add_copy(link, &named, now, out);
             self.prepare_again(link, &copy.0, &named, Undo::Closed(id), out);

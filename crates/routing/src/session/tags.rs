@@ -23,16 +23,12 @@ pub(super) struct Tags {
     pub(super) completions: u32,
     /// As in [`BackendReport`].
     pub(super) acts_elsewhere: bool,
-    answers_questions: bool,
-    pub(super) counts_statements: bool,
     pub(super) server_run: Option<ServerRun>,
 }
 
 impl Tags {
     pub(super) fn note_report(&mut self, report: &BackendReport<'_>) {
         self.acts_elsewhere = report.acts_elsewhere;
-        self.answers_questions = report.answers_questions;
-        self.counts_statements = report.counts_statements;
         self.server_run = report.server_run.or(self.server_run);
         self.reported = report.bookmark.or(self.reported);
         self.reported_position = self.reported_position.max(report.position);
@@ -73,16 +69,8 @@ impl Link {
         }
     }
 
-    /// Whether its server runs release 0.6.0 or later.
-    pub fn answers_questions(&self) -> bool {
-        self.tags.answers_questions
-    }
-
     /// The question for the requests that it has not answered, or why a commit may have left no tag.
     pub(super) fn question(&self) -> Result<Question, &'static str> {
-        if !self.tags.answers_questions {
-            return Err("Its server ran a release of pg_ha before 0.6.0.");
-        }
         if self.tags.acts_elsewhere {
             return Err("Transactions in this database can commit on other servers.");
         }
@@ -104,7 +92,7 @@ pub struct OutcomeQuery {
 }
 
 impl OutcomeQuery {
-    /// Writes the question. The backend must [answer questions](Link::answers_questions).
+    /// Writes the question.
     pub fn begin(link: &mut Link, question: Question, to_server: &mut Vec<u8>) -> OutcomeQuery {
         // Its last client does not hear what it reports meanwhile.
         link.last_client = 0;

@@ -77,11 +77,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "upgrade_routers",
-        "a group is upgraded from 0.6.0 under load, and a client of a standalone router of either release loses a row \
+        "a group is upgraded from 0.7.0 under load, and a client of a standalone router of either release loses a row \
          or its session",
         routers::rolling,
     )
-    .needs(&[Need::Release("0.6.0")])
+    .needs(&[Need::Release("0.7.0")])
     .weight(2)
     .full_only(),
     Scenario::new(

@@ -7,32 +7,22 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::listeners::{PINNED, SHARED};
+use super::listeners::SHARED;
 use super::unconfirmed::Stalled;
 use super::wire::Wire;
-use super::{await_router, connect, reconfigure, trio};
+use super::{connect, reconfigure, trio};
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
-use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage};
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "router_listen_switchover",
-        "a listener misses a notification at a switchover, or is disconnected without need",
-        scenario,
-    )
-    .full_only(),
-    Scenario::new(
-        "router_listen_beside_release",
-        "a listener stays connected through a switchover that a server of release 0.4.0 takes part in",
-        beside_release,
-    )
-    .needs(&[Need::Release("0.4.0")])
-    .full_only(),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "router_listen_switchover",
+    "a listener misses a notification at a switchover, or is disconnected without need",
+    scenario,
+)
+.full_only()];
 
 fn listener(cluster: &Cluster, node: &Node, role: &str) -> Result<Wire> {
     let mut client = Wire::connect(node.router_port(), role, &cluster.database, &[])?;
@@ -190,34 +180,4 @@ fn fenced(cluster: &Cluster, primary: &Node) -> Result<()> {
     drop(stalled);
     primary.eventually("SHOW transaction_read_only", "off")?;
     primary.exec("SELECT ha.resume()")
-}
-
-fn beside_release(stage: &Stage) -> Result<()> {
-    let release = release_files("0.4.0")?;
-    let cluster = trio(stage, |plan| plan.private_copies(Some(release)))?;
-    let (old, new, newer) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    for node in [new, newer] {
-        node.install
-            .replace_extension(&stage.install.extension_files()?)?;
-        node.restart()?;
-        group::wait_complete(&cluster)?;
-        await_router(node)?;
-    }
-    let mut primary = old;
-    // Whether the listener of the new router is pinned, and whether it stays. That of the old router never does.
-    for (is_pinned, stays) in [(true, false), (false, true), (false, false)] {
-        let mut listeners = [
-            listener(&cluster, old, "postgres")?,
-            listener(&cluster, new, "postgres")?,
-        ];
-        expect_notified(primary, &mut listeners)?;
-        new.eventually(PINNED, if is_pinned { "1" } else { "0" })?;
-        primary = switch(&cluster, primary)?;
-        expect_disconnected(&mut listeners[0])?;
-        match stays {
-            true => expect_notified(primary, &mut listeners[1..])?,
-            false => expect_disconnected(&mut listeners[1])?,
-        }
-    }
-    Ok(())
 }

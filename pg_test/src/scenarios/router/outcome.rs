@@ -80,13 +80,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .needs(POINTS)
     .full_only(),
     Scenario::new(
-        "router_outcome_release",
-        "beside members of release 0.5.0 a router names an outcome that nothing has recorded",
-        traps::beside_release,
-    )
-    .needs(&[Need::Release("0.5.0")])
-    .full_only(),
-    Scenario::new(
         "router_outcome_questions",
         "a primary answers although the backend lives, the WAL is damaged or the history can change, or ends another role's backend",
         questions::scenario,

@@ -66,13 +66,8 @@ pub(super) fn missing_position(client: &Client, context: &Context) -> Option<u64
 /// Lets a standby wait for the pool's last commit, unless it is known to have it.
 fn check_position(client: &mut Client, context: &mut Context) {
     let missing = missing_position(client, context);
-    let Some(checkout) = client.state.checkout() else {
-        return;
-    };
     if let Some(position) = missing {
-        client
-            .session
-            .await_position(&checkout.backend.link, position, &mut context.to_server);
+        client.session.await_position(position, &mut context.to_server);
     }
     client.state.step(missing.map_or(Event::Ready, Event::Probe));
 }

@@ -36,12 +36,7 @@ pub(super) fn take_backend(
         is_usable = backend.connection.register(context.registry()).is_ok();
     }
     context.set_holder(backend.connection.fd(), Some(client.peer.address.fd));
-    // A server of release 0.2.0 checks CONNECT only as a backend starts.
-    let is_unchecked = client.admission.is_connect_unchecked
-        && !client.session.is_checked()
-        && !backend.link.takes_directives()
-        && backend.opened_at < client.admission.time;
-    backend.link.is_tainted |= is_unchecked || client.session.is_outdated(&backend.link, backend.opened_at);
+    backend.link.is_tainted |= client.session.is_outdated(&backend.link, backend.opened_at);
     let is_outdated = backend.link.is_tainted;
     client.node = subpool.node;
     if let Some(subscription) = &mut client.subscription {

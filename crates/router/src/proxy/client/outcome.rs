@@ -127,27 +127,22 @@ fn ask_backend(
 ) -> Result<Answer, Answer> {
     backend.detach(shared.registries()).map_err(|_| Answer::Later)?;
     let (mut bytes, began) = (Vec::new(), Instant::now());
-    let answer = match backend.link.answers_questions() {
-        false => Answer::Unknown("The primary runs a release of pg_ha before 0.6.0.".to_owned()),
-        true => {
-            let mut query = OutcomeQuery::begin(&mut backend.link, question, &mut bytes);
-            backend.connection.send(&bytes).map_err(|_| Answer::Later)?;
-            loop {
-                let is_closed = backend.connection.fill_blocking() == Received::Closed;
-                let replies = query.replies(&mut backend.link, &backend.connection.input);
-                let (used, answer) = replies.map_err(|error| match error.code.starts_with("57") {
-                    true => Answer::Later,
-                    false => Answer::Unknown(format!("The primary could not tell: {}.", error.message)),
-                })?;
-                backend.connection.consume(used);
-                match answer {
-                    Some(answer) => break answer,
-                    None if is_closed || !is_primary() || began.elapsed() >= ANSWER_TIME => {
-                        return Err(Answer::Later);
-                    }
-                    None => {}
-                }
+    let mut query = OutcomeQuery::begin(&mut backend.link, question, &mut bytes);
+    backend.connection.send(&bytes).map_err(|_| Answer::Later)?;
+    let answer = loop {
+        let is_closed = backend.connection.fill_blocking() == Received::Closed;
+        let replies = query.replies(&mut backend.link, &backend.connection.input);
+        let (used, answer) = replies.map_err(|error| match error.code.starts_with("57") {
+            true => Answer::Later,
+            false => Answer::Unknown(format!("The primary could not tell: {}.", error.message)),
+        })?;
+        backend.connection.consume(used);
+        match answer {
+            Some(answer) => break answer,
+            None if is_closed || !is_primary() || began.elapsed() >= ANSWER_TIME => {
+                return Err(Answer::Later);
             }
+            None => {}
         }
     };
     match backend.connection.input.is_empty() && backend.connection.socket().set_nonblocking(true).is_ok() {

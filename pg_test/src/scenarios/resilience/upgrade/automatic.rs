@@ -25,7 +25,7 @@ const SCHEMA: &str = "
 
 const MAKE_STRICT: &str = "SELECT ha.table_set_consistency('numbered', 'strict')";
 
-/// A group of three (n1 to n3) with backups, and two single nodes (n4, n5). Clients write through the routers.
+/// A group of three (n1 to n3) with backups, and two single nodes (n4, n5).
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let release = release_files(RELEASE)?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| {
@@ -49,7 +49,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     purge.delete(&regions)?;
     let writers = (1..)
         .zip(&regions)
-        .map(|(share, region)| Writer::start_routed(region, share))
+        .map(|(share, region)| Writer::start(region, share))
         .collect::<Result<Vec<_>>>()?;
 
     let (mut rounds, mut refusals) = (0, 0);

@@ -24,7 +24,7 @@ const STATE: &str =
     "SELECT ha.cluster_state(), EXISTS (SELECT FROM pg_trigger WHERE tgname LIKE 'ha_remember%')";
 const KEPT: &str = "SELECT (SELECT count(*) FROM resident), (SELECT count(*) FROM exempt)";
 
-/// A group of three (n1 to n3), whose client writes through the routers. n4 joins after the upgrade.
+/// A group of three (n1 to n3). n4 joins after the upgrade.
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let plan = group::plan(4)
         .node(4, |spec| spec.later = false)
@@ -38,7 +38,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     for statements in SCHEMA {
         group.primary()?.exec(statements)?;
     }
-    let writer = Writer::start_routed(group, 1)?;
+    let writer = Writer::start(group, 1)?;
 
     let mut rounds = 0;
     upgrade_in_turn(stage, alone, &[DB], |step| {

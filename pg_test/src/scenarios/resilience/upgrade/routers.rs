@@ -1,4 +1,4 @@
-//! The upgrade of a group that uses what 0.6.0 added: `pg_ha router`, of that release and of the current one.
+//! The upgrade of a group that uses `pg_ha router`, of the previous release and of the current one.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::wire::{Wire, execute, parse};
 use crate::runner::scenario::Stage;
 
-const RELEASE: &str = "0.6.0";
+const RELEASE: &str = "0.7.0";
 const PASSWORD: &str = "secret";
 const HBA: &str = "local all postgres trust\nhost all postgres 0.0.0.0/0 trust\nhost all all 0.0.0.0/0 scram-sha-256\n\
                    local replication all trust\nhost replication all 0.0.0.0/0 trust\n";

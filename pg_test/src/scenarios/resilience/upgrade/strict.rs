@@ -62,7 +62,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let backup = first_backup(group.primary()?)?;
     let writers = (1..)
         .zip(&regions)
-        .map(|(share, region)| Writer::start_routed(region, share))
+        .map(|(share, region)| Writer::start(region, share))
         .collect::<Result<Vec<_>>>()?;
 
     let mut rounds = 0;

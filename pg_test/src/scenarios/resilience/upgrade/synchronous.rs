@@ -46,7 +46,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     let (first, mut latest) = (purge(&regions, 0)?, None::<Purge>);
     let writers = (1..)
         .zip(&regions)
-        .map(|(share, region)| Writer::start_routed(region, share))
+        .map(|(share, region)| Writer::start(region, share))
         .collect::<Result<Vec<_>>>()?;
 
     History::during(stage, &regions, |history| {

@@ -4,10 +4,9 @@ use anyhow::{Context, Result, ensure};
 
 use super::super::unconfirmed::await_waiting;
 use super::super::wire::{self, Wire, query};
-use super::super::{await_router, connect, routed, trio};
+use super::super::{await_router, connect, routed};
 use super::Shop;
 use crate::harness::injection::Points;
-use crate::harness::install::private_copy::release_files;
 use crate::harness::{group, region};
 use crate::runner::scenario::Stage;
 
@@ -297,61 +296,5 @@ pub(super) fn other_groups(stage: &Stage) -> Result<()> {
     for (mut client, level, answer) in clients {
         client.expect(answer).context(level)?;
     }
-    Ok(())
-}
-
-/// On the catalog of 0.5.0: first the lost backend is of that release, and then the next primary.
-pub(super) fn beside_release(stage: &Stage) -> Result<()> {
-    let release = release_files("0.5.0")?;
-    let cluster = trio(stage, |plan| plan.private_copies(Some(release)))?;
-    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let upgrade = |number: usize| {
-        let node = cluster.node(number)?;
-        node.install
-            .replace_extension(&stage.install.extension_files()?)?;
-        node.restart()?;
-        group::wait_complete(&cluster)?;
-        await_router(node)
-    };
-    // The primary is killed while a statement of each router runs.
-    let crash = |primary: usize, answers: &[(usize, &str)]| {
-        let primary = cluster.node(primary)?;
-        let mut clients = Vec::new();
-        for (entry, _) in answers {
-            let mut client = connect(&cluster, cluster.node(*entry)?)?;
-            client.check(
-                "INSERT INTO acknowledged SELECT coalesce(max(id), 0) + 1 FROM acknowledged RETURNING 1",
-                "1",
-            )?;
-            client.send(&[&query("INSERT INTO acknowledged SELECT -1 FROM pg_sleep(600)")])?;
-            clients.push(client);
-        }
-        await_waiting(primary, "PgSleep", answers.len())?;
-        primary.kill_server()?;
-        for (client, (entry, answer)) in clients.iter_mut().zip(answers) {
-            client
-                .expect(answer)
-                .with_context(|| format!("the router of n{entry}"))?;
-        }
-        let next = group::other_primary(&cluster, primary)?;
-        primary.start()?;
-        group::wait_complete(&cluster)?;
-        await_router(primary).map(|()| next.number)
-    };
-    let make_primary = |number: usize| {
-        let (primary, target) = (group::primary(&cluster)?, cluster.node(number)?);
-        if primary.number != number {
-            group::switch_over(primary, target)?;
-            group::other_primary(&cluster, primary)?;
-        }
-        group::wait_complete(&cluster)
-    };
-    upgrade(two.number)?;
-    crash(one.number, &[(2, UNKNOWN), (3, UNKNOWN)]).context("a backend of 0.5.0")?;
-    upgrade(three.number)?;
-    make_primary(two.number)?;
-    group::primary(&cluster)?.exec("SELECT ha.node_set('n3', 'priority', '0')")?;
-    let next = crash(two.number, &[(1, UNKNOWN), (3, UNKNOWN)]).context("a next primary of 0.5.0")?;
-    ensure!(next == one.number, "n{next} was promoted");
     Ok(())
 }

@@ -17,7 +17,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
             .push(("shared_preload_libraries".to_owned(), String::new()));
     });
     let cluster = stage.cluster(with_passwords(plan, 3))?;
-    let release = Plan::nodes(1).private_copies(Some(release_files("0.5.0")?));
+    let release = Plan::nodes(1).private_copies(Some(release_files("0.6.0")?));
     let older = stage.cluster(with_passwords(release, 1))?;
     let (own, other, plain, old) = (
         cluster.node(1)?,
@@ -44,7 +44,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     super::super::await_router(own)?;
     for (from, words) in [
         (addresses([plain]), "a PostgreSQL without pg_ha"),
-        (addresses([old]), "a release of pg_ha before 0.6.0"),
+        (addresses([old]), "a release before 0.7.0"),
         (local(own.router_port()), "a router or pooler, not a server"),
         (local(bystander.port), "a router or pooler, not a server"),
     ] {
