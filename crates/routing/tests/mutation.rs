@@ -6,7 +6,7 @@ use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Method, Secret};
 use pg_ha_router_api::sequences::SequenceValues;
 use pg_ha_routing::authentication::{Challenge, Credentials, Responder};
 use pg_ha_routing::console::ConsoleCommand;
-use pg_ha_routing::session::{Link, Loss, Registry, Session};
+use pg_ha_routing::session::{Link, Loss, Registry, Session, recover};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 use pg_ha_routing::{lexer, proxy_header, startup};
 
@@ -190,7 +190,7 @@ fn relay(requests: &[u8], replies: &[u8], size: usize) -> Result<(Vec<u8>, Vec<u
         input.extend_from_slice(piece);
         input.drain(..session.replies(&mut link, &input, &mut to_client)?);
     }
-    _ = session.recover(&mut link, Loss::default(), &mut Vec::new());
+    _ = recover(&mut session, &mut link, Loss::default(), &mut Vec::new());
     _ = session.advance(&registry, requests, 1, &mut Vec::new());
     Ok((to_server, to_client))
 }

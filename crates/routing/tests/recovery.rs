@@ -2,7 +2,9 @@
 
 use pg_ha_router_api::backend::{BEGIN_WITH_REQUEST, BackendReport, REPORT};
 use pg_ha_router_api::outcome::{Answer, Bookmark, Completion, Evidence, ServerRun, Tag};
-use pg_ha_routing::session::{Crashes, Link, Loss, Need, Recovery, Registry, Session};
+use pg_ha_routing::session::{
+    Crashes, Link, Loss, Need, Recovery, Registry, Session, conclude, recover, refuses_second_attempt,
+};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
 
 const BOOKMARK: Bookmark = Bookmark {
@@ -66,7 +68,7 @@ impl Client {
     fn attach(&mut self, bookmark: Option<Bookmark>) {
         self.link = Link::default();
         assert!(self.link.note_parameter(report(bookmark, 0).as_bytes()).is_ok());
-        self.link.note_ready();
+        self.link.tags.note_ready();
         self.session.attach(&mut self.link, &mut Vec::new());
         self.receive(&messages(&[(b'1', ""), (b'Z', "I")]));
     }
@@ -93,12 +95,11 @@ impl Client {
     }
 
     fn lose(&mut self) -> Result<Recovery, SqlError> {
-        self.session
-            .recover(&mut self.link, Loss::default(), &mut self.got)
+        recover(&mut self.session, &mut self.link, Loss::default(), &mut self.got)
     }
 
     fn conclude(&mut self, answer: Answer) -> Result<Recovery, SqlError> {
-        self.session.conclude(&mut self.link, &answer, &mut self.got)
+        conclude(&mut self.session, &mut self.link, &answer, &mut self.got)
     }
 }
 
@@ -783,7 +784,7 @@ fn a_request_that_may_have_crashed_its_server_does_not_run_again() {
                 .is_ok()
         );
         assert_eq!(
-            client.session.refuses_second_attempt(&next, &crashes),
+            refuses_second_attempt(&mut client.session, &next, &crashes),
             Ok(is_refused)
         );
         assert_eq!(

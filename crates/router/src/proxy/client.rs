@@ -83,7 +83,7 @@ impl Client {
         wire::put_ready(&mut tail, b'I');
         let primary = context.topology.serving(&pool.database).primary;
         let mut session = Session::new(peer.address.id, pool.id, state.into());
-        (session.known_pid, session.may_share) = (Some(cancel_pid), !peer.is_read_only);
+        (session.listening.known_pid, session.listening.may_share) = (Some(cancel_pid), !peer.is_read_only);
         let client = Box::new(Client {
             peer,
             connection,
@@ -491,7 +491,11 @@ impl Client {
                 .iter_mut()
                 .for_each(|unanswered| unanswered.clear());
             if let Some(member) = context.topology.member(checkout.subpool.node) {
-                checkout.backend.link.note_flushed(member.timeline, member.lsn);
+                checkout
+                    .backend
+                    .link
+                    .tags
+                    .note_flushed(member.timeline, member.lsn);
             }
         }
         // A read that is tried on a standby stays in the input until it has succeeded.

@@ -185,7 +185,7 @@ fn log_in(
     }
     link.pid = target.pid;
     link.is_guarded = purpose == Purpose::Clients(Access::Guarded);
-    link.note_ready();
+    link.tags.note_ready();
     if !has_reported {
         return Err(no_extension());
     }

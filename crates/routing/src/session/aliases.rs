@@ -8,38 +8,16 @@ use std::collections::HashSet;
 use pg_ha_router_api::backend::STATEMENT_PREFIX;
 use pg_ha_router_api::directive::{self, Directive, ListedStatement};
 
-use super::requests::MAX_NAMES;
-use super::{Link, Reply, Session, Undo};
+use super::link::Link;
+use super::mentions::Mentions;
+use super::message::{Request, text_of};
+use super::outstanding::Outstanding;
+use super::queue::{Sender, Undo};
+use super::registry::Named;
+use super::statements::Statements;
 use crate::lexer::Kind;
 use crate::lexer::uses::{self, Use, Verb};
 use crate::wire;
-
-/// What the text of a Parse says about other statements. It is read once, however often the statement is bound.
-#[derive(Default)]
-pub(super) struct Mentions {
-    /// With `standard_conforming_strings` off and on. The server refuses a Parse of several commands before it looks at
-    /// any name, so the first use is the only one that can matter.
-    first_use: [Option<Use>; 2],
-    lists_statements: bool,
-}
-
-impl Mentions {
-    pub(super) fn of(text: &[u8]) -> Mentions {
-        let first_use = |is_conforming| {
-            let (verb, mut name) = uses::uses(text, is_conforming).next()?;
-            // Each Bind looks it up.
-            name.truncate(MAX_NAMES);
-            Some((verb, name))
-        };
-        Mentions {
-            first_use: match uses::may_have_uses(text) {
-                true => [false, true].map(first_use),
-                false => [None, None],
-            },
-            lists_statements: uses::lists_statements(text),
-        }
-    }
-}
 
 /// What a message needs on the backend.
 pub(super) struct References {
@@ -48,12 +26,54 @@ pub(super) struct References {
 }
 
 fn is_conforming(link: &Link) -> bool {
-    link.parameter(b"standard_conforming_strings") != Some(b"off")
+    link.parameters.syntax.is_conforming != Some(false)
 }
 
-impl Session {
+/// Whether the backend's copy of a statement was sent in an earlier batch, which may yet fail.
+fn is_unsettled(link: &Link, named: &Named) -> bool {
+    link.settled_batch < link.batch
+        && (link.copies.batch_of(&named.statement.id))
+            .is_some_and(|batch| (link.settled_batch..link.batch).contains(&batch))
+}
+
+impl Statements {
+    /// What a message needs on the backend, and whether its handling depends on the outcome of earlier messages.
+    pub(super) fn dependencies(&self, link: &Link, request: &Request<'_>) -> (Option<References>, bool) {
+        let second = || wire::string(request.head).map_or(&[][..], |(_, rest)| rest);
+        let name = match (request.tag, request.head) {
+            _ if self.names.is_empty() => return (None, false),
+            (b'Q', text) => {
+                let references = self.query_references(link, text_of(text));
+                let has_references = references.is_some();
+                return (references, has_references);
+            }
+            (b'P', head) => text_of(head),
+            (b'B', _) => text_of(second()),
+            (b'D' | b'C', [b'S', name @ ..]) => text_of(name),
+            _ => return (None, false),
+        };
+        let named = (!name.is_empty()).then(|| self.names.get(name)).flatten();
+        let references = |mentions: &Mentions| self.statement_references(link, mentions, request.tag == b'B');
+        let references = match (request.tag, named) {
+            (b'P', _) => references(&Mentions::of(text_of(second()))),
+            (b'B' | b'D', Some(named)) => references(&named.statement.mentions),
+            (b'B' | b'D', None) if name.is_empty() => references(self.unnamed.mentions()),
+            _ => None,
+        };
+        let is_deallocating = named.is_some() && !self.deallocating.is_empty();
+        let is_dependent = match request.tag {
+            _ if references.is_some() => true,
+            _ if name.is_empty() => false,
+            b'C' => is_deallocating,
+            _ if self.names.is_unsettled(name, link.batch) => true,
+            b'P' => named.is_some() || self.names.is_crowded(request.length),
+            _ => is_deallocating || named.is_some_and(|named| is_unsettled(link, named)),
+        };
+        (references, is_dependent)
+    }
+
     /// What a simple query needs, if anything.
-    pub(super) fn query_references(&self, link: &Link, text: &[u8]) -> Option<References> {
+    fn query_references(&self, link: &Link, text: &[u8]) -> Option<References> {
         let uses = match uses::may_have_uses(text) {
             true => uses::uses(text, is_conforming(link)).collect(),
             false => Vec::new(),
@@ -62,12 +82,7 @@ impl Session {
     }
 
     /// What a Parse, Describe or Bind needs, if anything. Only the last `runs` its statement.
-    pub(super) fn statement_references(
-        &self,
-        link: &Link,
-        mentions: &Mentions,
-        runs: bool,
-    ) -> Option<References> {
+    fn statement_references(&self, link: &Link, mentions: &Mentions, runs: bool) -> Option<References> {
         let first_use = match &mentions.first_use {
             [None, None] => None,
             by_setting => by_setting[usize::from(is_conforming(link))].clone(),
@@ -93,81 +108,76 @@ impl Session {
         link: &mut Link,
         references: References,
         now: u64,
-        out: &mut Vec<u8>,
+        outstanding: &mut Outstanding,
+        sender: &mut Sender<'_>,
     ) -> bool {
         let mut may_fail = references.lists_statements;
         if references.lists_statements {
-            let list = self.list(now);
-            self.direct_within(&Directive::List(list), out);
+            sender.direct_within(&Directive::List(self.list(now)));
         }
         let mut provided = HashSet::new();
         for (verb, name) in &references.uses {
-            let Some(named) = self.names.get(name).cloned() else {
+            let Some(named) = self.names.get(name) else {
                 continue;
             };
             if name.starts_with(STATEMENT_PREFIX.as_bytes()) || !provided.insert(name) {
                 continue;
             }
+            link.aliases.insert(name[..].into());
             if *verb == Verb::Execute {
                 // Unlike PREPARE, the protocol can prepare any statement.
                 let summary = named.statement.summary;
                 if summary.calls_own || !matches!(summary.kind, Kind::Read | Kind::Write) {
-                    self.outstanding.facts.earlier_is_untagged = true;
-                    self.outstanding.lose_track();
+                    outstanding.facts.earlier_is_untagged = true;
+                    outstanding.lose_track();
                 }
-                link.aliases.insert(name[..].into());
-                self.prepare_again(link, name, &named, Undo::Nothing, out);
+                sender.prepare_again(link.catalog, name, named, Undo::Nothing);
                 may_fail = true;
             } else {
-                self.put_empty_alias(link, name, out);
+                sender.prepare_empty(name);
             }
         }
-        let deallocated = references
-            .uses
-            .into_iter()
-            .filter(|(verb, _)| *verb == Verb::Deallocate);
-        self.deallocating = deallocated.map(|(_, name)| name).collect();
+        self.expect_deallocations(references.uses);
         may_fail
     }
 
-    /// An alias that only has to exist. Even a failed transaction accepts it.
-    pub(super) fn put_empty_alias(&mut self, link: &mut Link, name: &[u8], out: &mut Vec<u8>) {
-        link.aliases.insert(name.into());
-        self.close_hidden(name, Undo::Nothing, out);
-        wire::put(out, b'P', &[name, b"\0\0\0\0"]);
-        self.expect(Reply::Parsed, false, Undo::Nothing);
+    /// Takes the uses of the text that is about to run.
+    pub(super) fn expect_deallocations(&mut self, uses: impl IntoIterator<Item = Use>) {
+        let deallocated = uses.into_iter().filter(|(verb, _)| *verb == Verb::Deallocate);
+        self.deallocating = deallocated.map(|(_, name)| name).collect();
     }
 
-    /// The server has completed the next DEALLOCATE of the running text.
-    pub(super) fn note_deallocation(&mut self, aliases: &mut HashSet<Box<[u8]>>) {
-        if let Some(name) = self.deallocating.pop_front() {
+    /// Follows what a CommandComplete says about the client's statements.
+    #[inline]
+    pub(super) fn note_completion(&mut self, aliases: &mut HashSet<Box<[u8]>>, body: &[u8]) {
+        let drops_all = matches!(body, b"DEALLOCATE ALL\0" | b"DISCARD ALL\0");
+        if (drops_all || body == b"DEALLOCATE\0")
+            && let Some(name) = self.deallocating.pop_front()
+        {
             aliases.remove(&*name);
             self.names.set(&name, None);
+        }
+        if drops_all {
+            self.names.clear();
+            *aliases = HashSet::new();
         }
     }
 
     fn list(&self, now: u64) -> Vec<ListedStatement> {
         let mut all: Vec<_> = self.names.confirmed().collect();
         all.sort_by_key(|(_, named)| named.parsed_at);
-        let rows = all.into_iter().map(|(name, named)| ListedStatement {
-            name: name.to_vec(),
-            text: named.statement.text().to_vec(),
-            encoding: named
-                .shape
-                .get()
-                .and_then(|shape| directive::client_encoding(&shape.settings))
-                .unwrap_or_default(),
-            age: now.saturating_sub(named.parsed_at),
-            parameters: named
-                .shape
-                .get()
-                .map(|shape| shape.parameter_types())
-                .unwrap_or_default(),
-            columns: named
-                .shape
-                .get()
-                .map(|shape| shape.columns.clone())
-                .unwrap_or_default(),
+        let rows = all.into_iter().map(|(name, named)| {
+            let shape = named.shape.get();
+            ListedStatement {
+                name: name.to_vec(),
+                text: named.statement.text().to_vec(),
+                encoding: shape
+                    .and_then(|shape| directive::client_encoding(&shape.settings))
+                    .unwrap_or_default(),
+                age: now.saturating_sub(named.parsed_at),
+                parameters: shape.map(|shape| shape.parameter_types()).unwrap_or_default(),
+                columns: shape.map(|shape| shape.columns.clone()).unwrap_or_default(),
+            }
         });
         rows.collect()
     }

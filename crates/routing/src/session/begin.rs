@@ -132,8 +132,8 @@ pub(super) fn put_marked(text: &[u8], input: &[u8], to_server: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Session;
     use super::*;
+    use crate::session::Session;
 
     #[test]
     fn the_forms_of_drivers_are_known() {

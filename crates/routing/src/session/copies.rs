@@ -6,8 +6,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
+use super::registry::{Named, Statement, StatementId};
 use super::shape::SharedShape;
-use super::statements::{Named, Statement, StatementId};
 
 /// The copies that one backend keeps; the least recently used is closed first.
 const MAX_COPIES: usize = 500;

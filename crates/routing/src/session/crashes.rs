@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use pg_ha_router_api::outcome::ServerRun;
 
-use super::Link;
+use super::link::Link;
 use crate::wire;
 
 /// A second attempt waits for one failover, or a few.

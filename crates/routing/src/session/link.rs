@@ -7,7 +7,6 @@ use pg_ha_router_api::backend::{BackendReport, EMPTY_STATE, Pins, REPORT, Settin
 use pg_ha_router_api::directive::digest;
 use pg_ha_router_api::standalone::{SERVER_REPORT, ServerReport};
 
-use super::Preferences;
 use super::copies::Copies;
 use super::tags::Tags;
 use crate::lexer::Syntax;
@@ -85,7 +84,21 @@ impl Parameters {
     }
 }
 
+/// A session's settings that the router acts on, as its backend reports them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Preferences {
+    /// `ha.router_split_reads`.
+    pub split_reads: bool,
+    /// `ha.router_read_your_writes`.
+    pub read_your_writes: bool,
+    /// `idle_session_timeout`.
+    pub idle_timeout_ms: u64,
+    /// `ha.router_retry`.
+    pub retry: bool,
+}
+
 /// What the router knows about one backend's session.
+#[derive(Default)]
 pub struct Link {
     /// The settings that the server reports.
     pub parameters: Parameters,
@@ -128,7 +141,8 @@ pub struct Link {
     /// The client whose sequence values it has, and their version. None if it has no values.
     pub(super) sequences: Option<(u64, u64)>,
     pub(super) copies: Copies,
-    pub(super) tags: Tags,
+    /// What tells the outcome of its requests.
+    pub tags: Tags,
     /// It ignores a Sync that the client sent before the running COPY began.
     pub(super) has_ignored_sync: bool,
     /// The names that may exist as aliases.
@@ -136,41 +150,6 @@ pub struct Link {
     /// Counts the Sync messages. No batch before `settled_batch` can still fail.
     pub(super) batch: u64,
     pub(super) settled_batch: u64,
-}
-
-impl Default for Link {
-    fn default() -> Link {
-        Link {
-            parameters: Parameters::default(),
-            pid: 0,
-            pins: Pins::default(),
-            is_tainted: false,
-            is_guarded: false,
-            needs_primary: false,
-            position: 0,
-            fatal: None,
-            is_terminated: false,
-            has_seen_crash: false,
-            has_failed_begin: false,
-            server_report: None,
-            has_refused: false,
-            pool_limit: None,
-            first_login: 0,
-            last_login: 0,
-            catalog: 0,
-            state: EMPTY_STATE.into(),
-            channels: Arc::default(),
-            preferences: Preferences::default(),
-            last_client: 0,
-            sequences: None,
-            copies: Copies::default(),
-            tags: Tags::default(),
-            has_ignored_sync: false,
-            aliases: HashSet::new(),
-            batch: 0,
-            settled_batch: 0,
-        }
-    }
 }
 
 impl Link {
@@ -211,7 +190,8 @@ impl Link {
                 self.first_login = report.login;
             }
         }
-        if let Some(state) = report.state.filter(|state| **state != *self.state) {
+        let initial = self.state.is_empty().then_some(EMPTY_STATE);
+        if let Some(state) = report.state.or(initial).filter(|state| **state != *self.state) {
             self.state = state.into();
         }
         if let Some(channels) = report.channels {
@@ -221,10 +201,6 @@ impl Link {
             self.copies.doubt_all();
         }
         Ok(Some(report))
-    }
-
-    pub(super) fn parameter(&self, name: &[u8]) -> Option<&[u8]> {
-        self.parameters.get(name)
     }
 
     /// Whether the server has reported that it is a standby.

@@ -11,7 +11,9 @@ use pg_ha_router_api::backend::{BackendReport, Pin};
 use pg_ha_router_api::directive::Directive;
 use pg_ha_router_api::listen::{self, Channel, UNLISTED};
 
-use super::{IDLE, Link, Reply, Session, Undo, put_between};
+use super::link::{Link, Parameters};
+use super::queue::{Reply, Sender};
+use super::transaction::IDLE;
 use crate::subscribers::{self, MAX_BACKLOG, Notification};
 use crate::wire::{self, SqlError};
 
@@ -27,20 +29,25 @@ pub enum Move {
     Pin,
 }
 
+/// A session's channels.
 #[derive(Default)]
-pub(super) struct Listening {
+pub struct Listening {
+    /// The process id that the client takes for its own: that of its login, or the last that `pg_backend_pid()` has shown.
+    pub known_pid: Option<u32>,
+    /// Its channels may move to a shared listener.
+    pub may_share: bool,
     /// All of its channels, encoded, in the server's order.
-    list: Arc<str>,
+    pub(super) list: Arc<str>,
     /// Those that the shared listener has for it.
-    shared: BTreeSet<Channel>,
+    pub(super) shared: BTreeSet<Channel>,
     /// It has others.
     has_own: bool,
     /// `shared` has lost a channel since the caller last asked.
     has_shrunk: bool,
     /// No shared listener was to be had for this list.
     is_declined: bool,
-    due: Option<Move>,
-    is_marking: bool,
+    pub(super) due: Option<Move>,
+    pub(super) is_marking: bool,
     /// What its backend has sent while it also had shared channels. True if the shared listener has the same.
     held: Vec<(Notification, bool)>,
     held_size: usize,
@@ -48,7 +55,7 @@ pub(super) struct Listening {
     was_notified: bool,
     own_notifications: usize,
     /// No reply is taken from the backend, other than to the router's commands.
-    is_paused: bool,
+    pub(super) is_paused: bool,
     owes_ready: bool,
 }
 
@@ -74,88 +81,46 @@ impl Listening {
     pub(super) fn holds_requests(&self) -> bool {
         self.due.is_some() && !self.shared.is_empty()
     }
-}
 
-/// Whether a client can read text in the server's encoding as it is.
-fn needs_no_conversion(server: Option<&[u8]>, client: Option<&[u8]>) -> bool {
-    server == client
-        || client == Some(b"SQL_ASCII")
-        || (server, client) == (Some(b"SQL_ASCII"), Some(b"UTF8"))
-}
-
-/// Puts what the session's backend has sent among what the shared listener has sent. Both end at the same point, but may
-/// begin at different ones. Of the notifications that both have, the listener's count.
-fn merge(mut shared: VecDeque<Notification>, held: Vec<(Notification, bool)>) -> VecDeque<Notification> {
-    let from_the_end = held
-        .into_iter()
-        .rev()
-        .filter_map(|(own, is_shared)| match is_shared {
-            true => shared.pop_back(),
-            false => Some(own),
-        });
-    let tail: Vec<_> = from_the_end.collect();
-    shared.extend(tail.into_iter().rev());
-    shared
-}
-
-impl Session {
     /// The channels that a shared listener has for it.
     pub fn shared_channels(&self) -> &BTreeSet<Channel> {
-        &self.listening.shared
+        &self.shared
     }
 
-    /// Whether [`Session::shared_channels`] has lost any since the last call.
+    /// Whether [`Listening::shared_channels`] has lost any since the last call.
     pub fn take_shrunk(&mut self) -> bool {
-        std::mem::take(&mut self.listening.has_shrunk)
+        std::mem::take(&mut self.has_shrunk)
     }
 
     /// The move that is due. It can begin once the session is idle.
     pub fn due_move(&self) -> Option<Move> {
-        self.listening.due
+        self.due
     }
 
-    /// Runs an empty transaction, after which a move can become due although the client has sent nothing.
-    pub fn reconsider_move(&mut self, to_server: &mut Vec<u8>) {
-        wire::put(to_server, b'S', &[]);
-        self.expect(Reply::Synced, false, Undo::Nothing);
-    }
-
-    /// Whether the caller must deal with its notifications and then call [`Session::resume`].
+    /// Whether the caller must deal with its notifications and then call [`Listening::resume`].
     pub fn is_paused(&self) -> bool {
-        self.listening.is_paused
-    }
-
-    /// Whether [`Session::replies`] takes nothing now.
-    pub fn refuses_replies(&self) -> bool {
-        self.listening.is_paused && !self.runs_command()
+        self.is_paused
     }
 
     /// Whether a notification must reach the client before the ReadyForQuery that is held, and how many are its own.
     pub fn take_notified(&mut self) -> Option<usize> {
-        let own = std::mem::take(&mut self.listening.own_notifications);
-        let is_due = std::mem::take(&mut self.listening.was_notified) || !self.listening.held.is_empty();
+        let own = std::mem::take(&mut self.own_notifications);
+        let is_due = std::mem::take(&mut self.was_notified) || !self.held.is_empty();
         is_due.then_some(own)
-    }
-
-    /// Whether the shared listener must catch up before this backend becomes the session's. The backend has not watched
-    /// the channels for this session, and its earlier clients' notifications must not pass for the session's own.
-    pub fn must_catch_up(&self, link: &Link) -> bool {
-        !self.listening.shared.is_empty()
-            && (link.last_client != self.id || link.channels != self.listening.list)
     }
 
     /// Ends a pause, and sends the ReadyForQuery that was held.
     pub fn resume(&mut self, to_client: &mut Vec<u8>) {
-        self.listening.is_paused = false;
-        if std::mem::take(&mut self.listening.owes_ready) {
+        self.is_paused = false;
+        if std::mem::take(&mut self.owes_ready) {
             wire::put_ready(to_client, IDLE);
         }
     }
 
     /// Sends what its backend has sent, after it has lost its last shared channel.
     pub fn release_held(&mut self, backend_pid: u32, to_client: &mut Vec<u8>) {
-        self.listening.held_size = 0;
-        for (notification, is_shared) in std::mem::take(&mut self.listening.held) {
+        self.held_size = 0;
+        for (notification, is_shared) in std::mem::take(&mut self.held) {
             if !is_shared {
                 self.put_with_pid(&notification, Some(backend_pid), to_client);
             }
@@ -164,38 +129,28 @@ impl Session {
 
     /// Adds what its backend has sent to the shared listener's queue, after a move has become needless.
     pub fn merge_held(&mut self, queue: VecDeque<Notification>) -> VecDeque<Notification> {
-        self.listening.held_size = 0;
-        merge(queue, std::mem::take(&mut self.listening.held))
+        self.held_size = 0;
+        merge(queue, std::mem::take(&mut self.held))
     }
 
-    /// Begins the move that is due. Returns the channels that the shared listener must have before [`Session::mark`].
+    /// Begins the move that is due. Returns the channels that the shared listener must have before the mark.
     pub fn begin_move(&mut self, mark: u64) -> BTreeSet<Channel> {
-        self.listening.is_paused = true;
-        let mut channels = self.listening.shared.clone();
+        self.is_paused = true;
+        let mut channels = self.shared.clone();
         channels.insert(listen::mark_channel(mark));
-        if self.listening.due == Some(Move::Share) {
-            channels.extend(listen::decode(&self.listening.list));
+        if self.due == Some(Move::Share) {
+            channels.extend(listen::decode(&self.list));
         }
         channels
     }
 
     /// Leaves the channels on its own backend until they change. False means that it is too late for that.
     pub fn decline_move(&mut self) -> bool {
-        let is_possible = self.listening.shared.is_empty() && !self.listening.is_marking;
+        let is_possible = self.shared.is_empty() && !self.is_marking;
         if is_possible {
-            (self.listening.due, self.listening.is_declined) = (None, true);
+            (self.due, self.is_declined) = (None, true);
         }
         is_possible
-    }
-
-    /// Has its backend send the mark. The backend has received it when the session is quiet again.
-    pub fn mark(&mut self, mark: u64, to_server: &mut Vec<u8>) {
-        self.listening.is_marking = true;
-        let is_shared = self.listening.due == Some(Move::Share);
-        for directive in [Directive::Mark(mark), Directive::Unmark { mark, is_shared }] {
-            put_between(&directive, to_server);
-            self.expect(Reply::Command, false, Undo::Nothing);
-        }
     }
 
     /// Ends a move. Takes the shared listener's queue, and returns the client's. None if a stream lacks the mark.
@@ -204,23 +159,25 @@ impl Session {
         mark: u64,
         mut queue: VecDeque<Notification>,
     ) -> Option<VecDeque<Notification>> {
-        let (channel, listening) = (listen::mark_channel(mark), &mut self.listening);
-        let mut held = std::mem::take(&mut listening.held);
+        let channel = listen::mark_channel(mark);
+        let mut held = std::mem::take(&mut self.held);
         let mut queue_after = queue.split_off(queue.iter().position(|waiting| waiting.channel() == channel)?);
         let held_after = held.split_off(held.iter().position(|(own, _)| own.channel() == channel)?);
-        queue.retain(|waiting| listening.shared.contains(waiting.channel()));
+        queue.retain(|waiting| self.shared.contains(waiting.channel()));
         let mut merged = merge(queue, held);
-        let is_shared = listening.due == Some(Move::Share);
+        let is_shared = self.due == Some(Move::Share);
         match is_shared {
             true => merged.extend(queue_after.drain(1..)),
             false => merged.extend(held_after.into_iter().skip(1).map(|(own, _)| own)),
         }
-        *listening = Listening {
-            shared: listen::decode(&listening.list).filter(|_| is_shared).collect(),
+        *self = Listening {
+            shared: listen::decode(&self.list).filter(|_| is_shared).collect(),
             has_own: !is_shared,
-            list: Arc::clone(&listening.list),
+            list: Arc::clone(&self.list),
             is_paused: true,
-            owes_ready: listening.owes_ready,
+            owes_ready: self.owes_ready,
+            known_pid: self.known_pid,
+            may_share: self.may_share,
             ..Listening::default()
         };
         Some(merged)
@@ -229,13 +186,14 @@ impl Session {
     /// Writes a shared listener's notification. `backend_pid` is that of the backend which has the session now.
     pub fn put_notification(
         &self,
+        parameters: &Parameters,
         notification: &Notification,
         backend_pid: Option<u32>,
         to_client: &mut Vec<u8>,
     ) -> Result<(), SqlError> {
         let text = notification.text();
         let is_readable = || {
-            let [server, client] = self.parameters.encodings();
+            let [server, client] = parameters.encodings();
             let is_valid = server == client || client != Some(b"UTF8") || str::from_utf8(text).is_ok();
             is_valid && needs_no_conversion(server, client)
         };
@@ -267,15 +225,14 @@ impl Session {
     ) -> Result<(), SqlError> {
         let notification = Notification::new(body)
             .ok_or_else(|| SqlError::protocol("invalid notification from the server"))?;
-        let listening = &mut self.listening;
-        if listening.shared.is_empty() && !listening.is_marking {
+        if self.shared.is_empty() && !self.is_marking {
             self.put_with_pid(&notification, Some(link.pid), to_client);
             return Ok(());
         }
-        listening.held_size += notification.size();
-        let is_shared = listening.shared.contains(notification.channel());
-        listening.held.push((notification, is_shared));
-        match listening.held_size > MAX_BACKLOG {
+        self.held_size += notification.size();
+        let is_shared = self.shared.contains(notification.channel());
+        self.held.push((notification, is_shared));
+        match self.held_size > MAX_BACKLOG {
             true => Err(subscribers::overflow()),
             false => Ok(()),
         }
@@ -283,40 +240,57 @@ impl Session {
 
     /// Called at each ReadyForQuery outside a transaction. Returns whether the session pauses, and holds that message.
     pub(super) fn pause_for_notifications(&mut self, link: &Link, is_for_client: bool) -> bool {
-        let listening = &mut self.listening;
-        if listening.list.is_empty() && !listening.has_shrunk && listening.due.is_none() {
+        if self.list.is_empty() && !self.has_shrunk && self.due.is_none() {
             return false;
         }
         let [server, client] = link.parameters.encodings();
-        let can_share = self.may_share && *listening.list != *UNLISTED && needs_no_conversion(server, client);
+        let can_share = self.may_share && *self.list != *UNLISTED && needs_no_conversion(server, client);
         // A session that keeps its backend anyway gains nothing.
-        let gains = !listening.is_declined && !link.pins.without(Pin::Listen).any();
-        listening.due = match (listening.shared.is_empty(), can_share) {
+        let gains = !self.is_declined && !link.pins.without(Pin::Listen).any();
+        self.due = match (self.shared.is_empty(), can_share) {
             (false, false) => Some(Move::Pin),
-            (is_first, true) if listening.has_own && (gains || !is_first) => Some(Move::Share),
+            (is_first, true) if self.has_own && (gains || !is_first) => Some(Move::Share),
             _ => None,
         };
-        listening.is_paused = listening.due.is_some()
-            || listening.has_shrunk
-            || listening.was_notified
-            || !listening.held.is_empty();
-        listening.owes_ready = listening.is_paused && is_for_client;
-        listening.is_paused
+        self.is_paused = self.due.is_some() || self.has_shrunk || self.was_notified || !self.held.is_empty();
+        self.owes_ready = self.is_paused && is_for_client;
+        self.is_paused
     }
 
     /// Gives the backend the session's channels, if it has others.
-    pub(super) fn attach_channels(&mut self, link: &mut Link, to_server: &mut Vec<u8>) {
-        if link.channels != self.listening.list {
-            put_between(&Directive::Channels(&self.listening.list), to_server);
-            self.expect(Reply::Command, false, Undo::Nothing);
-            link.channels = Arc::clone(&self.listening.list);
+    pub(super) fn attach(&self, link: &mut Link, sender: &mut Sender<'_>) {
+        if link.channels != self.list {
+            sender.direct_between(&Directive::Channels(&self.list), Reply::Command);
+            link.channels = Arc::clone(&self.list);
         }
     }
 
     /// Whether it listens on any channel.
     pub fn listens(&self) -> bool {
-        !self.listening.list.is_empty()
+        !self.list.is_empty()
     }
+}
+
+/// Whether a client can read text in the server's encoding as it is.
+fn needs_no_conversion(server: Option<&[u8]>, client: Option<&[u8]>) -> bool {
+    server == client
+        || client == Some(b"SQL_ASCII")
+        || (server, client) == (Some(b"SQL_ASCII"), Some(b"UTF8"))
+}
+
+/// Puts what the session's backend has sent among what the shared listener has sent. Both end at the same point, but may
+/// begin at different ones. Of the notifications that both have, the listener's count.
+fn merge(mut shared: VecDeque<Notification>, held: Vec<(Notification, bool)>) -> VecDeque<Notification> {
+    let from_the_end = held
+        .into_iter()
+        .rev()
+        .filter_map(|(own, is_shared)| match is_shared {
+            true => shared.pop_back(),
+            false => Some(own),
+        });
+    let tail: Vec<_> = from_the_end.collect();
+    shared.extend(tail.into_iter().rev());
+    shared
 }
 
 #[cfg(test)]
@@ -342,8 +316,7 @@ mod tests {
                     .filter(move |(at, sent)| *at >= if sent.channel() == b"old" { old } else { new })
                     .map(|(_, sent)| sent)
             };
-            let mut session = Session::new(1, 1, ";".into());
-            session.listening = Listening {
+            let mut listening = Listening {
                 list: "old,new,".into(),
                 shared: [b"old".to_vec()].into(),
                 due: Some([Move::Share, Move::Pin][random.usize(..2)]),
@@ -352,11 +325,11 @@ mod tests {
             };
             for sent in part(listened, listened, end) {
                 let body = [&sent.pid().to_be_bytes(), sent.text()].concat();
-                session
+                listening
                     .receive_notification(&Link::default(), &body, &mut Vec::new())
                     .unwrap();
             }
-            let merged = session
+            let merged = listening
                 .end_move(7, part(delivered, subscribed, end).collect())
                 .unwrap();
             let wanted: Vec<_> = part(delivered, listened, end)
@@ -368,12 +341,19 @@ mod tests {
 
     #[test]
     fn only_a_clients_own_notifications_have_the_process_id_that_it_knows() {
-        let mut session = Session::new(1, 1, ";".into());
-        session.known_pid = Some(5);
+        let listening = Listening {
+            known_pid: Some(5),
+            ..Listening::default()
+        };
         for (sender, backend, shown) in [(9, Some(9), 5), (9, None, 9), (5, Some(9), 0), (5, Some(5), 5u32)] {
             let mut out = Vec::new();
-            session
-                .put_notification(&notification(sender, "a", ""), backend, &mut out)
+            listening
+                .put_notification(
+                    &Parameters::default(),
+                    &notification(sender, "a", ""),
+                    backend,
+                    &mut out,
+                )
                 .unwrap();
             assert_eq!(out[wire::HEADER..][..4], shown.to_be_bytes());
         }

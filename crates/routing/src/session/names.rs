@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use super::statements::Named;
+use super::registry::Named;
 use crate::wire::SqlError;
 
 /// The memory for one client's statements, and what each costs beyond its text.

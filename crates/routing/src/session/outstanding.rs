@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 
+use pg_ha_router_api::outcome::ServerRun;
+
 use super::outline::Outline;
-use super::second_attempt::SecondAttempt;
-use super::{FAILED, IDLE, IN_BLOCK};
+use super::transaction::{FAILED, IDLE, IN_BLOCK};
 use crate::lexer::Kind;
 
 /// A longer request is not sent again, and a longer answer is not held back.
@@ -49,6 +50,17 @@ pub(super) struct Facts {
     /// The backend has sent an error for the first.
     pub(super) has_failed: bool,
     pub(super) is_cancelled: bool,
+}
+
+/// What must hold for a request that is sent again.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SecondAttempt {
+    /// The run of the server that it may have crashed.
+    pub(super) suspect_of: Option<ServerRun>,
+    /// It must not meet an unlogged table, which a failover has emptied.
+    pub(super) needs_same_data: bool,
+    /// A pool may have sent it to reset its connection.
+    pub(super) may_be_pools_own: bool,
 }
 
 #[derive(Default)]

@@ -1,7 +1,9 @@
 //! Refusals: a standalone router's backend begins no transaction on a server that is about to stop. It has then run nothing
 //! since its last ReadyForQuery, so the client's unanswered requests can go to the next primary.
 
-use super::{Link, Reply, Session};
+use super::link::Link;
+use super::queue::Reply;
+use super::state::Session;
 use crate::wire::{self, HEADER};
 
 /// More unanswered bytes are not kept. A refusal of them is reported like a rollback.
@@ -39,11 +41,26 @@ impl Unanswered {
         let must_trim = self.bytes.len() > MAX_KEPT.min(2 * self.trimmed + TRIM_STEP);
         // The data of COPY belongs to a request that has begun.
         if must_trim
-            && (session.flow.is_copying() || !self.trim(session.owed_readies()) || self.trimmed > MAX_KEPT)
+            && (session.flow.is_copying() || !self.trim(owed_readies(session)) || self.trimmed > MAX_KEPT)
         {
             self.clear();
             self.is_incomplete = true;
         }
+    }
+
+    /// Takes back the requests that a backend has refused, and gives their bytes. None if they cannot be sent again.
+    pub fn take_back(&mut self, session: &mut Session, link: &mut Link) -> Option<Vec<u8>> {
+        if link.pins.any() || session.statements.unnamed.awaits_bind && session.is_quiet() {
+            return None;
+        }
+        if session.is_quiet() {
+            self.clear();
+        }
+        if self.is_incomplete || !self.trim(owed_readies(session)) {
+            return None;
+        }
+        session.abandon(link);
+        Some(std::mem::take(self).bytes)
     }
 
     /// Keeps the last `count` complete requests, and what follows them. False if there are fewer.
@@ -67,34 +84,17 @@ impl Unanswered {
     }
 }
 
-impl Session {
-    fn owed_readies(&self) -> usize {
-        let pending = self.pending.iter();
-        pending
-            .filter(|it| it.is_for_client && matches!(it.reply, Reply::Synced | Reply::Ready))
-            .count()
-    }
-
-    /// Takes back the requests that a backend has refused, and gives their bytes. None if they cannot be sent again.
-    pub fn take_back(&mut self, link: &mut Link, unanswered: &mut Unanswered) -> Option<Vec<u8>> {
-        if link.pins.any() || self.unnamed.awaits_bind && self.is_quiet() {
-            return None;
-        }
-        if self.is_quiet() {
-            unanswered.clear();
-        }
-        if unanswered.is_incomplete || !unanswered.trim(self.owed_readies()) {
-            return None;
-        }
-        self.abandon(link);
-        Some(std::mem::take(unanswered).bytes)
-    }
+fn owed_readies(session: &Session) -> usize {
+    let pending = session.pending.iter();
+    pending
+        .filter(|it| it.is_for_client && matches!(it.reply, Reply::Synced | Reply::Ready))
+        .count()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Registry;
     use super::*;
+    use crate::session::Registry;
 
     fn query(text: &str) -> Vec<u8> {
         let mut out = Vec::new();
@@ -121,7 +121,7 @@ mod tests {
             wire::put_ready(&mut replies, b'I');
         }
         session.replies(&mut link, &replies, &mut Vec::new()).unwrap();
-        let bytes = session.take_back(&mut link, &mut unanswered)?;
+        let bytes = unanswered.take_back(&mut session, &mut link)?;
         assert!(session.is_idle());
         Some([bytes, input].concat())
     }

@@ -1,15 +1,19 @@
 //! Replies: the messages from a backend to its client.
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::marker;
 use pg_ha_router_api::directive::PARSE_REPORT;
 
+use super::flow::Flow;
+use super::link::Link;
+use super::message::{Remainder, text_of};
 use super::outstanding::Phase;
-use super::statements::text_of;
-use super::{Flow, IDLE, Link, Remainder, Reply, Session, Undo};
+use super::queue::{Reply, Undo};
+use super::standby;
+use super::state::Session;
+use super::transaction::IDLE;
 use crate::lexer::Kind;
 use crate::wire::{self, HEADER, SqlError};
 
@@ -71,22 +75,18 @@ impl Session {
                 break;
             };
             let is_read = match tag {
-                b'D' => self.type_oids.is_watching() && length <= MAX_READ,
-                b't' => self.awaits_shape() || self.type_oids.has_moved(),
+                b'D' => self.statements.type_oids.is_watching() && length <= MAX_READ,
+                b't' => self.awaits_shape() || self.statements.type_oids.has_moved(),
                 b'T' => self.awaits_shape(),
                 _ => matches!(tag, b'Z' | b'S' | b'E' | b'C' | b'A' | b'N') && length <= MAX_READ,
             };
             let Some(body) = rest.get(HEADER..HEADER + if is_read { length } else { 0 }) else {
                 break;
             };
-            link.note_message(tag);
-            let is_routers = matches!(
-                self.next_reply(),
-                Some(Reply::Command | Reply::FailingCommand | Reply::Handover | Reply::Begin)
-            );
-            let is_forwarded = match is_routers {
+            link.tags.note_message(tag);
+            let is_forwarded = match self.next_reply().is_some_and(Reply::is_routers) {
                 _ if tag == b'A' && is_read => {
-                    self.receive_notification(link, body, to_client)?;
+                    self.listening.receive_notification(link, body, to_client)?;
                     false
                 }
                 true => self.receive_for_command(link, tag, body)?,
@@ -124,25 +124,6 @@ impl Session {
         next.is_some_and(|next| matches!(next.undo, Undo::Shape(_) | Undo::UnnamedShape(_)))
     }
 
-    /// Takes RowDescription or NoData, which ends a description.
-    fn receive_shape(&mut self, link: &Link, body: &[u8]) {
-        match self.pending.front().map(|first| &first.undo) {
-            Some(Undo::Shape(shape)) => {
-                self.described.complete(body, link.catalog);
-                // The first description is the one that counts.
-                _ = shape.set(std::mem::take(&mut self.described));
-            }
-            Some(Undo::UnnamedShape(serial))
-                if *serial == self.unnamed.serial && self.unnamed.shape.catalog == 0 =>
-            {
-                self.described.settings.clear();
-                self.described.complete(body, link.catalog);
-                std::mem::swap(&mut self.described, &mut self.unnamed.shape);
-            }
-            _ => {}
-        }
-    }
-
     /// Handles a reply to the router's own query. Returns whether the client gets it.
     fn receive_for_command(&mut self, link: &mut Link, tag: u8, body: &[u8]) -> Result<bool, SqlError> {
         match tag {
@@ -172,16 +153,17 @@ impl Session {
                 return Ok(self.complete());
             }
             (b't', Some(Reply::Described { .. })) => {
-                self.described.set_parameters(body);
+                self.statements.described.set_parameters(body);
                 let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
                 if is_for_client {
-                    self.type_oids.note_parameter_types(body);
+                    self.statements.type_oids.note_parameter_types(body);
                 }
                 return Ok(is_for_client);
             }
-            (b'D', _) => self.type_oids.note_values(body),
+            (b'D', _) => self.statements.type_oids.note_values(body),
             (b'T' | b'n', Some(Reply::Described { .. })) => {
-                self.receive_shape(link, body);
+                let undo = self.pending.front().map(|first| &first.undo);
+                self.statements.receive_shape(undo, link, body);
                 return Ok(self.complete());
             }
             // The client has had the notices about a statement when it prepared it.
@@ -196,7 +178,7 @@ impl Session {
                 link.has_ignored_sync = false;
                 let kind = self.pop_kind();
                 self.outstanding.note_completion(kind);
-                self.note_completion(&mut link.aliases, body);
+                self.statements.note_completion(&mut link.aliases, body);
                 if next == Some(Reply::Executed) {
                     self.complete();
                 }
@@ -206,8 +188,8 @@ impl Session {
             (b'E', _) if is_fatal(body) => link.fatal = Some(SqlError::parse(body)),
             (b'E', _) => return Ok(self.receive_error(link, body, to_client)),
             (b'Z', _) => {
-                if link.is_guarded {
-                    self.end_split_read(link, to_client);
+                if link.is_guarded && self.standby.has_hidden_refusal(link) {
+                    self.refuse_split_read(to_client);
                 }
                 let is_for_client = match next {
                     Some(Reply::Synced | Reply::Ready) => self.complete(),
@@ -224,14 +206,14 @@ impl Session {
                 }
                 if self.pending.is_empty() && !self.flow.is_unsynced() {
                     self.pending.shrink_to(KEPT_PENDING);
-                    self.type_oids.end_lookup();
+                    self.statements.type_oids.end_lookup();
                     link.settled_batch = link.batch;
                     if self.outstanding.phase != Phase::Nothing {
                         self.outstanding.end(self.transaction.status);
                     }
                     if self.transaction.status == IDLE {
-                        self.deallocating.clear();
-                        self.portals.clear();
+                        self.statements.deallocating.clear();
+                        self.statements.portals.clear();
                     }
                 }
                 if is_for_client {
@@ -239,8 +221,8 @@ impl Session {
                     self.progress.transactions += u64::from(self.transaction.status == IDLE);
                     self.parameters.follow(&link.parameters, to_client);
                 }
-                let is_held =
-                    self.transaction.status == IDLE && self.pause_for_notifications(link, is_for_client);
+                let is_held = self.transaction.status == IDLE
+                    && self.listening.pause_for_notifications(link, is_for_client);
                 return Ok(is_for_client && !is_held);
             }
             _ => {}
@@ -254,19 +236,6 @@ impl Session {
         first.and_then(|first| first.kinds.pop()).unwrap_or_default()
     }
 
-    /// Follows what a CommandComplete says about the client's statements.
-    pub(super) fn note_completion(&mut self, aliases: &mut HashSet<Box<[u8]>>, body: &[u8]) {
-        match body {
-            b"DEALLOCATE ALL\0" | b"DISCARD ALL\0" => {
-                self.note_deallocation(aliases);
-                self.names.clear();
-                *aliases = HashSet::new();
-            }
-            b"DEALLOCATE\0" => self.note_deallocation(aliases),
-            _ => {}
-        }
-    }
-
     /// Removes the first owed reply. Returns whether it is the client's.
     pub(super) fn complete(&mut self) -> bool {
         self.pending.pop_front().is_some_and(|pending| {
@@ -277,7 +246,7 @@ impl Session {
                         self.outstanding.prepared.push(change.name.clone());
                     }
                 }
-                self.names.confirm(change);
+                self.statements.names.confirm(change);
             }
             pending.is_for_client
         })
@@ -290,7 +259,7 @@ impl Session {
         if let Some((name, value)) = wire::string(body)
             && name == PARSE_REPORT.as_bytes()
         {
-            self.described.settings = String::from_utf8_lossy(text_of(value)).into_owned();
+            self.statements.described.settings = String::from_utf8_lossy(text_of(value)).into_owned();
             return Ok(false);
         }
         // The client hears of changed settings just before ReadyForQuery.
@@ -307,7 +276,7 @@ impl Session {
             self.parse_context.take();
         }
         if report.has_shown_pid {
-            self.known_pid = Some(link.pid);
+            self.listening.known_pid = Some(link.pid);
         }
         self.listening.note_report(&report);
         self.preferences = link.preferences;
@@ -354,6 +323,11 @@ impl Session {
         }
     }
 
+    fn refuse_split_read(&mut self, to_client: &mut Vec<u8>) {
+        self.progress.needs_primary = true;
+        standby::needs_primary().put(to_client);
+    }
+
     fn receive_error(&mut self, link: &mut Link, body: &[u8], to_client: &mut Vec<u8>) -> bool {
         // The error may have come before the server read that Sync, which it then answers. Nobody else may get that.
         link.is_tainted |= std::mem::take(&mut link.has_ignored_sync);
@@ -364,7 +338,7 @@ impl Session {
         match self.pending.front_mut() {
             Some(query) if query.reply == Reply::Ready => {
                 let undo = std::mem::replace(&mut query.undo, Undo::Nothing);
-                self.undo(link, undo);
+                self.statements.undo(link, undo);
             }
             _ => {
                 let sync = self
@@ -383,14 +357,18 @@ impl Session {
                     if pending.reply == Reply::Ready {
                         self.outstanding.lose_track();
                     }
-                    self.undo(link, pending.undo);
+                    self.statements.undo(link, pending.undo);
                 }
             }
         }
         let code = wire::error_field(body, b'C').unwrap_or_default();
         self.progress.failed |= code != b"57014";
         if link.is_guarded {
-            return self.fail_split_read(code, to_client);
+            let is_refusal = self.standby.note_error(code);
+            if is_refusal {
+                self.refuse_split_read(to_client);
+            }
+            return !is_refusal;
         }
         // A fenced primary has rolled the transaction back, and a retry will reach its successor.
         let is_fenced = code == b"25006"

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use pg_ha_router_api::directive::{self, digest};
 
-use super::statements::text_of;
+use super::message::text_of;
 
 /// A shape, once the server has described the statement.
 pub(super) type SharedShape = Arc<OnceLock<Shape>>;

@@ -5,7 +5,7 @@
 //! does its commit. Drivers are written for that. They ignore an error that no server raises, as for a `DEALLOCATE`, or roll
 //! back by themselves and go on.
 
-use super::Reply;
+use super::queue::Reply;
 use crate::lexer::Kind;
 use crate::wire::{self, SqlError};
 
@@ -44,6 +44,18 @@ impl Default for Transaction {
 pub(super) fn lost_transaction() -> SqlError {
     SqlError::new("40001", "transaction was rolled back because its server was lost")
         .hint("The transaction might succeed if retried.")
+}
+
+/// The error for a commit whose outcome nobody can tell. `reason` is a sentence.
+pub fn in_doubt(reason: &str) -> SqlError {
+    let detail =
+        format!("The transaction may or may not have been committed. It was not sent again. {reason}");
+    lost_in_commit(detail.trim_end())
+}
+
+pub(super) fn lost_in_commit(detail: &str) -> SqlError {
+    let message = "connection to the server was lost while a commit may have been in progress";
+    SqlError::new("08007", message).detail(detail)
 }
 
 /// The command tag of a statement that a doomed block can run.

@@ -3,7 +3,7 @@
 //! A description alone does not count: most clients read an unknown type as text. One that gives an OID a meaning has
 //! looked it up in the catalog, or names it in a Parse.
 
-use super::statements::text_of;
+use super::message::text_of;
 use crate::lexer::uses;
 use crate::wire::SqlError;
 

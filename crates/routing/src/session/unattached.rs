@@ -6,12 +6,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_router_api::directive::digest;
 
 use super::begin::{self, Form};
-use super::requests::{Request, string};
-use super::statements::text_of;
-use super::transaction::command_tag;
-use super::{Flow, IDLE, IN_BLOCK, Registry, Reply, Session, lost_transaction};
-use crate::lexer::uses::{self, Verb};
-use crate::lexer::{self, Kind, Scanner, Statement};
+use super::flow::Flow;
+use super::message::{Request, string, text_of};
+use super::queue::Reply;
+use super::registry::Registry;
+use super::state::Session;
+use super::transaction::{IDLE, IN_BLOCK, command_tag, lost_transaction};
+use crate::lexer::{self, Kind, Scanner, Statement, uses};
 use crate::wire::{self, HEADER, SqlError};
 
 /// A longer request is not tried on a standby, because it must be kept for a second attempt.
@@ -110,14 +111,14 @@ impl Session {
         else {
             return false;
         };
-        if self.listens() {
+        if self.listening.listens() {
             return false;
         }
         self.transaction.status = IN_BLOCK;
-        self.unnamed.clear();
+        self.statements.unnamed.clear();
         if let Form::Extended { definition, .. } = form {
-            self.unnamed.statement = Statement::parse(text, self.syntax());
-            self.unnamed.definition.extend_from_slice(definition);
+            self.statements.unnamed.statement = Statement::parse(text, self.syntax());
+            self.statements.unnamed.definition.extend_from_slice(definition);
         }
         form.put_answer(tag, to_client);
         self.progress.queries += 1;
@@ -156,7 +157,8 @@ impl Session {
     pub(super) fn answer(&mut self, reply: Reply, kind: Kind, out: &mut Vec<u8>) -> Result<bool, SqlError> {
         let has_succeeded = self.transaction.answer(reply, kind, out)?;
         if has_succeeded && reply == Reply::Executed {
-            self.note_completion(&mut HashSet::new(), command_tag(kind).unwrap_or_default());
+            self.statements
+                .note_completion(&mut HashSet::new(), command_tag(kind).unwrap_or_default());
             if kind == Kind::RollbackAndChain {
                 self.outstanding.unsent_begin = Some(Box::from(&b"BEGIN"[..]));
                 self.outstanding.is_restored = false;
@@ -166,20 +168,10 @@ impl Session {
     }
 
     /// Notes the names in the DEALLOCATE statements of a text that the router answers.
-    fn note_deallocations(&mut self, request: &Request<'_>) {
-        let text = if request.tag == b'Q' {
-            Some(text_of(request.start))
-        } else {
-            self.text(request, None)
-        };
-        let all = uses::uses(
-            text.unwrap_or_default(),
-            self.syntax().is_conforming != Some(false),
-        );
-        self.deallocating = all
-            .filter(|(verb, _)| *verb == Verb::Deallocate)
-            .map(|(_, name)| name)
-            .collect();
+    fn note_deallocations(&mut self, text: &[u8]) {
+        let is_conforming = self.syntax().is_conforming != Some(false);
+        self.statements
+            .expect_deallocations(uses::uses(text, is_conforming));
     }
 
     /// Answers a text statement by statement. Gives the length of those that it has answered, if others must follow: they
@@ -188,11 +180,11 @@ impl Session {
         if request.tag == b'F' {
             return self.answer(Reply::Executed, Kind::Other, out).map(|_| None);
         }
-        self.unnamed.clear();
-        self.note_deallocations(request);
+        self.statements.unnamed.clear();
         let mut scanner = Scanner::new(self.syntax());
         let mut answered = 0;
         let text = text_of(request.start);
+        self.note_deallocations(text);
         for (at, byte) in text.iter().chain(b"\0").enumerate() {
             let mut found = None;
             scanner.feed(&[*byte], &mut |statement| _ = found.get_or_insert(statement.kind));
@@ -223,12 +215,12 @@ impl Session {
         now: u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, SqlError> {
-        let of_name = |name: &[u8]| match self.names.get(name) {
-            _ if name.is_empty() => self.unnamed.statement.kind,
+        let of_name = |name: &[u8]| match self.statements.names.get(name) {
+            _ if name.is_empty() => self.statements.unnamed.statement.kind,
             named => named.map_or(Kind::Unknown, |named| named.statement.summary.kind),
         };
         let (reply, kind) = match (request.tag, request.head) {
-            (b'P', head) if !request.is_whole() || self.names.get(text_of(head)).is_some() => {
+            (b'P', head) if !request.is_whole() || self.statements.names.get(text_of(head)).is_some() => {
                 (Reply::Parsed, Kind::Unknown)
             }
             (b'P', head) => (
@@ -239,55 +231,38 @@ impl Session {
             (b'D', [b'S', name @ ..]) => (Reply::Described { is_statement: true }, of_name(text_of(name))),
             (b'D', [_, portal @ ..]) => (
                 Reply::Described { is_statement: false },
-                self.portals.get(text_of(portal)).kind,
+                self.statements.portals.get(text_of(portal)).kind,
             ),
             (b'C', _) => (Reply::Closed, Kind::Unknown),
-            (_, portal) => (Reply::Executed, self.portals.get(text_of(portal)).kind),
+            (_, portal) => (Reply::Executed, self.statements.portals.get(text_of(portal)).kind),
         };
         if let (b'P', [0, ..]) | (b'C', [b'S', 0]) = (request.tag, request.head) {
-            self.unnamed.clear();
-            self.unnamed.is_on_backend = false;
+            self.statements.unnamed.clear();
+            self.statements.unnamed.is_on_backend = false;
         }
         if !self.answer(reply, kind, out)? {
             return Ok(false);
         }
         match (request.tag, request.head) {
             (b'P', [0, definition @ ..]) => {
-                self.unnamed.statement = Statement::of(kind);
-                self.unnamed.definition.extend_from_slice(definition);
+                self.statements.unnamed.statement = Statement::of(kind);
+                self.statements.unnamed.definition.extend_from_slice(definition);
             }
             (b'P', head) => {
                 let (name, definition) = string(head)?;
-                let named = self.new_meaning(self.statement(registry, definition), now);
-                self.names.check_room(name, &named)?;
-                self.names.set(name, Some(named));
+                let named = self.meaning(registry, name, definition, now)?;
+                self.statements.names.set(name, Some(named));
             }
             (b'B', head) => {
-                self.portals.bind(text_of(head), Statement::of(kind));
-                self.note_deallocations(request);
+                self.statements.portals.bind(text_of(head), Statement::of(kind));
+                let text = self.statements.text(request, None).unwrap_or_default().to_vec();
+                self.note_deallocations(&text);
             }
-            (b'C', [b'S', name @ ..]) => self.names.set(text_of(name), None),
-            (b'C', [_, portal @ ..]) => self.portals.close(text_of(portal)),
+            (b'C', [b'S', name @ ..]) => self.statements.names.set(text_of(name), None),
+            (b'C', [_, portal @ ..]) => self.statements.portals.close(text_of(portal)),
             _ => {}
         }
         Ok(true)
-    }
-
-    /// The SQL text that a message holds or names. `parse` is the Parse message before it.
-    pub(super) fn text<'a>(&'a self, request: &Request<'a>, parse: Option<&'a [u8]>) -> Option<&'a [u8]> {
-        let second = || wire::string(request.head).map(|(_, rest)| text_of(rest));
-        let name = match request.tag {
-            b'Q' => return Some(text_of(request.head)),
-            b'P' => return second(),
-            b'B' => second()?,
-            _ => return None,
-        };
-        Some(match parse.and_then(wire::string) {
-            Some((parsed, definition)) if parsed == name => text_of(definition),
-            Some(_) => return None,
-            None if name.is_empty() => text_of(&self.unnamed.definition),
-            None => self.names.get(name)?.statement.text(),
-        })
     }
 
     /// The request at the start of `input`, if it is a read that a standby may be able to run.
@@ -296,7 +271,7 @@ impl Session {
         if self.transaction.status != IDLE
             || self.has_open_request()
             || !self.is_between_requests()
-            || self.unnamed.awaits_bind
+            || self.statements.unnamed.awaits_bind
             || self.outstanding.second_attempt.is_some()
         {
             return None;
@@ -316,8 +291,8 @@ impl Session {
                     text = Some(text_of(body));
                     break;
                 }
-                (0, b'P') if self.names.get(text_of(body)).is_none() => parse = Some(body),
-                (0 | b'P', b'B') => text = self.text(&request, parse),
+                (0, b'P') if self.statements.names.get(text_of(body)).is_none() => parse = Some(body),
+                (0 | b'P', b'B') => text = self.statements.text(&request, parse),
                 (b'P', b'D') => continue,
                 (b'B', b'D') | (b'B' | b'D', b'E') => {}
                 (b'E', b'S') => break,
@@ -338,7 +313,7 @@ impl Session {
     /// Takes back the Parse of a [`ReadRequest`] that has failed on a standby, so that it can be sent again.
     pub fn retract(&mut self, request: &[u8]) {
         if let [b'P', _, _, _, _, name @ ..] = request {
-            self.names.set(text_of(name), None);
+            self.statements.names.set(text_of(name), None);
         }
     }
 
@@ -360,19 +335,17 @@ impl Session {
         let length = HEADER + request.length;
         let (name, definition) = string(request.head)?;
         if name.is_empty()
-            || self.names.get(name).is_some()
+            || self.statements.names.get(name).is_some()
             || self.transaction.status != IDLE
             || !input[length..].starts_with(b"S\0\0\0\x04")
         {
             return Ok(None);
         }
-        let statement = self.statement(registry, definition);
-        if !statement.is_valid.load(Relaxed) {
+        let named = self.meaning(registry, name, definition, now)?;
+        if !named.statement.is_valid.load(Relaxed) {
             return Ok(None);
         }
-        let named = self.new_meaning(statement, now);
-        self.names.check_room(name, &named)?;
-        self.names.set(name, Some(named));
+        self.statements.names.set(name, Some(named));
         wire::put(to_client, b'1', &[]);
         wire::put_ready(to_client, IDLE);
         Ok(Some(length + HEADER))

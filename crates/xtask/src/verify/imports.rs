@@ -1,5 +1,6 @@
 //! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
-//! command, in replicated DDL, in the failover policy and in the proxy each module may use those that come before it.
+//! command, in replicated DDL, in the failover policy, in the proxy and in its sessions each module may use those
+//! that come before it.
 
 use super::source_text::mask;
 
@@ -278,6 +279,18 @@ const PROXY_LAYERS: &[&str] = &[
     "console login acceptor event_loop",
 ];
 
+/// The layers of a router's session from the bottom, each with its modules in order.
+const SESSION_LAYERS: &[&str] = &[
+    // Messages and statements.
+    "flow outline message shape type_oids mentions portals registry names",
+    // What is known of a backend, and what it owes.
+    "copies tags link crashes queue outcome_query",
+    // The parts of a session.
+    "transaction begin outstanding statements aliases listening standby",
+    // The session, and what becomes of it after a loss.
+    "state replies requests unattached second_attempt recovery refusal",
+];
+
 /// The violations in one file, as (line index, message). `name` is its path from the repository's root.
 pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
     if let Some(module) = module_of(name, "src/") {
@@ -291,6 +304,14 @@ pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
         module_of(name, "crates/router/src/").filter(|module| module.len() > 1 && module[0] == "proxy")
     {
         check_proxy(&module, text)
+    } else if let Some(module) =
+        module_of(name, "crates/routing/src/").filter(|module| module.len() > 1 && module[0] == "session")
+    {
+        check_order(
+            SESSION_LAYERS,
+            &module,
+            text.split("#[cfg(test)]").next().unwrap_or_default(),
+        )
     } else {
         Vec::new()
     }
@@ -334,10 +355,10 @@ fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
     imports.chain(uses).collect()
 }
 
-/// Methods of a client in another file would be a dependency that no import shows.
-fn check_proxy(module: &[String], text: &str) -> Vec<(usize, String)> {
+/// The imports of a module's child from its later siblings.
+fn check_order(layers: &[&str], module: &[String], text: &str) -> Vec<(usize, String)> {
     let own = module[1..].join("::");
-    let Some(rank) = PROXY_LAYERS
+    let Some(rank) = layers
         .iter()
         .flat_map(|layer| layer.split(' '))
         .position(|listed| listed == own)
@@ -346,12 +367,19 @@ fn check_proxy(module: &[String], text: &str) -> Vec<(usize, String)> {
     };
     let mut found = Vec::new();
     for (line, path) in paths(module, text) {
-        if let Some(inner) = path.strip_prefix("proxy::")
-            && rank_in(PROXY_LAYERS, inner).is_none_or(|other| other > rank)
+        if let Some(inner) = path.strip_prefix(&format!("{}::", module[0]))
+            && rank_in(layers, inner).is_none_or(|other| other > rank)
         {
             found.push((line, format!("{own} may not import {inner}")));
         }
     }
+    found
+}
+
+/// Methods of a client in another file would be a dependency that no import shows.
+fn check_proxy(module: &[String], text: &str) -> Vec<(usize, String)> {
+    let own = module[1..].join("::");
+    let mut found = check_order(PROXY_LAYERS, module, text);
     if !["client", "client::connected"].contains(&own.as_str())
         && let Some(line) = text.lines().position(|line| line.starts_with("impl Client "))
     {

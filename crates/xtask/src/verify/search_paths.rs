@@ -37,7 +37,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/failover/src/profile.rs", ""),
     ("crates/join/src/roles.rs", ""),
     (
-        "crates/routing/src/session/statements.rs",
+        "crates/routing/src/session/registry.rs",
         "const LOOKUP_SETTINGS",
     ),
     ("crates/replication/src/dump_script/mod.rs", "text.contains("),

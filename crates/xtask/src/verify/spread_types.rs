@@ -13,7 +13,6 @@ const MAX_FILES: usize = 4;
 
 /// The file that defines the type, its name, and its number of files. The list and its numbers may only shrink.
 const EXCEPTIONS: &[(&str, &str, usize)] = &[
-    ("crates/routing/src/session.rs", "Session", 13),
     ("crates/simulation/src/failover/mod.rs", "World", 11),
     ("crates/simulation/src/failover/node.rs", "Node", 5),
     ("crates/xtask/src/verify/run.rs", "Run", 9),

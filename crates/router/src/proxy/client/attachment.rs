@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pg_ha_routing::client::{Event, Stage};
 use pg_ha_routing::pool::{Access, Hold, Usage};
+use pg_ha_routing::session::refuses_second_attempt;
 use pg_ha_routing::time::micros;
 use pg_ha_routing::{balance, wire};
 
@@ -135,10 +136,11 @@ pub(super) fn obtain(
         return Ok(false);
     }
     if let Some(checkout) = client.state.checkout_at(Stage::Granted) {
-        if client
-            .session
-            .refuses_second_attempt(&checkout.backend.link, &context.shared.crashes)?
-        {
+        if refuses_second_attempt(
+            &mut client.session,
+            &checkout.backend.link,
+            &context.shared.crashes,
+        )? {
             return Ok(false);
         }
         client

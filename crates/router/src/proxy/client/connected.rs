@@ -81,7 +81,7 @@ impl Client {
 
     /// Whether it waits for its shared listener, or for its client to read notifications.
     pub(super) fn awaits_listener(&self) -> bool {
-        self.session.is_paused() || self.subscription.as_ref().is_some_and(Subscription::is_busy)
+        self.session.listening.is_paused() || self.subscription.as_ref().is_some_and(Subscription::is_busy)
     }
 
     pub(super) fn may_share(&self) -> bool {
@@ -90,7 +90,7 @@ impl Client {
 
     /// Whether it listens, and its pool has reached or left a connection limit since it was served.
     pub(super) fn shares_wrongly(&self) -> bool {
-        self.session.listens() && self.session.may_share != self.may_share()
+        self.session.listening.listens() && self.session.listening.may_share != self.may_share()
     }
 
     /// Whether it wants a backend for its channels, and has no request.

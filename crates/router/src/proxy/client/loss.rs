@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pg_ha_router_api::backend::Pin;
 use pg_ha_routing::client::Stage;
-use pg_ha_routing::session::Loss;
+use pg_ha_routing::session::{Loss, recover};
 use pg_ha_routing::subscribers::missed;
 use pg_ha_routing::time::micros;
 
@@ -82,7 +82,7 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
             client.session.abandon(link);
             Ok(())
         }
-        _ => (client.session.recover(link, loss, &mut context.to_client)).map(|recovery| {
+        _ => recover(&mut client.session, link, loss, &mut context.to_client).map(|recovery| {
             client
                 .phase
                 .recover(RecoveryStep::of(recovery, link, context.now))
@@ -107,25 +107,23 @@ fn take_back_refused(client: &mut Client) -> bool {
     if !link.has_refused {
         return false;
     }
-    client.phase.recover(
-        client
-            .session
-            .take_back(link, unanswered)
-            .map(RecoveryStep::Resend),
-    );
+    let refused = unanswered.take_back(&mut client.session, link);
+    client.phase.recover(refused.map(RecoveryStep::Resend));
     client.phase.is_recovering()
 }
 
 /// Ends a pause because the backend is lost. The client's transaction has ended, so it gets its ReadyForQuery.
 fn abandon_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    let was_paused = client.session.is_paused();
-    client.session.resume(&mut context.to_client);
+    let was_paused = client.session.listening.is_paused();
+    client.session.listening.resume(&mut context.to_client);
     let Some(subscription) = client.subscription.as_mut().filter(|_| was_paused) else {
         return Ok(());
     };
     subscription.step = Step::Free;
     // Channels that were on their way to or from the backend are gone with it.
-    match client.session.due_move().is_some() || client.session.shared_channels().is_empty() {
+    match client.session.listening.due_move().is_some()
+        || client.session.listening.shared_channels().is_empty()
+    {
         true => Err(missed("Its backend was lost while it changed its channels.").into()),
         false => Ok(()),
     }

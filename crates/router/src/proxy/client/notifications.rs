@@ -16,7 +16,7 @@ use crate::proxy::{dial, shared_listener};
 
 pub(super) fn follow_connection_limit(client: &mut Client) {
     client.must_move_channels |= client.shares_wrongly();
-    client.session.may_share = client.may_share();
+    client.session.listening.may_share = client.may_share();
 }
 
 /// Takes the next step towards a backend on which they can move. Returns whether there was one.
@@ -38,7 +38,8 @@ pub(super) fn move_channels(client: &mut Client, context: &mut Context) -> Resul
 /// Takes the next step for its notifications. Returns whether anything has happened.
 pub(super) fn relay_notifications(client: &mut Client, context: &mut Context) -> Result<bool, End> {
     let can_move = || client.session.is_idle() && client.state.checkout().is_some();
-    let must_pause = client.session.is_paused() || (client.session.due_move().is_some() && can_move());
+    let must_pause =
+        client.session.listening.is_paused() || (client.session.listening.due_move().is_some() && can_move());
     let Some(subscription) = &client.subscription else {
         return match must_pause {
             true => begin_pause(client, context).map(|()| true),
@@ -78,7 +79,7 @@ pub(super) fn relay_notifications(client: &mut Client, context: &mut Context) ->
                 own
             };
             Step::Deliver(listener.with(|subscribers| {
-                subscribers.rewrite(id, |queue| client.session.merge_held(queue));
+                subscribers.rewrite(id, |queue| client.session.listening.merge_held(queue));
                 subscribers.count_through(id, pid, own)
             }))
         }
@@ -123,57 +124,62 @@ fn deliver(client: &mut Client, count: usize, context: &mut Context) -> Result<u
         return Ok(count);
     };
     let taken = listener.with(|subscribers| subscribers.take(*id, count, READ_SIZE, context.now));
+    let pid = backend_pid(client);
     for notification in &taken {
-        client
-            .session
-            .put_notification(notification, backend_pid(client), &mut context.to_client)?;
+        let session = &client.session;
+        session
+            .listening
+            .put_notification(&session.parameters, notification, pid, &mut context.to_client)?;
     }
     client.send_to_client(context).map(|()| taken.len())
 }
 
 /// The session has just paused after a transaction.
 fn begin_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    if client.session.take_shrunk() {
+    if client.session.listening.take_shrunk() {
         update_subscription(client);
     }
-    if client.session.shared_channels().is_empty() {
+    if client.session.listening.shared_channels().is_empty() {
         client.subscription = None;
-        client
-            .session
-            .release_held(backend_pid(client).unwrap_or(0), &mut context.to_client);
+        let pid = backend_pid(client).unwrap_or(0);
+        client.session.listening.release_held(pid, &mut context.to_client);
     }
-    if client.session.due_move().is_some() {
+    if client.session.listening.due_move().is_some() {
         // In a pipeline the move waits for the last answer, and so do the shared listener's notifications.
         if client.session.is_idle() && begin_move(client, context)? {
             return client.send_to_client(context);
         }
-    } else if let Some((own, subscription)) = client.session.take_notified().zip(client.subscription.as_mut())
+    } else if let Some((own, subscription)) = client
+        .session
+        .listening
+        .take_notified()
+        .zip(client.subscription.as_mut())
     {
         subscription.step = Step::Settle(subscription.request_round(), own);
         return Ok(());
     }
-    client.session.resume(&mut context.to_client);
+    client.session.listening.resume(&mut context.to_client);
     client.send_to_client(context)
 }
 
 fn end_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    if !client.session.is_paused() {
+    if !client.session.listening.is_paused() {
         let is_granted = client.state.checkout().is_some();
         if let Some(subscription) = &mut client.subscription {
             subscription.has_caught_up = is_granted;
         }
         return Ok(());
     }
-    if client.session.shared_channels().is_empty() {
+    if client.session.listening.shared_channels().is_empty() {
         client.subscription = None;
     }
-    client.session.resume(&mut context.to_client);
+    client.session.listening.resume(&mut context.to_client);
     client.send_to_client(context)
 }
 
 fn update_subscription(client: &Client) {
     if let Some(Subscription { listener, id, .. }) = &client.subscription {
-        let channels = client.session.shared_channels().clone();
+        let channels = client.session.listening.shared_channels().clone();
         listener.with(|subscribers| subscribers.subscribe(*id, channels));
         listener.wake();
     }
@@ -199,10 +205,10 @@ fn begin_move(client: &mut Client, context: &mut Context) -> Result<bool, End> {
         checkout.backend.link.is_tainted |= context.with_state(|state| state.pools.is_over_limit(node));
     }
     let Some(subscription) = &mut client.subscription else {
-        client.session.decline_move();
+        client.session.listening.decline_move();
         return Ok(false);
     };
-    let channels = client.session.begin_move(mark);
+    let channels = client.session.listening.begin_move(mark);
     subscription
         .listener
         .with(|subscribers| subscribers.subscribe(address.id, channels));
@@ -217,12 +223,12 @@ fn end_move(client: &mut Client, listener: &SharedListener, mark: u64) -> Result
     let count = listener.with(|subscribers| {
         let mut merged = None;
         subscribers.rewrite(id, |queue| {
-            merged = client.session.end_move(mark, queue);
+            merged = client.session.listening.end_move(mark, queue);
             Default::default()
         });
         let merged = merged?;
         let count = merged.len();
-        subscribers.subscribe(id, client.session.shared_channels().clone());
+        subscribers.subscribe(id, client.session.listening.shared_channels().clone());
         subscribers.rewrite(id, |_| merged);
         Some(count)
     });
@@ -232,7 +238,7 @@ fn end_move(client: &mut Client, listener: &SharedListener, mark: u64) -> Result
 
 fn on_listener_failure(client: &mut Client, error: SqlError, context: &mut Context) -> Result<bool, End> {
     // The outcome of a request that is under way comes first, since it may be a commit.
-    if !client.session.is_quiet() && !client.session.is_paused() {
+    if !client.session.is_quiet() && !client.session.listening.is_paused() {
         return Ok(false);
     }
     let is_first_move = matches!(
@@ -242,9 +248,9 @@ fn on_listener_failure(client: &mut Client, error: SqlError, context: &mut Conte
             ..
         })
     );
-    let goes_on = is_first_move && client.session.decline_move();
+    let goes_on = is_first_move && client.session.listening.decline_move();
     client.subscription = None;
-    client.session.resume(&mut context.to_client);
+    client.session.listening.resume(&mut context.to_client);
     match goes_on {
         true => client.send_to_client(context).map(|()| true),
         false => Err(error.into()),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_router_api::outcome::{Answer, Question};
 use pg_ha_routing::client::Event;
 use pg_ha_routing::pool::{Access, SubpoolKey};
-use pg_ha_routing::session::{OutcomeQuery, in_doubt};
+use pg_ha_routing::session::{OutcomeQuery, conclude, in_doubt};
 use pg_ha_routing::wire::SqlError;
 
 use super::checkout::Checkout;
@@ -111,7 +111,12 @@ pub(super) fn on_outcome(client: &mut Client, answer: &Answer, context: &mut Con
         client.phase = Phase::Recovering(RecoveryStep::Ask(pending));
         return Ok(());
     }
-    let recovery = (client.session).conclude(&mut pending.link, answer, &mut context.to_client)?;
+    let recovery = conclude(
+        &mut client.session,
+        &mut pending.link,
+        answer,
+        &mut context.to_client,
+    )?;
     client
         .phase
         .recover(RecoveryStep::of(recovery, &mut pending.link, context.now));

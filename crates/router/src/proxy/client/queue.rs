@@ -32,7 +32,7 @@ pub(super) fn required_position(client: &Client) -> u64 {
 fn split_read(client: &Client, request: &[u8], now: u64) -> Option<ReadRequest> {
     let may_split = client.session.preferences.split_reads
         && client.session.is_checked()
-        && !client.session.listens()
+        && !client.session.listening.listens()
         && !(client.is_session_mode || client.needs_primary || client.peer.is_read_only);
     let read = may_split.then(|| client.session.read_request(request))??;
     let until = lock(&client.pool.refused).get(&read.fingerprint).copied();

@@ -264,7 +264,7 @@ fn exchange(backend: &mut Backend) -> Option<bool> {
         }
         connection.consume(HEADER + body.len());
         if tag == b'Z' {
-            backend.link.note_ready();
+            backend.link.tags.note_ready();
             return Some(true);
         }
     }
