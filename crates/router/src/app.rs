@@ -156,6 +156,8 @@ pub(crate) fn prepare_to_serve() -> io::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // Some sandboxes forbid it; the router then has fewer clients.
     let _raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    crate::system::save_addresses();
+    pg_ha_routing::memory::set_size(crate::system::memory_size());
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

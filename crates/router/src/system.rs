@@ -1,15 +1,52 @@
-//! The system interfaces for which the router's libraries have no safe form.
+//! The system interfaces that the router's libraries lack, or have in no safe form.
 #![allow(unsafe_code)]
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use nix::libc;
+use nix::sys::resource::{Resource, getrlimit};
 
 const WORD: usize = size_of::<AtomicU64>();
+
+/// The memory of the host, or else the lowest limit of the process and of its control groups.
+pub(crate) fn memory_size() -> usize {
+    static HOST: LazyLock<u64> = LazyLock::new(|| {
+        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let mut size = nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total());
+        for (controller, path) in own
+            .lines()
+            .filter_map(|line| line.split_once(':')?.1.split_once(':'))
+        {
+            let group = format!("/sys/fs/cgroup/{controller}{path}");
+            let files = Path::new(&group)
+                .ancestors()
+                .flat_map(|it| ["memory.max", "memory.limit_in_bytes"].map(|name| it.join(name)));
+            size = files
+                .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+                .fold(size, u64::min);
+        }
+        size
+    });
+    let limits = [Resource::RLIMIT_AS, Resource::RLIMIT_DATA]
+        .into_iter()
+        .flat_map(getrlimit);
+    limits.map(|(soft, _)| soft).fold(*HOST, u64::min) as usize
+}
+
+/// glibc reserves 64 MB of addresses for each thread that allocates, which would use up a limit on them.
+pub(crate) fn save_addresses() {
+    #[cfg(target_env = "gnu")]
+    if getrlimit(Resource::RLIMIT_AS).is_ok_and(|(soft, _)| soft != libc::RLIM_INFINITY) {
+        // SAFETY: it takes no pointer, and may be called at any time.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+    }
+}
 
 /// The first word of a file that other processes have mapped, and that none shortens.
 pub(crate) struct SharedWord(*mut libc::c_void);

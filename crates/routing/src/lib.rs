@@ -11,6 +11,7 @@ pub mod console;
 pub mod discovery;
 pub mod lexer;
 pub mod login;
+pub mod memory;
 pub mod pool;
 pub mod proxy_header;
 pub mod scram;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pg_ha_router_api::listen::Channel;
 
+use crate::memory::{self, Charge, LARGE};
 use crate::time::micros;
 use crate::wire::{self, SqlError};
 
@@ -77,7 +78,7 @@ pub fn overflow() -> SqlError {
         "54000",
         "terminating connection because too many notifications wait for it",
     )
-    .detail("The router keeps up to 32 MB for one client, and 128 MB for one role and database.")
+    .detail("The router keeps up to 32 MB for one client, 128 MB for one role and database, and less if it is short of memory.")
     .hint("Read from the connection, and keep its transactions short.")
 }
 
@@ -136,6 +137,7 @@ pub struct Subscribers<W> {
     begun: u64,
     ended: u64,
     total: usize,
+    memory: Charge,
     failure: Option<SqlError>,
 }
 
@@ -151,6 +153,7 @@ impl<W> Default for Subscribers<W> {
             begun: 0,
             ended: 0,
             total: 0,
+            memory: Charge::default(),
             failure: None,
         }
     }
@@ -224,6 +227,7 @@ impl<W: Copy> Subscribers<W> {
             subscriber.queue = change(std::mem::take(&mut subscriber.queue));
             subscriber.backlog = subscriber.queue.iter().map(Notification::size).sum();
             self.total += shares(&subscriber.queue);
+            self.memory.set(self.total);
         }
     }
 
@@ -278,6 +282,7 @@ impl<W: Copy> Subscribers<W> {
                 subscriber.queue.shrink_to(16);
             }
         }
+        self.memory.set(self.total);
         taken
     }
 
@@ -337,8 +342,9 @@ impl<W: Copy> Subscribers<W> {
                 overflowed.push(*id);
             }
         }
+        self.memory.set(self.total);
         overflowed.into_iter().for_each(|id| self.give_up(id));
-        while self.total > MAX_TOTAL
+        while (self.total > MAX_TOTAL || self.total >= LARGE && memory::check(self.total, 0).is_err())
             && let Some((&id, _)) = self.all.iter().max_by_key(|(_, subscriber)| subscriber.backlog)
         {
             self.give_up(id);
@@ -390,6 +396,8 @@ pub(crate) mod tests {
     }
 
     fn with(lists: &[&[&str]]) -> Subscribers<u64> {
+        // The tests of a process share one limit.
+        memory::set_size(usize::MAX);
         let mut subscribers = Subscribers::default();
         for (list, id) in lists.iter().zip(1..) {
             assert!(subscribers.join(id, id));

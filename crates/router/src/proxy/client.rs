@@ -105,6 +105,9 @@ impl Client {
             cancel_pid,
             admission: Box::new(admission),
             recheck: None,
+            memory: 0,
+            buffers: Default::default(),
+            overflow: None,
             begin_due: None,
             begin_answered_at: None,
             active_at: context.now,
@@ -153,7 +156,8 @@ impl Client {
         let mut buffer = std::mem::take(&mut context.buffer);
         let result = self
             .react(cause, &mut buffer, context)
-            .and_then(|()| self.relay(&mut buffer, context));
+            .and_then(|()| self.relay(&mut buffer, context))
+            .and_then(|()| eviction::count_memory(&mut self));
         context.buffer = buffer;
         let next = match result {
             Ok(()) => Some(self),
@@ -442,6 +446,9 @@ impl Client {
         // A client that never pauses is ended in place of its next transaction.
         if context.shared.host.is_closing() && self.session.is_idle() && !input.starts_with(b"X") {
             return Err(eviction::dismissed().into());
+        }
+        if let Some(error) = self.overflow.take() {
+            return Err(End::Fatal(error));
         }
         let mut used = 0;
         let begins = !self.state.is_at(Stage::Running) || self.session.answers_itself();

@@ -279,6 +279,11 @@ impl Connection {
         true
     }
 
+    /// The bytes that wait on both sides.
+    pub(super) fn buffered(&self) -> usize {
+        self.input.len() + self.output.len()
+    }
+
     /// Whether bytes wait for the peer.
     pub(super) fn is_stalled(&self) -> bool {
         !self.output.is_empty()

@@ -17,7 +17,8 @@ use super::registry::Named;
 use super::statements::Statements;
 use crate::lexer::Kind;
 use crate::lexer::uses::{self, Use, Verb};
-use crate::wire;
+use crate::memory;
+use crate::wire::{self, SqlError};
 
 /// What a message needs on the backend.
 pub(super) struct References {
@@ -110,9 +111,11 @@ impl Statements {
         now: u64,
         outstanding: &mut Outstanding,
         sender: &mut Sender<'_>,
-    ) -> bool {
+    ) -> Result<bool, SqlError> {
         let mut may_fail = references.lists_statements;
         if references.lists_statements {
+            // The texts are copied, escaped to three times their length, and copied again.
+            memory::check(0, 8 * self.names.bytes())?;
             sender.direct_within(&Directive::List(self.list(now)));
         }
         let mut provided = HashSet::new();
@@ -132,13 +135,14 @@ impl Statements {
                     outstanding.lose_track();
                 }
                 sender.prepare_again(link.catalog, name, named, Undo::Nothing);
+                memory::check(0, 2 * sender.out.len())?;
                 may_fail = true;
             } else {
                 sender.prepare_empty(name);
             }
         }
         self.expect_deallocations(references.uses);
-        may_fail
+        Ok(may_fail)
     }
 
     /// Takes the uses of the text that is about to run.

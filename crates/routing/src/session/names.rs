@@ -5,12 +5,11 @@
 
 use std::collections::HashMap;
 
-use super::registry::Named;
+use super::registry::{Named, OVERHEAD};
 use crate::wire::SqlError;
 
-/// The memory for one client's statements, and what each costs beyond its text.
+/// The memory for one client's statements.
 const MAX_BYTES: usize = 64 << 20;
-const OVERHEAD: usize = 256;
 /// The memory for Parse messages without an answer. The server holds back hundreds of answers until it is asked.
 const MAX_UNANSWERED_BYTES: usize = 16 << 20;
 
@@ -82,9 +81,14 @@ impl Names {
             && (unanswered > MAX_UNANSWERED_BYTES || self.confirmed_bytes + unanswered > MAX_BYTES)
     }
 
+    /// The memory of its statements, as if it shared none.
+    pub(super) fn bytes(&self) -> usize {
+        self.confirmed_bytes + self.unanswered_bytes
+    }
+
     /// Refuses a statement that would exceed the client's memory.
     pub(super) fn check_room(&self, name: &[u8], named: &Named) -> Result<(), SqlError> {
-        if self.confirmed_bytes + self.unanswered_bytes + cost(name, Some(named)) > MAX_BYTES {
+        if self.bytes() + cost(name, Some(named)) > MAX_BYTES {
             return Err(SqlError::new("54000", "too many prepared statements")
                 .detail("The router keeps at most 64 MB of statements for one client.")
                 .hint("Close statements that are no longer used."));

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use pg_ha_router_api::directive::digest;
+
 use crate::lexer::{Kind, Statement};
 
 /// What a portal without an entry runs. Drivers name a portal to fetch its rows in parts, and so does DECLARE.
@@ -12,8 +14,8 @@ const MAX_NAMED: usize = 256;
 #[derive(Default)]
 pub(super) struct Portals {
     unnamed: Statement,
-    /// Only those that run neither a query nor a write.
-    named: HashMap<Box<[u8]>, Statement>,
+    /// Only those that run neither a query nor a write, by the digests of their names.
+    named: HashMap<u64, Statement>,
     /// One of those has no entry.
     is_incomplete: bool,
 }
@@ -25,7 +27,7 @@ impl Portals {
         } else if matches!(statement.kind, Kind::Read | Kind::Write) && !statement.calls_own {
             self.close(name);
         } else if self.named.len() < MAX_NAMED {
-            self.named.insert(name.into(), statement);
+            self.named.insert(digest(name), statement);
         } else {
             self.close(name);
             self.is_incomplete = true;
@@ -36,7 +38,7 @@ impl Portals {
         if name.is_empty() {
             return self.unnamed;
         }
-        match self.named.get(name) {
+        match self.named.get(&digest(name)) {
             Some(statement) => *statement,
             None if self.is_incomplete => Statement::default(),
             None => USUAL,
@@ -45,7 +47,7 @@ impl Portals {
 
     pub(super) fn close(&mut self, name: &[u8]) {
         if !self.named.is_empty() {
-            self.named.remove(name);
+            self.named.remove(&digest(name));
         }
     }
 

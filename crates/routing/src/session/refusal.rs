@@ -16,7 +16,8 @@ const KEPT_CAPACITY: usize = 4096;
 /// What a client has sent, from the start of a message that is no later than its first unanswered request.
 #[derive(Default)]
 pub struct Unanswered {
-    bytes: Vec<u8>,
+    /// The messages.
+    pub bytes: Vec<u8>,
     /// The length after the last trim.
     trimmed: usize,
     is_incomplete: bool,

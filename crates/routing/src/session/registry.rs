@@ -16,9 +16,13 @@ use super::message::text_of;
 use super::shape::SharedShape;
 use super::type_oids::TypeUse;
 use crate::lexer::{self, Syntax};
+use crate::memory::Charge;
 
 /// The settings by which a statement's names are looked up.
 const LOOKUP_SETTINGS: [&str; 3] = ["role", "search_path", "session_authorization"];
+
+/// What a statement takes beyond its text, and so does each name for it.
+pub(super) const OVERHEAD: usize = 256;
 
 pub(super) type StatementId = [u8; 16];
 
@@ -33,6 +37,7 @@ pub(super) struct Statement {
     pub(super) type_use: TypeUse,
     /// A server has accepted it.
     pub(super) is_valid: AtomicBool,
+    _memory: Charge,
     /// [`Registry::dropped`].
     dropped: Arc<AtomicU64>,
 }
@@ -55,6 +60,7 @@ pub(super) struct Named {
     pub(super) statement: Arc<Statement>,
     pub(super) parsed_at: u64,
     pub(super) shape: SharedShape,
+    pub(super) _memory: Arc<Charge>,
 }
 
 /// The statements of all clients, so that each text is stored once. Only a named Parse takes its lock.
@@ -94,6 +100,7 @@ impl Registry {
             mentions: Mentions::of(text),
             type_use: TypeUse::of(definition),
             is_valid: AtomicBool::new(false),
+            _memory: Charge::new(OVERHEAD + definition.len()),
             dropped: Arc::clone(&self.dropped),
         });
         lock().get_or_insert(statement)

@@ -15,6 +15,7 @@ use super::state::Session;
 use super::statements::{PLACEHOLDER, Statements};
 use super::type_oids::TypeUse;
 use crate::lexer::{self, Kind, Scanner, Statement, Syntax};
+use crate::memory::{self, LARGE};
 use crate::wire::{self, HEADER, SqlError};
 
 /// No further message is taken while this much waits to be sent. A short Bind can bring a long Parse with it.
@@ -90,10 +91,11 @@ impl Session {
             if waits {
                 sender.direct_within(&Directive::Await(self.standby.position));
             }
-            let may_fail = references.is_some_and(|it| {
+            let provide = |it| {
                 self.statements
                     .provide(link, it, now, &mut self.outstanding, sender)
-            });
+            };
+            let may_fail = references.map_or(Ok(false), provide)?;
             let sent = self.send(link, registry, &request, now, to_server)?;
             if may_fail && request.tag == b'Q' {
                 // After an error in what was provided, the server skips the query and waits for a Sync.
@@ -110,6 +112,9 @@ impl Session {
                     is_forwarded: true,
                 };
             }
+        }
+        if to_server.len() >= LARGE {
+            memory::check(0, to_server.len())?;
         }
         let used = input.len() - rest.len();
         self.outstanding.keep(&input[..used]);

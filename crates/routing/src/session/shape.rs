@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use pg_ha_router_api::directive::{self, digest};
 
 use super::message::text_of;
+use crate::memory::Charge;
 
 /// A shape, once the server has described the statement.
 pub(super) type SharedShape = Arc<OnceLock<Shape>>;
@@ -14,7 +15,7 @@ pub(super) type SharedShape = Arc<OnceLock<Shape>>;
 #[derive(Default)]
 pub(super) struct Shape {
     /// The body of ParameterDescription, which is also the end of a Parse message.
-    parameters: Vec<u8>,
+    pub(super) parameters: Vec<u8>,
     /// The values of the settings that affect parsing, as the backend has encoded them.
     pub(super) settings: String,
     pub(super) columns: Vec<u32>,
@@ -23,6 +24,7 @@ pub(super) struct Shape {
     pub(super) catalog: u64,
     /// Equal for shapes that are interchangeable.
     pub(super) identity: u64,
+    pub(super) memory: Charge,
 }
 
 impl Shape {

@@ -14,11 +14,12 @@ use super::listening::{Listening, Move};
 use super::message::{LongText, Remainder};
 use super::outstanding::{Outstanding, Phase};
 use super::queue::{Pending, Reply, Sender, Undo};
-use super::registry::{Named, Registry, context_of};
+use super::registry::{Named, OVERHEAD, Registry, context_of};
 use super::standby::StandbyRead;
 use super::statements::Statements;
 use super::transaction::{FAILED, IDLE, Transaction};
 use crate::lexer::Syntax;
+use crate::memory::Charge;
 use crate::wire::{self, SqlError};
 
 /// What has happened since the caller last asked.
@@ -245,6 +246,7 @@ impl Session {
             statement: registry.intern(context, definition, self.syntax()),
             parsed_at: self.parsed_at,
             shape: Arc::default(),
+            _memory: Arc::new(Charge::new(OVERHEAD + name.len())),
         };
         self.statements.names.check_room(name, &named).map(|()| named)
     }
@@ -330,6 +332,15 @@ impl Session {
     /// Its request must not be sent again, because the client has tried to cancel it.
     pub fn note_cancel(&mut self) {
         self.outstanding.facts.is_cancelled = self.outstanding.phase != Phase::Nothing;
+    }
+
+    /// The bytes of its buffers, and of its named statements. Those have [charges](Charge) of their own.
+    pub fn memory(&self) -> (usize, usize) {
+        let queue = self.pending.capacity() * size_of::<Pending>();
+        (
+            queue + self.statements.unnamed.definition.capacity(),
+            self.statements.names.bytes(),
+        )
     }
 
     /// What has happened since the last call.

@@ -19,6 +19,7 @@ use super::registry::{Named, ServerName};
 use super::shape::{Shape, SharedShape};
 use super::type_oids::{TypeOids, TypeUse};
 use crate::lexer::{self, Kind};
+use crate::memory::Charge;
 use crate::wire::{self, SqlError};
 
 /// A name that stands for no client's statement.
@@ -128,6 +129,8 @@ impl Statements {
         match undo {
             Some(Undo::Shape(shape)) => {
                 self.described.complete(body, link.catalog);
+                let bytes = self.described.parameters.capacity() + 4 * self.described.columns.capacity();
+                self.described.memory = Charge::new(bytes);
                 // The first description is the one that counts.
                 _ = shape.set(std::mem::take(&mut self.described));
             }

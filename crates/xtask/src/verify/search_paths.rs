@@ -36,10 +36,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("src/logical/catalog/ddl_log.rs", "const SCHEMAS"),
     ("crates/failover/src/profile.rs", ""),
     ("crates/join/src/roles.rs", ""),
-    (
-        "crates/routing/src/session/registry.rs",
-        "const LOOKUP_SETTINGS",
-    ),
+    ("crates/routing/src/session/registry.rs", "const LOOKUP_SETTINGS"),
     ("crates/replication/src/dump_script/mod.rs", "text.contains("),
     ("crates/cli/src/commands/upgrade/checks.rs", "ALTER FUNCTION"),
     (

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_routing::client::State;
+use pg_ha_routing::memory::Charge;
 use pg_ha_routing::session::{Session, Unanswered};
 use pg_ha_routing::wire::SqlError;
 
@@ -59,6 +60,10 @@ pub(in crate::proxy) struct Client {
     pub(super) cancel_pid: u32,
     pub(super) admission: Box<Admission>,
     pub(super) recheck: Option<Recheck>,
+    /// Its memory as last counted, the buffers in that, and the error if it has grown beyond the limit for all clients.
+    pub(super) memory: usize,
+    pub(super) buffers: Charge,
+    pub(super) overflow: Option<Box<SqlError>>,
     /// When the `BEGIN` that the router has answered is sent by itself.
     pub(in crate::proxy) begin_due: Option<u64>,
     /// When the router answered the `BEGIN` of its present transaction.

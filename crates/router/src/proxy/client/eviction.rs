@@ -1,15 +1,38 @@
-//! Eviction: the ways in which an administrator or a timeout ends a client that may have no backend.
+//! Eviction: the ways in which an administrator, a timeout or a limit ends a client that may have no backend.
 
 use std::time::Duration;
 
+use pg_ha_routing::memory;
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
-use super::connected::Client;
+use super::checkout::Checkout;
+use super::connected::{Client, End};
 use crate::proxy::context::Context;
+use crate::system;
 
 /// How long a closing router lets a client read its last reply.
 const REPLY_TIME: Duration = Duration::from_millis(100);
+/// A client's memory is counted in these steps, so that an ordinary request touches no shared counter.
+const MEMORY_STEP: usize = 16 << 10;
+
+/// Ends a client that has grown beyond the limit for all. One with a request under way gets the answer to that first,
+/// unless it sends more.
+pub(super) fn count_memory(client: &mut Client) -> Result<(), End> {
+    let (own, statements) = client.session.memory();
+    let unanswered = client.unanswered.as_ref().map_or(0, |it| it.bytes.len());
+    let held = |it: &Checkout| it.held_answer.len() + it.backend.connection.buffered();
+    let buffers = own + unanswered + client.connection.buffered() + client.state.checkout().map_or(0, held);
+    let total = (buffers + statements) / MEMORY_STEP * MEMORY_STEP;
+    if total != client.memory {
+        client.buffers.set(buffers);
+        let has_grown = total > std::mem::replace(&mut client.memory, total);
+        memory::set_size(system::memory_size());
+        client.overflow = memory::check(total, 0).err().filter(|_| has_grown).map(Box::new);
+    }
+    let overflow = client.overflow.take_if(|_| client.session.is_quiet());
+    overflow.map_or(Ok(()), |error| Err(End::Fatal(error)))
+}
 
 pub(super) fn terminated() -> SqlError {
     SqlError::new("57P01", "terminating connection due to administrator command")
