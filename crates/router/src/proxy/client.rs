@@ -464,8 +464,8 @@ impl Client {
                 context.now,
                 &mut context.to_client,
             )?;
-            let needs_backend =
-                need == Need::Backend || (deferral::is_due(self, context.now) && !self.session.is_terminated);
+            let begins_alone = need == Need::Input && deferral::is_due(self, context.now);
+            let needs_backend = need == Need::Backend || (begins_alone && !self.session.is_terminated);
             match need {
                 Need::Resend(header) => self.phase = Phase::Recovering(RecoveryStep::Resend(header)),
                 Need::Silence(error) if used < input.len() || self.connection.has_news() => {
