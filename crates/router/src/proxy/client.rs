@@ -456,7 +456,9 @@ impl Client {
             return self.send_to_client(context).map(|()| (input.len(), true));
         }
         if begins {
-            deferral::drop_begin(self, input);
+            if self.begin_due.is_some() {
+                self.session.drop_unsent_begin(input);
+            }
             let need;
             (used, need) = self.session.advance(
                 &context.shared.statements,

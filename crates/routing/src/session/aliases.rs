@@ -26,10 +26,6 @@ pub(super) struct References {
     lists_statements: bool,
 }
 
-fn is_conforming(link: &Link) -> bool {
-    link.parameters.syntax.is_conforming != Some(false)
-}
-
 /// Whether the backend's copy of a statement was sent in an earlier batch, which may yet fail.
 fn is_unsettled(link: &Link, named: &Named) -> bool {
     link.settled_batch < link.batch
@@ -40,11 +36,15 @@ fn is_unsettled(link: &Link, named: &Named) -> bool {
 impl Statements {
     /// What a message needs on the backend, and whether its handling depends on the outcome of earlier messages.
     pub(super) fn dependencies(&self, link: &Link, request: &Request<'_>) -> (Option<References>, bool) {
+        let is_conforming = link.parameters.syntax.is_conforming != Some(false);
         let second = || wire::string(request.head).map_or(&[][..], |(_, rest)| rest);
         let name = match (request.tag, request.head) {
             _ if self.names.is_empty() => return (None, false),
             (b'Q', text) => {
-                let references = self.query_references(link, text_of(text));
+                let text = text_of(text);
+                let uses = uses::may_have_uses(text).then(|| uses::uses(text, is_conforming).collect());
+                let references =
+                    self.references(uses.unwrap_or_default(), uses::lists_statements(text), true);
                 let has_references = references.is_some();
                 return (references, has_references);
             }
@@ -54,7 +54,11 @@ impl Statements {
             _ => return (None, false),
         };
         let named = (!name.is_empty()).then(|| self.names.get(name)).flatten();
-        let references = |mentions: &Mentions| self.statement_references(link, mentions, request.tag == b'B');
+        let references = |mentions: &Mentions| {
+            let uses = Vec::from_iter(mentions.first_use[usize::from(is_conforming)].clone());
+            // Only a Bind runs its statement.
+            self.references(uses, mentions.lists_statements, request.tag == b'B')
+        };
         let references = match (request.tag, named) {
             (b'P', _) => references(&Mentions::of(text_of(second()))),
             (b'B' | b'D', Some(named)) => references(&named.statement.mentions),
@@ -71,24 +75,6 @@ impl Statements {
             _ => is_deallocating || named.is_some_and(|named| is_unsettled(link, named)),
         };
         (references, is_dependent)
-    }
-
-    /// What a simple query needs, if anything.
-    fn query_references(&self, link: &Link, text: &[u8]) -> Option<References> {
-        let uses = match uses::may_have_uses(text) {
-            true => uses::uses(text, is_conforming(link)).collect(),
-            false => Vec::new(),
-        };
-        self.references(uses, uses::lists_statements(text), true)
-    }
-
-    /// What a Parse, Describe or Bind needs, if anything. Only the last `runs` its statement.
-    fn statement_references(&self, link: &Link, mentions: &Mentions, runs: bool) -> Option<References> {
-        let first_use = match &mentions.first_use {
-            [None, None] => None,
-            by_setting => by_setting[usize::from(is_conforming(link))].clone(),
-        };
-        self.references(Vec::from_iter(first_use), mentions.lists_statements, runs)
     }
 
     fn references(&self, uses: Vec<Use>, names_list: bool, may_list: bool) -> Option<References> {

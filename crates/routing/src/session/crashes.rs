@@ -29,10 +29,8 @@ impl Crashes {
     }
 
     pub(super) fn contains(&self, run: ServerRun) -> bool {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&run)
+        let runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        runs.contains(&run)
     }
 }
 

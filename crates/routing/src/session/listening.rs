@@ -39,23 +39,24 @@ pub struct Listening {
     /// All of its channels, encoded, in the server's order.
     pub(super) list: Arc<str>,
     /// Those that the shared listener has for it.
-    pub(super) shared: BTreeSet<Channel>,
+    pub shared: BTreeSet<Channel>,
     /// It has others.
     has_own: bool,
     /// `shared` has lost a channel since the caller last asked.
     has_shrunk: bool,
     /// No shared listener was to be had for this list.
     is_declined: bool,
-    pub(super) due: Option<Move>,
+    /// The move that is due. It can begin once the session is idle.
+    pub due: Option<Move>,
     pub(super) is_marking: bool,
     /// What its backend has sent while it also had shared channels. True if the shared listener has the same.
     held: Vec<(Notification, bool)>,
-    held_size: usize,
+    pub(super) held_size: usize,
     /// As in [`BackendReport`], since the last ReadyForQuery that was held.
     was_notified: bool,
     own_notifications: usize,
-    /// No reply is taken from the backend, other than to the router's commands.
-    pub(super) is_paused: bool,
+    /// No reply is taken from the backend, other than to the router's commands, until [`Listening::resume`].
+    pub is_paused: bool,
     owes_ready: bool,
 }
 
@@ -82,24 +83,9 @@ impl Listening {
         self.due.is_some() && !self.shared.is_empty()
     }
 
-    /// The channels that a shared listener has for it.
-    pub fn shared_channels(&self) -> &BTreeSet<Channel> {
-        &self.shared
-    }
-
-    /// Whether [`Listening::shared_channels`] has lost any since the last call.
+    /// Whether [`Listening::shared`] has lost any since the last call.
     pub fn take_shrunk(&mut self) -> bool {
         std::mem::take(&mut self.has_shrunk)
-    }
-
-    /// The move that is due. It can begin once the session is idle.
-    pub fn due_move(&self) -> Option<Move> {
-        self.due
-    }
-
-    /// Whether the caller must deal with its notifications and then call [`Listening::resume`].
-    pub fn is_paused(&self) -> bool {
-        self.is_paused
     }
 
     /// Whether a notification must reach the client before the ReadyForQuery that is held, and how many are its own.

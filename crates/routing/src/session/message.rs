@@ -1,6 +1,6 @@
 //! A client's message, as far as the router reads it. The rest passes, and a long text is scanned on its way.
 
-use crate::lexer::{Scanner, Statement};
+use crate::lexer::{Scanner, Syntax};
 use crate::wire::{self, HEADER, SqlError};
 
 /// The names in a message must lie within this many bytes.
@@ -47,11 +47,8 @@ impl<'a> Request<'a> {
             }
             _ => return Err(SqlError::protocol(format!("invalid frontend message type {tag}"))),
         };
-        let wanted = if tag == b'Q' && needed < length {
-            MAX_NAMES
-        } else {
-            needed
-        };
+        let is_long_query = tag == b'Q' && needed < length;
+        let wanted = if is_long_query { MAX_NAMES } else { needed };
         Ok(body.get(..wanted).map(|start| Request {
             tag,
             length,
@@ -107,6 +104,16 @@ pub(super) struct LongText {
     pub(super) header: usize,
     pub(super) scanner: Scanner,
     pub(super) is_query: bool,
-    /// The first statement of a Parse.
-    pub(super) first: Option<Statement>,
+    pub(super) has_statement: bool,
+}
+
+impl LongText {
+    pub(super) fn new(is_query: bool, syntax: Syntax) -> Box<LongText> {
+        Box::new(LongText {
+            header: HEADER + usize::from(!is_query),
+            scanner: Scanner::new(syntax),
+            is_query,
+            has_statement: false,
+        })
+    }
 }

@@ -48,11 +48,8 @@ impl Outline {
                 self.commits_at_end |= !self.ends_in_block;
             }
             Kind::Session | Kind::Empty | Kind::Close | Kind::CloseAll | Kind::Deallocate => {}
-            Kind::DeallocateAll
-            | Kind::Savepoint
-            | Kind::RollbackTo
-            | Kind::Release
-            | Kind::RollbackAndChain => {}
+            Kind::DeallocateAll | Kind::Savepoint | Kind::Release => {}
+            Kind::RollbackTo | Kind::RollbackAndChain => {}
             Kind::Other | Kind::NonTransactional => {
                 self.is_unrepeatable = true;
                 self.commits_early |= !self.ends_in_block;
@@ -118,12 +115,8 @@ impl Kinds {
 
     /// Takes the first statement that is not complete.
     pub(super) fn pop(&mut self) -> Option<Kind> {
-        let kind = self
-            .first
-            .get(self.completed as usize)
-            .copied()
-            .unwrap_or_default();
+        let kind = self.first.get(self.completed as usize).copied();
         self.completed += 1;
-        (self.completed <= self.count).then_some(kind)
+        (self.completed <= self.count).then_some(kind.unwrap_or_default())
     }
 }

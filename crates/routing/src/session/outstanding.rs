@@ -169,11 +169,8 @@ impl Outstanding {
         self.facts.has_failed = true;
         self.facts.is_unanswered = false;
         self.has_work = false;
-        self.status = if is_commit || self.status == IDLE {
-            IDLE
-        } else {
-            FAILED
-        };
+        let ends = is_commit || self.status == IDLE;
+        self.status = if ends { IDLE } else { FAILED };
     }
 
     /// Takes the client's bytes that the session has consumed.
@@ -185,14 +182,10 @@ impl Outstanding {
         }
     }
 
-    /// Whether the answer is held back until it is complete.
-    pub(super) fn holds(&self) -> bool {
-        self.phase == Phase::Sent && self.facts.is_unanswered && !self.facts.has_flush
-    }
-
     /// Holds back what `to_client` has from `start` on, or else puts what was held in front of that.
     pub(super) fn pass(&mut self, to_client: &mut Vec<u8>, start: usize) {
-        if self.holds() && self.held.len() + to_client.len() - start <= MAX_KEPT {
+        let holds = self.phase == Phase::Sent && self.facts.is_unanswered && !self.facts.has_flush;
+        if holds && self.held.len() + to_client.len() - start <= MAX_KEPT {
             self.held.extend_from_slice(&to_client[start..]);
             return to_client.truncate(start);
         }

@@ -17,9 +17,8 @@ pub(super) enum Reply {
     Parsed,
     Closed,
     Bound,
-    Described {
-        is_statement: bool,
-    },
+    /// True for a statement, and false for a portal.
+    Described(bool),
     Executed,
     /// None: this marks the client's CopyDone or CopyFail in the queue. It is never the first entry.
     CopyEnd,
@@ -57,7 +56,7 @@ impl Reply {
             Reply::Parsed => wire::put(out, b'1', &[]),
             Reply::Bound => wire::put(out, b'2', &[]),
             Reply::Closed => wire::put(out, b'3', &[]),
-            Reply::Described { is_statement } => {
+            Reply::Described(is_statement) => {
                 if is_statement {
                     wire::put(out, b't', &[&[0, 0]]);
                 }
@@ -111,12 +110,11 @@ impl<'a> Sender<'a> {
     }
 
     pub(super) fn expect(&mut self, reply: Reply, is_for_client: bool, undo: Undo) -> &mut Pending {
-        let kinds = Kinds::default();
         self.pending.push_back_mut(Pending {
             reply,
             is_for_client,
             undo,
-            kinds,
+            kinds: Kinds::default(),
         })
     }
 
@@ -155,17 +153,18 @@ impl<'a> Sender<'a> {
     }
 
     pub(super) fn describe(&mut self, name: &[u8], undo: Undo) -> &mut Pending {
-        let reply = Reply::Described { is_statement: true };
-        self.send(b'D', &[b"S", name, b"\0"], reply, undo)
+        self.send(b'D', &[b"S", name, b"\0"], Reply::Described(true), undo)
+    }
+
+    fn announce(&mut self, name: &[u8], expected: Option<(u64, &str)>) {
+        self.close(name, Undo::Nothing);
+        let name = name.to_vec();
+        self.direct_within(&Directive::Prepare { name, expected });
     }
 
     /// Sends a statement whose shape is not known, and asks for that. The client's own Parse has [`Undo::Name`].
     pub(super) fn prepare_first(&mut self, name: &[u8], named: &Named, undo: Undo) {
-        self.close(name, Undo::Nothing);
-        self.direct_within(&Directive::Prepare {
-            name: name.to_vec(),
-            expected: None,
-        });
+        self.announce(name, None);
         let parts = [name, b"\0", &named.statement.definition];
         let parse = self.send(b'P', &parts, Reply::Parsed, undo);
         parse.is_for_client = matches!(parse.undo, Undo::Name(_));
@@ -175,11 +174,7 @@ impl<'a> Sender<'a> {
 
     /// Sends a statement that the backend must refuse unless it gets this shape.
     pub(super) fn prepare_as(&mut self, name: &[u8], definition: &[u8], shape: &Shape, undo: Undo) {
-        self.close(name, Undo::Nothing);
-        self.direct_within(&Directive::Prepare {
-            name: name.to_vec(),
-            expected: Some((shape.result, &shape.settings)),
-        });
+        self.announce(name, Some((shape.result, &shape.settings)));
         let [text, end, types] = shape.definition(definition);
         self.send(
             b'P',

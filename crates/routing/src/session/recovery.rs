@@ -8,7 +8,7 @@ use super::link::Link;
 use super::message::Remainder;
 use super::outstanding::Phase;
 use super::queue::Reply;
-use super::second_attempt::{keep_idle_block, not_repeated, take_for_second_attempt};
+use super::second_attempt::{keep_idle_block, take_for_second_attempt};
 use super::state::Session;
 use super::transaction::{IDLE, Transaction, in_doubt, lost_in_commit, lost_transaction};
 use crate::lexer::{Kind, Statement};
@@ -63,19 +63,16 @@ pub fn recover(
     if !session.outstanding.may_commit() {
         return roll_back_requests(session, link, loss.was_standby, to_client);
     }
-    match question(session, link) {
+    let question = if session.outstanding.is_untagged() {
+        Err("The request may take effect without a commit that the primary could find.")
+    } else {
+        link.tags.question(link.pid)
+    };
+    match question {
         Ok(question) => Ok(Recovery::Ask(question)),
         Err(_) if loss.was_standby => roll_back_requests(session, link, true, to_client),
         Err(reason) => Err(in_doubt(reason)),
     }
-}
-
-/// The question whose answer decides the outstanding requests, or why there is none.
-fn question(session: &Session, link: &Link) -> Result<Question, &'static str> {
-    if session.outstanding.is_untagged() {
-        return Err("The request may take effect without a commit that the primary could find.");
-    }
-    link.tags.question(link.pid)
 }
 
 /// Takes the next primary's answer to [`Recovery::Ask`]. An error ends the client's connection, after what it was sent.
@@ -134,13 +131,13 @@ fn roll_back_requests(
         return Ok(Recovery::Done);
     }
     // The loss has carried a ROLLBACK out.
-    let is_rollback = session.outstanding.latest.is_only(Kind::Rollback);
-    if !is_rollback {
+    if !session.outstanding.latest.is_only(Kind::Rollback) {
         if let Some(request) = take_for_second_attempt(session, link, was_standby) {
             return Ok(Recovery::Resend(request));
         }
         if session.outstanding.may_be_pools_own() && !link.pins.any() {
-            return Err(not_repeated());
+            let reason = "A connection pool may have sent it after a commit, for which 40001 would be wrong.";
+            return Err(in_doubt(reason));
         }
     }
     // The error takes the place of the last completion. psycopg's pipeline does not survive one that follows it.
@@ -268,16 +265,14 @@ fn missing_completion(session: &Session, link: &Link, tag: &Tag) -> Result<Optio
     const RESULT_LOST: &str = "The transaction was committed, but its result was lost.";
     let outline = &session.outstanding.latest;
     let facts = &session.outstanding.facts;
-    let is_own = link
-        .tags
-        .bookmark
-        .map(|it| it.request.wrapping_add(commands_ahead(session)))
-        == Some(tag.request);
-    let is_last_commit = match tag.statements {
-        // A query commits before its last completion. So does an Execute of COMMIT, and others at their Sync.
-        Some(complete) if complete == outline.statements => !facts.is_text,
-        Some(complete) => complete.checked_add(1) == Some(outline.statements) && facts.ends_with_statement,
-        None => false,
+    // The backend has to answer the router's own requests before the client's.
+    let ready = session.pending.iter().filter(|it| it.reply.is_ready());
+    let ahead = ready.take_while(|it| !it.is_for_client).count() as u32;
+    let is_own = link.tags.bookmark.map(|it| it.request.wrapping_add(ahead)) == Some(tag.request);
+    // A query commits before its last completion. So does an Execute of COMMIT, and others at their Sync.
+    let is_last_commit = match tag.statements.and_then(|it| outline.statements.checked_sub(it)) {
+        Some(0) => !facts.is_text,
+        left => left == Some(1) && facts.ends_with_statement,
     };
     let is_whole = session.outstanding.phase == Phase::Sent && !(outline.ends_in_block || facts.has_failed);
     if !(is_own && is_last_commit && is_whole) || tag.flags & Tag::PARTIAL != 0 {
@@ -304,15 +299,6 @@ fn missing_completion(session: &Session, link: &Link, tag: &Tag) -> Result<Optio
     }
 }
 
-/// The number of the router's own requests that the backend has to answer before the client's.
-fn commands_ahead(session: &Session) -> u32 {
-    let ahead = session
-        .pending
-        .iter()
-        .take_while(|it| !(it.is_for_client && it.reply.is_ready()));
-    ahead.filter(|it| it.reply.is_ready()).count() as u32
-}
-
 /// Writes the rest of the answer to a request that has ended its transaction.
 fn acknowledge(
     session: &mut Session,
@@ -328,7 +314,7 @@ fn acknowledge(
         }
         match reply {
             // A description of parameters or rows would have arrived with the other results.
-            Reply::Described { .. } => wire::put(to_client, b'n', &[]),
+            Reply::Described(_) => wire::put(to_client, b'n', &[]),
             Reply::Executed | Reply::Ready => {
                 if let Some((tag, body)) = completion.take() {
                     session.statements.note_completion(&mut link.aliases, &body);

@@ -132,6 +132,12 @@ impl Interned {
 pub(super) struct ServerName(pub(super) [u8; STATEMENT_PREFIX.len() + 32]);
 
 impl ServerName {
+    /// A name that no statement has, if a client's name could be that of another client's statement.
+    pub(super) fn in_place_of(name: &[u8]) -> Option<ServerName> {
+        let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
+        is_reserved.then(|| ServerName::of(&[0; 16]))
+    }
+
     pub(super) fn of(id: &StatementId) -> ServerName {
         let mut name = [0; STATEMENT_PREFIX.len() + 32];
         let (prefix, digits) = name.split_at_mut(STATEMENT_PREFIX.len());

@@ -152,7 +152,7 @@ impl Session {
             (b'1', Some(Reply::Parsed)) | (b'2', Some(Reply::Bound)) | (b'3', Some(Reply::Closed)) => {
                 return Ok(self.complete());
             }
-            (b't', Some(Reply::Described { .. })) => {
+            (b't', Some(Reply::Described(_))) => {
                 self.statements.described.set_parameters(body);
                 let is_for_client = self.pending.front().is_some_and(|first| first.is_for_client);
                 if is_for_client {
@@ -161,7 +161,7 @@ impl Session {
                 return Ok(is_for_client);
             }
             (b'D', _) => self.statements.type_oids.note_values(body),
-            (b'T' | b'n', Some(Reply::Described { .. })) => {
+            (b'T' | b'n', Some(Reply::Described(_))) => {
                 let undo = self.pending.front().map(|first| &first.undo);
                 self.statements.receive_shape(undo, link, body);
                 return Ok(self.complete());

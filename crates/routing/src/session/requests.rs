@@ -10,11 +10,10 @@ use super::flow::Flow;
 use super::link::Link;
 use super::message::{LongText, Remainder, Request, string, text_of};
 use super::queue::{Reply, Sender, Undo};
-use super::registry::Registry;
+use super::registry::{Registry, ServerName};
 use super::state::Session;
-use super::statements::{PLACEHOLDER, Statements};
 use super::type_oids::TypeUse;
-use crate::lexer::{self, Kind, Scanner, Statement, Syntax};
+use crate::lexer::{self, Kind, Statement};
 use crate::memory::{self, LARGE};
 use crate::wire::{self, HEADER, SqlError};
 
@@ -23,15 +22,6 @@ const MAX_OUTPUT: usize = 256 << 10;
 /// The number of replies that a backend may owe before no further message is taken. After an error it reads on without
 /// answering.
 const MAX_PENDING: usize = 1 << 16;
-
-fn long_text(is_query: bool, syntax: Syntax) -> Box<LongText> {
-    Box::new(LongText {
-        header: HEADER + usize::from(!is_query),
-        scanner: Scanner::new(syntax),
-        is_query,
-        first: None,
-    })
-}
 
 impl Session {
     /// Takes bytes from the client while it has a backend. Returns how many it has consumed.
@@ -152,22 +142,18 @@ impl Session {
         let (header, bytes) = bytes.split_at(text.header.min(bytes.len()));
         text.header -= header.len();
         let is_last = self.request.length == 0;
-        let mut each = |statement: Statement| {
+        let mut each = |statement| {
             if text.is_query {
-                self.note_statement(statement)
-            } else {
-                _ = text.first.get_or_insert(statement)
+                self.note_statement(statement);
+            } else if !std::mem::replace(&mut text.has_statement, true) {
+                self.statements.unnamed.statement = statement;
             }
         };
         text.scanner.feed(bytes, &mut each);
-        if !is_last {
-            self.long_text = Some(text);
-            return;
+        if is_last {
+            return text.scanner.finish(&mut each);
         }
-        text.scanner.finish(&mut each);
-        if let Some(first) = text.first {
-            self.statements.unnamed.statement = first;
-        }
+        self.long_text = Some(text);
     }
 
     /// Whether the backend must answer before [`Session::requests`] is called again.
@@ -228,29 +214,27 @@ impl Session {
             (b'B', head) => {
                 let (portal, rest) = string(head)?;
                 let (name, parameters) = string(rest)?;
-                let (target, statement) = statements.resolve(link, name, now, sender)?;
+                let (copy, statement) = statements.resolve(link, name, now, sender)?;
+                let target = copy.as_ref().map_or(name, |copy| &copy.0);
                 statements.type_oids.note_parameters(parameters);
                 statements.unnamed.awaits_bind &= !name.is_empty();
                 statements.portals.bind(portal, statement);
-                wire::put_header(
-                    sender.out,
-                    b'B',
-                    request.length - name.len() + target.name().len(),
-                );
-                for part in [portal, b"\0", target.name()] {
+                wire::put_header(sender.out, b'B', request.length - name.len() + target.len());
+                for part in [portal, b"\0", target] {
                     sender.out.extend_from_slice(part);
                 }
                 sender.expect_for(Reply::Bound, statement.kind);
                 Some(HEADER + portal.len() + 1 + name.len())
             }
             (b'D', [b'S', name @ ..]) => {
-                let (target, statement) = statements.resolve(link, string(name)?.0, now, sender)?;
+                let name = string(name)?.0;
+                let (copy, statement) = statements.resolve(link, name, now, sender)?;
                 self.outstanding.facts.describes = true;
-                let undo = match target.name() {
+                let undo = match name {
                     b"" => Undo::UnnamedShape(statements.unnamed.serial),
                     _ => Undo::Nothing,
                 };
-                let describe = sender.describe(target.name(), undo);
+                let describe = sender.describe(copy.as_ref().map_or(name, |copy| &copy.0), undo);
                 describe.is_for_client = true;
                 describe.kinds.push(statement.kind);
                 None
@@ -259,10 +243,24 @@ impl Session {
                 let statement = statements
                     .portals
                     .get(text_of(target.get(1..).unwrap_or_default()));
-                sender.expect_for(Reply::Described { is_statement: false }, statement.kind);
+                sender.expect_for(Reply::Described(false), statement.kind);
                 UNCHANGED
             }
-            (b'C', [b'S', name @ ..]) => send_close(statements, link, string(name)?.0, sender),
+            (b'C', [b'S', 0, ..]) => {
+                statements.unnamed.clear();
+                sender.expect(Reply::Closed, true, Undo::Unnamed);
+                UNCHANGED
+            }
+            // The backend keeps its copy for other clients.
+            (b'C', [b'S', name @ ..]) => {
+                let name = string(name)?.0;
+                let undo = Undo::Name(statements.names.begin(name, None, link.batch));
+                link.aliases.remove(name);
+                let other = ServerName::in_place_of(name);
+                let target = other.as_ref().map_or(name, |other| &other.0);
+                sender.close(target, undo).is_for_client = true;
+                None
+            }
             (b'C', target) => {
                 statements
                     .portals
@@ -306,7 +304,7 @@ impl Session {
                 self.note_statement(statement)
             });
         } else {
-            self.long_text = Some(long_text(true, syntax));
+            self.long_text = Some(LongText::new(true, syntax));
         }
         Ok(Some(0))
     }
@@ -335,8 +333,8 @@ impl Session {
                 .note_statement(named.statement.type_use)?;
             let undo = Undo::Name(self.statements.names.begin(name, Some(named.clone()), link.batch));
             let sender = &mut Sender::new(&mut self.pending, out);
-            let copy = Statements::add_copy(link, &named, now, sender);
-            sender.prepare_first(&copy.0, &named, undo);
+            sender.close_copies(link.copies.add(&named, now, link.batch));
+            sender.prepare_first(&ServerName::of(&named.statement.id).0, &named, undo);
             return Ok(None);
         }
         let syntax = self.syntax();
@@ -348,7 +346,7 @@ impl Session {
         if request.is_whole() {
             unnamed.statement = Statement::parse(text_of(definition), syntax);
         } else {
-            self.long_text = Some(long_text(false, syntax));
+            self.long_text = Some(LongText::new(false, syntax));
         }
         unnamed.definition.extend_from_slice(definition);
         let mut sender = Sender::new(&mut self.pending, out);
@@ -356,24 +354,4 @@ impl Session {
         parse.kinds.push(unnamed.statement.kind);
         Ok(Some(0))
     }
-}
-
-fn send_close(
-    statements: &mut Statements,
-    link: &mut Link,
-    name: &[u8],
-    sender: &mut Sender<'_>,
-) -> Option<usize> {
-    if name.is_empty() {
-        statements.unnamed.clear();
-        sender.expect(Reply::Closed, true, Undo::Unnamed);
-        return Some(0);
-    }
-    // The backend keeps its copy for other clients.
-    let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
-    let undo = Undo::Name(statements.names.begin(name, None, link.batch));
-    link.aliases.remove(name);
-    let name = if is_reserved { PLACEHOLDER } else { name };
-    sender.close(name, undo).is_for_client = true;
-    None
 }

@@ -48,11 +48,6 @@ fn keeps_meaning(request: &[u8]) -> bool {
     })
 }
 
-/// The error for a request of a pool's that is not sent again.
-pub(super) fn not_repeated() -> SqlError {
-    in_doubt("A connection pool may have sent it after a commit, for which 40001 would be wrong.")
-}
-
 impl Outstanding {
     /// Whether the outstanding request has a form that can be sent again: no batch, and no end of a block that is lost.
     fn is_repeatable(&self) -> bool {
@@ -125,17 +120,12 @@ pub(super) fn keep_idle_block(session: &mut Session, link: &Link) -> bool {
 /// Lets the next backend begin a block in which no statement has run. False if it is not such a block.
 fn keep_block(session: &mut Session) -> bool {
     if session.outstanding.unsent_begin.is_none() {
+        let names = &session.statements.names;
         // Only its own Parse tells what the unnamed statement was then.
         let text = messages(&session.outstanding.begin).find_map(|(tag, body)| match tag {
             b'Q' => Some(text_of(body)),
             b'P' => Some(second(body)),
-            b'B' => Some(
-                session
-                    .statements
-                    .names
-                    .get(second(body))
-                    .map_or(&[][..], |named| named.statement.text()),
-            ),
+            b'B' => Some(names.get(second(body)).map_or(&[][..], |it| it.statement.text())),
             _ => None,
         });
         let begin = text.filter(|text| lexer::kind_of_query(text, session.syntax()).begins_block());

@@ -336,11 +336,9 @@ impl Session {
 
     /// The bytes of its buffers, and of its named statements. Those have [charges](Charge) of their own.
     pub fn memory(&self) -> (usize, usize) {
-        let queue = self.pending.capacity() * size_of::<Pending>();
-        (
-            queue + self.statements.unnamed.definition.capacity(),
-            self.statements.names.bytes(),
-        )
+        let queues = self.pending.capacity() * size_of::<Pending>() + self.listening.held_size;
+        let unnamed = self.statements.unnamed.definition.capacity();
+        (queues + unnamed, self.statements.names.bytes())
     }
 
     /// What has happened since the last call.

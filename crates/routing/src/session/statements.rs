@@ -7,23 +7,19 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
-use pg_ha_router_api::backend::STATEMENT_PREFIX;
-
 use super::link::Link;
 use super::mentions::Mentions;
 use super::message::{Request, text_of};
 use super::names::Names;
 use super::portals::Portals;
 use super::queue::{Reply, Sender, Undo};
-use super::registry::{Named, ServerName};
+use super::registry::ServerName;
 use super::shape::{Shape, SharedShape};
 use super::type_oids::{TypeOids, TypeUse};
 use crate::lexer::{self, Kind};
 use crate::memory::Charge;
 use crate::wire::{self, SqlError};
 
-/// A name that stands for no client's statement.
-pub(super) const PLACEHOLDER: &[u8] = b"pg_ha_router_unused";
 /// A client's unnamed statement.
 #[derive(Default)]
 pub(super) struct Unnamed {
@@ -61,21 +57,6 @@ impl Unnamed {
     }
 }
 
-/// The name under which a backend knows the statement that a client names.
-pub(super) enum Target<'a> {
-    Shared(ServerName),
-    Literal(&'a [u8]),
-}
-
-impl Target<'_> {
-    pub(super) fn name(&self) -> &[u8] {
-        match self {
-            Target::Shared(name) => &name.0,
-            Target::Literal(name) => name,
-        }
-    }
-}
-
 /// One client's statements and portals.
 #[derive(Default)]
 pub(super) struct Statements {
@@ -90,12 +71,6 @@ pub(super) struct Statements {
 }
 
 impl Statements {
-    /// Enters a new copy of a statement in the backend's list, and makes room for it.
-    pub(super) fn add_copy(link: &mut Link, named: &Named, now: u64, sender: &mut Sender<'_>) -> ServerName {
-        sender.close_copies(link.copies.add(named, now, link.batch));
-        ServerName::of(&named.statement.id)
-    }
-
     fn restore_unnamed(&self, link: &Link, sender: &mut Sender<'_>) {
         let unnamed = &self.unnamed;
         if unnamed.definition.is_empty() {
@@ -145,46 +120,39 @@ impl Statements {
         }
     }
 
-    /// Makes sure that the backend has the statement that the client names, and no other under that name.
-    pub(super) fn resolve<'a>(
+    /// Makes sure that the backend has the statement that the client names, and no other under that name. Gives the
+    /// backend's name for it, if that is another.
+    pub(super) fn resolve(
         &mut self,
         link: &mut Link,
-        name: &'a [u8],
+        name: &[u8],
         now: u64,
         sender: &mut Sender<'_>,
-    ) -> Result<(Target<'a>, lexer::Statement), SqlError> {
+    ) -> Result<(Option<ServerName>, lexer::Statement), SqlError> {
         if name.is_empty() {
             self.type_oids.note_statement(self.unnamed.type_use)?;
             self.unnamed.is_unused = false;
             if !std::mem::replace(&mut self.unnamed.is_on_backend, true) {
                 self.restore_unnamed(link, sender);
             }
-            return Ok((Target::Literal(name), self.unnamed.statement));
+            return Ok((None, self.unnamed.statement));
         }
         let Some(named) = self.names.get_mut(name) else {
             // A statement made by PREPARE, or none at all; but never one of another client.
-            let is_reserved = name.starts_with(STATEMENT_PREFIX.as_bytes());
-            return Ok((
-                Target::Literal(if is_reserved { PLACEHOLDER } else { name }),
-                lexer::Statement::of(Kind::Other),
-            ));
+            return Ok((ServerName::in_place_of(name), lexer::Statement::of(Kind::Other)));
         };
         self.type_oids.note_statement(named.statement.type_use)?;
         // After a move to another group, the same types have other OIDs.
-        if named
-            .shape
-            .get()
-            .is_some_and(|shape| shape.catalog != link.catalog)
-        {
+        let shape = named.shape.get();
+        if shape.is_some_and(|shape| shape.catalog != link.catalog) {
             named.shape = SharedShape::default();
         }
         let id = named.statement.id;
-        let summary = named.statement.summary;
         if !link.copies.reuse(named) {
-            let copy = Statements::add_copy(link, named, now, sender);
-            sender.prepare_again(link.catalog, &copy.0, named, Undo::Closed(id));
+            sender.close_copies(link.copies.add(named, now, link.batch));
+            sender.prepare_again(link.catalog, &ServerName::of(&id).0, named, Undo::Closed(id));
         }
-        Ok((Target::Shared(ServerName::of(&id)), summary))
+        Ok((Some(ServerName::of(&id)), named.statement.summary))
     }
 
     /// Takes back a request. Those before it must have been completed or taken back.

@@ -98,22 +98,15 @@ impl Session {
         let may_defer = input.len() <= begin::MAX_REQUEST
             && self.is_idle()
             && self.is_checked()
+            && !self.listening.listens()
             && self.outstanding.second_attempt.is_none();
-        if !may_defer {
-            return false;
-        }
-        let Some(form) = Form::read(input) else {
+        let Some(form) = may_defer.then(|| Form::read(input)).flatten() else {
             return false;
         };
-        let Some((text, tag)) = form
-            .text()
-            .and_then(|text| Some((text, begin::completion(text)?)))
-        else {
+        let text = form.text().unwrap_or_default();
+        let Some(tag) = begin::completion(text) else {
             return false;
         };
-        if self.listening.listens() {
-            return false;
-        }
         self.transaction.status = IN_BLOCK;
         self.statements.unnamed.clear();
         if let Form::Extended { definition, .. } = form {
@@ -131,12 +124,11 @@ impl Session {
     /// Dooms a block that no backend has begun, if all of `input` is its `ROLLBACK`. Returns whether it has. That must
     /// neither wait for a backend nor fail, since no driver sends a second one.
     pub fn drop_unsent_begin(&mut self, input: &[u8]) -> bool {
-        let text = Form::read(input).and_then(|form| form.text());
+        let text = Form::read(input).and_then(|form| form.text()).unwrap_or_default();
         let rolls_back = self.has_unsent_begin()
             && self.is_between_requests()
-            && text.is_some_and(|text| {
-                text.len() < 32 && lexer::kind_of_query(text, self.syntax()) == Kind::Rollback
-            });
+            && text.len() < 32
+            && lexer::kind_of_query(text, self.syntax()) == Kind::Rollback;
         if rolls_back {
             self.refuse(&lost_transaction());
         }
@@ -167,13 +159,6 @@ impl Session {
         Ok(has_succeeded)
     }
 
-    /// Notes the names in the DEALLOCATE statements of a text that the router answers.
-    fn note_deallocations(&mut self, text: &[u8]) {
-        let is_conforming = self.syntax().is_conforming != Some(false);
-        self.statements
-            .expect_deallocations(uses::uses(text, is_conforming));
-    }
-
     /// Answers a text statement by statement. Gives the length of those that it has answered, if others must follow: they
     /// lie behind the end of the block, or in the part of a long text that is not there yet.
     fn answer_query(&mut self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<Option<usize>, SqlError> {
@@ -184,7 +169,8 @@ impl Session {
         let mut scanner = Scanner::new(self.syntax());
         let mut answered = 0;
         let text = text_of(request.start);
-        self.note_deallocations(text);
+        let uses = uses::uses(text, self.syntax().is_conforming != Some(false));
+        self.statements.expect_deallocations(uses);
         for (at, byte) in text.iter().chain(b"\0").enumerate() {
             let mut found = None;
             scanner.feed(&[*byte], &mut |statement| _ = found.get_or_insert(statement.kind));
@@ -215,26 +201,21 @@ impl Session {
         now: u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, SqlError> {
-        let of_name = |name: &[u8]| match self.statements.names.get(name) {
-            _ if name.is_empty() => self.statements.unnamed.statement.kind,
+        let (names, portals) = (&self.statements.names, &self.statements.portals);
+        let of_name = |name: &[u8]| match names.get(text_of(name)) {
+            _ if text_of(name).is_empty() => self.statements.unnamed.statement.kind,
             named => named.map_or(Kind::Unknown, |named| named.statement.summary.kind),
         };
+        let of_text = |text| lexer::kind_of_query(text_of(text), self.syntax());
+        let is_new = |name| request.is_whole() && names.get(text_of(name)).is_none();
         let (reply, kind) = match (request.tag, request.head) {
-            (b'P', head) if !request.is_whole() || self.statements.names.get(text_of(head)).is_some() => {
-                (Reply::Parsed, Kind::Unknown)
-            }
-            (b'P', head) => (
-                Reply::Parsed,
-                lexer::kind_of_query(text_of(string(head)?.1), self.syntax()),
-            ),
-            (b'B', head) => (Reply::Bound, of_name(text_of(string(head)?.1))),
-            (b'D', [b'S', name @ ..]) => (Reply::Described { is_statement: true }, of_name(text_of(name))),
-            (b'D', [_, portal @ ..]) => (
-                Reply::Described { is_statement: false },
-                self.statements.portals.get(text_of(portal)).kind,
-            ),
+            (b'P', head) if is_new(head) => (Reply::Parsed, of_text(string(head)?.1)),
+            (b'P', _) => (Reply::Parsed, Kind::Unknown),
+            (b'B', head) => (Reply::Bound, of_name(string(head)?.1)),
+            (b'D', [b'S', name @ ..]) => (Reply::Described(true), of_name(name)),
+            (b'D', [_, portal @ ..]) => (Reply::Described(false), portals.get(text_of(portal)).kind),
             (b'C', _) => (Reply::Closed, Kind::Unknown),
-            (_, portal) => (Reply::Executed, self.statements.portals.get(text_of(portal)).kind),
+            (_, portal) => (Reply::Executed, portals.get(text_of(portal)).kind),
         };
         if let (b'P', [0, ..]) | (b'C', [b'S', 0]) = (request.tag, request.head) {
             self.statements.unnamed.clear();
@@ -255,8 +236,9 @@ impl Session {
             }
             (b'B', head) => {
                 self.statements.portals.bind(text_of(head), Statement::of(kind));
-                let text = self.statements.text(request, None).unwrap_or_default().to_vec();
-                self.note_deallocations(&text);
+                let text = self.statements.text(request, None).unwrap_or_default();
+                let first_use = uses::uses(text, self.syntax().is_conforming != Some(false)).next();
+                self.statements.expect_deallocations(first_use);
             }
             (b'C', [b'S', name @ ..]) => self.statements.names.set(text_of(name), None),
             (b'C', [_, portal @ ..]) => self.statements.portals.close(text_of(portal)),

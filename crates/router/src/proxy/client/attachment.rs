@@ -21,12 +21,8 @@ fn resume(client: &mut Client, context: &mut Context) {
     let Some(checkout) = client.state.checkout_at(Stage::Retained) else {
         return;
     };
-    let (subpool, from, now, is_pinned) = (
-        checkout.subpool,
-        checkout.hold,
-        context.now,
-        checkout.backend.link.pins.any(),
-    );
+    let (subpool, from, now) = (checkout.subpool, checkout.hold, context.now);
+    let is_pinned = checkout.backend.link.pins.any();
     let to = Hold {
         is_retained: false,
         ..from
@@ -136,16 +132,11 @@ pub(super) fn obtain(
         return Ok(false);
     }
     if let Some(checkout) = client.state.checkout_at(Stage::Granted) {
-        if refuses_second_attempt(
-            &mut client.session,
-            &checkout.backend.link,
-            &context.shared.crashes,
-        )? {
+        let link = &mut checkout.backend.link;
+        if refuses_second_attempt(&mut client.session, link, &context.shared.crashes)? {
             return Ok(false);
         }
-        client
-            .session
-            .attach(&mut checkout.backend.link, &mut context.to_server);
+        client.session.attach(link, &mut context.to_server);
         if client.session.is_checked() {
             check_position(client, context);
         } else {

@@ -86,7 +86,7 @@ impl Client {
 
     /// Whether it waits for its shared listener, or for its client to read notifications.
     pub(super) fn awaits_listener(&self) -> bool {
-        self.session.listening.is_paused() || self.subscription.as_ref().is_some_and(Subscription::is_busy)
+        self.session.listening.is_paused || self.subscription.as_ref().is_some_and(Subscription::is_busy)
     }
 
     pub(super) fn may_share(&self) -> bool {

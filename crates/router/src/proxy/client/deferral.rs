@@ -25,14 +25,7 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
     true
 }
 
-/// Lets the session answer the input itself, if that rolls back a block whose `BEGIN` is still kept.
-pub(super) fn drop_begin(client: &mut Client, input: &[u8]) {
-    if client.begin_due.is_some() {
-        client.session.drop_unsent_begin(input);
-    }
-}
-
-/// Leaves the queue if the client has sent such a `ROLLBACK` while its `BEGIN` waited for a backend.
+/// Leaves the queue if the client has sent a `ROLLBACK` while its `BEGIN` waited for a backend.
 #[inline]
 pub(super) fn stop_waiting_for_rollback(client: &mut Client, context: &mut Context) {
     let waits = client.begin_due.is_some() && client.state.wait().is_some();

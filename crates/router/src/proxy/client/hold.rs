@@ -75,14 +75,8 @@ pub(super) fn release(client: &mut Client, is_reusable: bool, context: &mut Cont
     if is_reusable && !is_kept {
         checkout.backend.terminate();
     }
-    let Checkout {
-        backend,
-        subpool,
-        hold,
-        usage,
-        ..
-    } = checkout;
-    let (backend, now) = (is_kept.then_some(backend), context.now);
+    let (subpool, hold, usage) = (checkout.subpool, checkout.hold, checkout.usage);
+    let (backend, now) = (is_kept.then_some(checkout.backend), context.now);
     context.with_state(|state| state.pools.release(subpool, hold, backend, usage, now));
 }
 
@@ -145,12 +139,8 @@ fn remember_refusal(client: &Client, now: u64) {
 
 /// Holds back the answer to a read that a standby is trying. Returns whether the client now gets it.
 fn end_trial(client: &mut Client, has_failed: bool, context: &mut Context) -> bool {
-    if has_failed
-        || client
-            .state
-            .checkout()
-            .is_some_and(|checkout| checkout.backend.link.fatal.is_some())
-    {
+    let checkout = client.state.checkout();
+    if has_failed || checkout.is_some_and(|checkout| checkout.backend.link.fatal.is_some()) {
         client.state.step(Event::Refuse);
     }
     let Some((checkout, Stage::Trying(length))) = client.state.holding_mut() else {
@@ -180,12 +170,8 @@ pub(super) fn end_transaction(client: &mut Client, context: &mut Context) -> Res
         release(client, !pins.any(), context);
         return Ok(());
     }
-    let (subpool, from, usage, now) = (
-        checkout.subpool,
-        checkout.hold,
-        std::mem::take(&mut checkout.usage),
-        context.now,
-    );
+    let (subpool, from, now) = (checkout.subpool, checkout.hold, context.now);
+    let usage = std::mem::take(&mut checkout.usage);
     // A client in session mode has its backend anyway, so its state takes nothing from the others.
     let to = Hold {
         is_retained: true,
@@ -213,19 +199,13 @@ pub(super) fn retire(mut client: Box<Client>, context: &mut Context) {
     }
     checkout.backend.link.is_tainted |= checkout.cancels > 0;
     context.set_holder(checkout.backend.connection.fd(), None);
-    let Some(Checkout {
-        backend,
-        subpool,
-        hold,
-        usage,
-        ..
-    }) = client.state.step(Event::Release)
-    else {
+    let Some(checkout) = client.state.step(Event::Release) else {
         return;
     };
+    let (subpool, hold, usage) = (checkout.subpool, checkout.hold, checkout.usage);
     let session = client.session;
     context.shared.spawn(move |shared| {
-        let backend = backend.clean(shared.registries(), session, discards);
+        let backend = checkout.backend.clean(shared.registries(), session, discards);
         shared.with_state(|state| state.pools.release(subpool, hold, backend, usage, shared.now()));
     });
 }

@@ -10,7 +10,7 @@ use pg_ha_routing::time::micros;
 
 use super::checkout::Checkout;
 use super::connected::{Client, End};
-use super::phase::RecoveryStep;
+use super::phase::{Phase, RecoveryStep};
 use super::subscription::Step;
 use super::{hold, queue};
 use crate::proxy::context::Context;
@@ -40,7 +40,13 @@ pub(super) fn waits_in_vain(client: &Client, context: &Context) -> bool {
 /// Gives up a backend that has gone, or must not be used any more.
 pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result<(), End> {
     let paused = abandon_pause(client, context);
-    if take_back_refused(client) {
+    // The requests that it has refused wait for the next one.
+    if let Some(checkout) = client.state.checkout_at(Stage::Running)
+        && checkout.backend.link.has_refused
+        && let Some(unanswered) = &mut client.unanswered
+        && let Some(requests) = unanswered.take_back(&mut client.session, &mut checkout.backend.link)
+    {
+        client.phase = Phase::Recovering(RecoveryStep::Resend(requests));
         hold::release(client, false, context);
         return paused.and_then(|()| client.send_to_client(context));
     }
@@ -82,11 +88,8 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
             client.session.abandon(link);
             Ok(())
         }
-        _ => recover(&mut client.session, link, loss, &mut context.to_client).map(|recovery| {
-            client
-                .phase
-                .recover(RecoveryStep::of(recovery, link, context.now))
-        }),
+        _ => recover(&mut client.session, link, loss, &mut context.to_client)
+            .map(|recovery| client.phase.recover(recovery, link, context.now)),
     };
     hold::release(client, false, context);
     result?;
@@ -94,36 +97,16 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
     client.send_to_client(context)
 }
 
-/// Holds the requests that its backend has refused for the next one. Returns whether it could.
-fn take_back_refused(client: &mut Client) -> bool {
-    let Some((checkout, unanswered)) = client
-        .state
-        .checkout_at(Stage::Running)
-        .zip(client.unanswered.as_mut())
-    else {
-        return false;
-    };
-    let link = &mut checkout.backend.link;
-    if !link.has_refused {
-        return false;
-    }
-    let refused = unanswered.take_back(&mut client.session, link);
-    client.phase.recover(refused.map(RecoveryStep::Resend));
-    client.phase.is_recovering()
-}
-
 /// Ends a pause because the backend is lost. The client's transaction has ended, so it gets its ReadyForQuery.
 fn abandon_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    let was_paused = client.session.listening.is_paused();
+    let was_paused = client.session.listening.is_paused;
     client.session.listening.resume(&mut context.to_client);
     let Some(subscription) = client.subscription.as_mut().filter(|_| was_paused) else {
         return Ok(());
     };
     subscription.step = Step::Free;
     // Channels that were on their way to or from the backend are gone with it.
-    match client.session.listening.due_move().is_some()
-        || client.session.listening.shared_channels().is_empty()
-    {
+    match client.session.listening.due.is_some() || client.session.listening.shared.is_empty() {
         true => Err(missed("Its backend was lost while it changed its channels.").into()),
         false => Ok(()),
     }

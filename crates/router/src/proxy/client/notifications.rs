@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pg_ha_routing::client::Stage;
-use pg_ha_routing::subscribers::{News, missed};
+use pg_ha_routing::subscribers::missed;
 use pg_ha_routing::wire::SqlError;
 
 use super::attachment;
@@ -39,57 +39,47 @@ pub(super) fn move_channels(client: &mut Client, context: &mut Context) -> Resul
 pub(super) fn relay_notifications(client: &mut Client, context: &mut Context) -> Result<bool, End> {
     let can_move = || client.session.is_idle() && client.state.checkout().is_some();
     let must_pause =
-        client.session.listening.is_paused() || (client.session.listening.due_move().is_some() && can_move());
+        client.session.listening.is_paused || (client.session.listening.due.is_some() && can_move());
     let Some(subscription) = &client.subscription else {
         return match must_pause {
             true => begin_pause(client, context).map(|()| true),
             false => Ok(false),
         };
     };
-    let (id, step, listener) = (
-        subscription.id,
-        subscription.step,
-        Arc::clone(&subscription.listener),
-    );
-    let News {
-        waiting,
-        round: ended,
-        failure,
-    } = listener.with(|subscribers| subscribers.look(id));
+    let &Subscription { id, step, .. } = subscription;
+    let listener = Arc::clone(&subscription.listener);
+    let news = listener.with(|subscribers| subscribers.look(id));
     let may_deliver = step == Step::Free
-        && waiting > 0
+        && news.waiting > 0
         && !must_pause
         && client.session.is_idle()
         && !client.connection.is_stalled();
     if may_deliver {
-        return deliver(client, waiting, context).map(|_| true);
+        return deliver(client, news.waiting, context).map(|_| true);
     }
-    if let Some(error) = failure {
+    if let Some(error) = news.failure {
         return on_listener_failure(client, error, context);
     }
     let next = match step {
         Step::Free if must_pause => return begin_pause(client, context).map(|()| true),
-        Step::CatchUp(round) if ended >= round => Step::Deliver(waiting),
-        Step::Settle(round, own) if ended >= round => {
+        Step::CatchUp(round) if news.round >= round => Step::Deliver(news.waiting),
+        Step::Settle(round, own) if news.round >= round => {
             let pid = backend_pid(client).unwrap_or(0);
             // In a pipeline, the notifications of its later transactions may be there already.
-            let own = if client.session.is_quiet() {
-                usize::MAX
-            } else {
-                own
-            };
+            let is_last = client.session.is_quiet();
+            let own = if is_last { usize::MAX } else { own };
             Step::Deliver(listener.with(|subscribers| {
                 subscribers.rewrite(id, |queue| client.session.listening.merge_held(queue));
                 subscribers.count_through(id, pid, own)
             }))
         }
-        Step::Subscribe(round, mark) if ended >= round => {
+        Step::Subscribe(round, mark) if news.round >= round => {
             client.session.mark(mark, &mut context.to_server);
             attachment::send_commands(client, context)?;
             Step::Mark(mark)
         }
         Step::Mark(mark) if client.session.is_quiet() => Step::Cut(subscription.request_round(), mark),
-        Step::Cut(round, mark) if ended >= round => Step::Deliver(end_move(client, &listener, mark)?),
+        Step::Cut(round, mark) if news.round >= round => Step::Deliver(end_move(client, &listener, mark)?),
         Step::Deliver(0) => {
             end_pause(client, context)?;
             Step::Free
@@ -99,23 +89,16 @@ pub(super) fn relay_notifications(client: &mut Client, context: &mut Context) ->
         }
         _ => return Ok(false),
     };
-    set_step(client, next);
-    Ok(true)
-}
-
-fn set_step(client: &mut Client, step: Step) {
     if let Some(subscription) = &mut client.subscription {
-        subscription.step = step;
+        subscription.step = next;
     }
+    Ok(true)
 }
 
 /// The process id of the backend that has its session.
 fn backend_pid(client: &Client) -> Option<u32> {
-    let attached = client
-        .state
-        .checkout()
-        .filter(|_| !client.state.is_at(Stage::Granted))?;
-    Some(attached.backend.link.pid)
+    let checkout = client.state.checkout()?;
+    (!client.state.is_at(Stage::Granted)).then_some(checkout.backend.link.pid)
 }
 
 /// Sends one buffer of up to `count` notifications. Returns how many it has sent.
@@ -136,24 +119,25 @@ fn deliver(client: &mut Client, count: usize, context: &mut Context) -> Result<u
 
 /// The session has just paused after a transaction.
 fn begin_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    if client.session.listening.take_shrunk() {
-        update_subscription(client);
+    if client.session.listening.take_shrunk()
+        && let Some(Subscription { listener, id, .. }) = &client.subscription
+    {
+        let channels = client.session.listening.shared.clone();
+        listener.with(|subscribers| subscribers.subscribe(*id, channels));
+        listener.wake();
     }
-    if client.session.listening.shared_channels().is_empty() {
+    if client.session.listening.shared.is_empty() {
         client.subscription = None;
         let pid = backend_pid(client).unwrap_or(0);
         client.session.listening.release_held(pid, &mut context.to_client);
     }
-    if client.session.listening.due_move().is_some() {
+    if client.session.listening.due.is_some() {
         // In a pipeline the move waits for the last answer, and so do the shared listener's notifications.
         if client.session.is_idle() && begin_move(client, context)? {
             return client.send_to_client(context);
         }
-    } else if let Some((own, subscription)) = client
-        .session
-        .listening
-        .take_notified()
-        .zip(client.subscription.as_mut())
+    } else if let Some(own) = client.session.listening.take_notified()
+        && let Some(subscription) = &mut client.subscription
     {
         subscription.step = Step::Settle(subscription.request_round(), own);
         return Ok(());
@@ -163,26 +147,18 @@ fn begin_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
 }
 
 fn end_pause(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    if !client.session.listening.is_paused() {
+    if !client.session.listening.is_paused {
         let is_granted = client.state.checkout().is_some();
         if let Some(subscription) = &mut client.subscription {
             subscription.has_caught_up = is_granted;
         }
         return Ok(());
     }
-    if client.session.listening.shared_channels().is_empty() {
+    if client.session.listening.shared.is_empty() {
         client.subscription = None;
     }
     client.session.listening.resume(&mut context.to_client);
     client.send_to_client(context)
-}
-
-fn update_subscription(client: &Client) {
-    if let Some(Subscription { listener, id, .. }) = &client.subscription {
-        let channels = client.session.listening.shared_channels().clone();
-        listener.with(|subscribers| subscribers.subscribe(*id, channels));
-        listener.wake();
-    }
 }
 
 /// False means that the channels stay on its own backend.
@@ -228,7 +204,7 @@ fn end_move(client: &mut Client, listener: &SharedListener, mark: u64) -> Result
         });
         let merged = merged?;
         let count = merged.len();
-        subscribers.subscribe(id, client.session.listening.shared_channels().clone());
+        subscribers.subscribe(id, client.session.listening.shared.clone());
         subscribers.rewrite(id, |_| merged);
         Some(count)
     });
@@ -238,18 +214,11 @@ fn end_move(client: &mut Client, listener: &SharedListener, mark: u64) -> Result
 
 fn on_listener_failure(client: &mut Client, error: SqlError, context: &mut Context) -> Result<bool, End> {
     // The outcome of a request that is under way comes first, since it may be a commit.
-    if !client.session.is_quiet() && !client.session.listening.is_paused() {
+    if !client.session.is_quiet() && !client.session.listening.is_paused {
         return Ok(false);
     }
-    let is_first_move = matches!(
-        &client.subscription,
-        Some(Subscription {
-            step: Step::Subscribe(..),
-            ..
-        })
-    );
-    let goes_on = is_first_move && client.session.listening.decline_move();
-    client.subscription = None;
+    let step = client.subscription.take().map(|subscription| subscription.step);
+    let goes_on = matches!(step, Some(Step::Subscribe(..))) && client.session.listening.decline_move();
     client.session.listening.resume(&mut context.to_client);
     match goes_on {
         true => client.send_to_client(context).map(|()| true),

@@ -103,23 +103,17 @@ fn ask(client: &Client, checkout: Checkout, question: Question, context: &mut Co
 }
 
 pub(super) fn on_outcome(client: &mut Client, answer: &Answer, context: &mut Context) -> Result<(), End> {
-    let Some(RecoveryStep::Ask(mut pending)) = client.phase.end_recovery() else {
+    let Phase::Recovering(RecoveryStep::Ask(pending)) = &mut client.phase else {
         return Ok(());
     };
     if *answer == Answer::Later {
         pending.is_asking = false;
-        client.phase = Phase::Recovering(RecoveryStep::Ask(pending));
         return Ok(());
     }
-    let recovery = conclude(
-        &mut client.session,
-        &mut pending.link,
-        answer,
-        &mut context.to_client,
-    )?;
-    client
-        .phase
-        .recover(RecoveryStep::of(recovery, &mut pending.link, context.now));
+    let link = &mut std::mem::take(&mut pending.link);
+    client.phase = Phase::Serving;
+    let recovery = conclude(&mut client.session, link, answer, &mut context.to_client)?;
+    client.phase.recover(recovery, link, context.now);
     client.send_to_client(context)
 }
 

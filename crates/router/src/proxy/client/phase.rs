@@ -31,22 +31,18 @@ impl Phase {
         }
     }
 
-    /// Begins a recovery, if one is needed.
-    pub(super) fn recover(&mut self, step: Option<RecoveryStep>) {
-        if let Some(step) = step {
-            *self = Phase::Recovering(step);
-        }
-    }
-
-    /// Ends the recovery, if that is the phase.
-    pub(super) fn end_recovery(&mut self) -> Option<RecoveryStep> {
-        match std::mem::replace(self, Phase::Serving) {
-            Phase::Recovering(step) => Some(step),
-            other => {
-                *self = other;
-                None
-            }
-        }
+    /// Begins a recovery, if one is needed. Takes the link if that needs it.
+    pub(super) fn recover(&mut self, recovery: Recovery, link: &mut Link, now: u64) {
+        *self = Phase::Recovering(match recovery {
+            Recovery::Done => return,
+            Recovery::Resend(request) => RecoveryStep::Resend(request),
+            Recovery::Ask(question) => RecoveryStep::Ask(Box::new(InDoubtRequest {
+                question,
+                link: std::mem::take(link),
+                since: now,
+                is_asking: false,
+            })),
+        });
     }
 }
 
@@ -72,20 +68,4 @@ pub(super) struct InDoubtRequest {
     pub(super) link: Link,
     pub(super) since: u64,
     pub(super) is_asking: bool,
-}
-
-impl RecoveryStep {
-    /// Takes the link if it needs it.
-    pub(super) fn of(recovery: Recovery, link: &mut Link, now: u64) -> Option<RecoveryStep> {
-        match recovery {
-            Recovery::Done => None,
-            Recovery::Resend(request) => Some(RecoveryStep::Resend(request)),
-            Recovery::Ask(question) => Some(RecoveryStep::Ask(Box::new(InDoubtRequest {
-                question,
-                link: std::mem::take(link),
-                since: now,
-                is_asking: false,
-            }))),
-        }
-    }
 }
