@@ -18,7 +18,7 @@ const MAX_ERRORS: u8 = 10;
 
 enum Fate {
     Alive,
-    /// Outside a block: the next request gets this error, unless it begins a block.
+    /// Outside a block: the next request gets this error, unless no server would fail it.
     Refused(Box<SqlError>),
     /// It cannot commit. Outside a block it is the implicit transaction of a request that has not ended.
     Doomed(Box<SqlError>),
@@ -105,7 +105,9 @@ impl Transaction {
         let is_admitted = match (reply, kind) {
             (Reply::Closed, _) => true,
             (Reply::Synced, _) => self.status != IDLE || !matches!(self.fate, Fate::Doomed(_)),
-            _ if self.status == IDLE => kind.begins_block() || kind == Kind::Rollback,
+            _ if self.status == IDLE => {
+                kind.begins_block() || matches!(kind, Kind::Rollback | Kind::Deallocate)
+            }
             _ if kind.commits_block() => reply != Reply::Executed,
             (_, Kind::RollbackTo | Kind::Rollback | Kind::RollbackAndChain) => true,
             (_, Kind::Empty) if reply != Reply::Bound => true,
@@ -129,7 +131,7 @@ impl Transaction {
         match (kind, &self.fate) {
             (Kind::Rollback | Kind::RollbackAndChain, _) => *self = Transaction::default(),
             (Kind::RollbackTo, _) => self.errors = 0,
-            (_, Fate::Refused(error)) => self.fate = Fate::Doomed(error.clone()),
+            (Kind::Begin | Kind::Start, Fate::Refused(error)) => self.fate = Fate::Doomed(error.clone()),
             _ => {}
         }
         if kind.begins_block() || matches!(kind, Kind::RollbackTo | Kind::RollbackAndChain) {

@@ -147,6 +147,11 @@ impl Session {
 
     /// Lets a transaction that no backend has answer a message. Returns whether that has succeeded.
     pub(super) fn answer(&mut self, reply: Reply, kind: Kind, out: &mut Vec<u8>) -> Result<bool, SqlError> {
+        // Outside a block the client may be pinned by a PREPARE, whose statement only its backend can drop.
+        let name = self.statements.deallocating.front();
+        let is_backends = (reply, kind, self.transaction.status) == (Reply::Executed, Kind::Deallocate, IDLE)
+            && name.is_none_or(|name| self.statements.names.get(name).is_none());
+        let kind = if is_backends { Kind::Session } else { kind };
         let has_succeeded = self.transaction.answer(reply, kind, out)?;
         if has_succeeded && reply == Reply::Executed {
             self.statements

@@ -199,7 +199,7 @@ fn refused(stage: &Stage) -> Result<()> {
     ]
     .concat();
     let set = query("SET ROLE pg_monitor");
-    let writes: [(Vec<u8>, &[&str]); 6] = [
+    let writes: [(Vec<u8>, &[&str]); 8] = [
         // As JDBC with preferQueryMode=simple.
         (
             [query("BEGIN"), insert.clone()].concat(),
@@ -207,6 +207,12 @@ fn refused(stage: &Stage) -> Result<()> {
         ),
         (query(&format!("BEGIN; {DOOMED}")), &["<BEGIN> 57014 E"]),
         (batch, &["1 2 <BEGIN> 57014 E"]),
+        // psqlODBC would ignore this error, and use the name again.
+        (
+            [query("DEALLOCATE p0"), parse("p0", ""), SYNC.to_vec()].concat(),
+            &["<DEALLOCATE> I", "1 I"],
+        ),
+        (query("DEALLOCATE other"), &["57014 I"]),
         (set.clone(), &["57014 I"]),
         (query(&(DOOMED.to_owned() + &" ".repeat(200_000))), &["57014 I"]),
         ([set, insert].concat(), &["57014 I", "57014 closed"]),
