@@ -402,6 +402,20 @@ fn a_long_text_is_answered_statement_by_statement_unless_one_has_no_end() {
 }
 
 #[test]
+fn a_bind_that_is_left_in_front_of_a_rollback_does_not_fail_that() {
+    let mut client = Client::in_lost_block();
+    let bind = messages(&[EXTENDED[1], (b'H', "")]);
+    assert_eq!(
+        client.ask_router(&synced(&[bind.clone(), messages(&[EXTENDED[3]])])),
+        "2 40001 E"
+    );
+    assert_eq!(
+        client.ask_router(&[bind, query("ROLLBACK TO s")].concat()),
+        "2 ROLLBACK T"
+    );
+}
+
+#[test]
 fn the_tenth_error_without_a_rollback_to_ends_the_connection() {
     let mut client = Client::in_lost_block();
     for last in [("ROLLBACK TO s", "ROLLBACK T"), ("insert", " closed 40001")] {

@@ -111,6 +111,8 @@ impl Transaction {
             _ if kind.commits_block() => reply != Reply::Executed,
             (_, Kind::RollbackTo | Kind::Rollback | Kind::RollbackAndChain) => true,
             (_, Kind::Empty) if reply != Reply::Bound => true,
+            // The Execute gets the error, as on a server. A driver may have left its Bind in front of another request.
+            (Reply::Bound, _) if command_tag(kind).is_none() => true,
             _ => self.status == IN_BLOCK && command_tag(kind).is_some(),
         };
         if !is_admitted {
