@@ -45,6 +45,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         |stage| run(stage, older_own_certificates),
     )
     .full_only(),
+    on_hosts(
+        "impostor_md5_passwords",
+        "a role with an MD5 password has no way through a router, or nothing names that way",
+        md5_passwords,
+    )
+    .full_only(),
 ];
 
 const APPLICATION: usize = 5;
@@ -309,4 +315,62 @@ fn in_place_of_stopped_primary(hosts: &Hosts) -> Result<Vec<String>> {
     }
     answers.extend(impostor.answers());
     Ok(answers)
+}
+
+fn md5_passwords(stage: &Stage) -> Result<()> {
+    let hosts = Hosts::start(stage, 3)?;
+    hosts.with_logs(log_in_by_md5(&hosts))
+}
+
+/// db1 and db2 are a group with its owner's certificate, and db3 has the application.
+fn log_in_by_md5(hosts: &Hosts) -> Result<()> {
+    const PASSES: &str = "SELECT ok FROM ha.doctor() WHERE check_name = 'router: channel binding'";
+    hosts.run(1, POSTGRES, &make_certificate(OWN))?;
+    let options = own_options();
+    let init =
+        format!("pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop -c ssl=on {options}");
+    hosts.run(1, POSTGRES, &format!("{SUPERUSER}{init} -c fsync=off"))?;
+    let standby = format!("pg_ha standby -D {DATA} --name n2 --from db1.example.com");
+    hosts.run(2, POSTGRES, &format!("{SUPERUSER}{standby}"))?;
+    let by_md5 =
+        |statement: &str| hosts.sql(1, "shop", &format!("SET password_encryption = md5; {statement}"));
+    by_md5("CREATE ROLE app LOGIN PASSWORD 'application-secret'")?;
+    for number in [1, 2] {
+        edit_rules(hosts, number, "1i hostssl shop,postgres app,postgres all md5")?;
+    }
+
+    let verifying = format!("sslmode=verify-full sslrootcert={OWN}");
+    for (port, option) in [(7000, "sslmode=require"), (7010, REFUSAL), (7020, &verifying)] {
+        let router =
+            format!("exec pg_ha router --from 'host=db1.example.com {option}' --listen 127.0.0.1:{port}");
+        let _router = Background(hosts.spawn(3, &router, "transcript")?);
+        hosts.until(3, &format!("grep ':{port} for clients' transcript"))?;
+        let psql = client(&format!("host=127.0.0.1 port={port}"));
+        if option == "sslmode=require" {
+            refused(&mut hosts.shell(3, POSTGRES, &psql)?, 2, REFUSAL)?;
+        } else {
+            hosts.run(3, POSTGRES, &psql)?;
+        }
+    }
+
+    let through_standby = client("host=db2 port=6432");
+    hosts.until(
+        3,
+        &format!("({through_standby} || true) 2>&1 | grep 'Give the role a SCRAM password'"),
+    )?;
+    await_value(hosts, 1, PASSES, "f")?;
+    hosts.run(1, POSTGRES, "pg_ha tls enable --force")?;
+    hosts.until(3, &through_standby)?;
+    await_value(hosts, 1, PASSES, "t")?;
+    hosts.run(
+        1,
+        POSTGRES,
+        &format!("(pg_ha doctor || true) | grep 'by md5.*{REFUSAL}'"),
+    )?;
+
+    // From a member, the command verifies the others with the nodes' root certificate.
+    by_md5("ALTER ROLE postgres PASSWORD 'superuser-secret'")?;
+    hosts.run(2, POSTGRES, "pg_ha tls renew")?;
+    let from_outside = format!("{SUPERUSER}pg_ha status -h db1.example.com");
+    refused(&mut hosts.shell(3, POSTGRES, &from_outside)?, 1, REFUSAL).map(drop)
 }
