@@ -16,6 +16,9 @@ pub(crate) enum TlsAction {
         /// Replace certificates of your own too
         #[arg(long)]
         force: bool,
+        /// Require TLS also from clients that are connected without it
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -54,8 +57,8 @@ impl TlsAction {
 
 pub(crate) fn run(session: &Session, action: &TlsAction) -> Result<()> {
     match action {
-        TlsAction::Enable { force, .. } => {
-            tls::enable(session, *force)?;
+        TlsAction::Enable { force, yes, .. } => {
+            tls::enable(session, *force, *yes)?;
             show_result(session)
         }
         TlsAction::Renew { authority: false, .. } => renew(session),

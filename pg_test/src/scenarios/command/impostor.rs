@@ -59,6 +59,7 @@ const OWN: &str = "/mnt/backup/own.pem";
 const SUPERUSER: &str = "export PGPASSWORD=superuser-secret PGUSER=postgres\n";
 const FINDINGS: &str = "SELECT coalesce(string_agg(check_name, ', ' ORDER BY lower(check_name)), 'none') FROM ha.doctor() \
                          WHERE NOT ok AND hint ~ 'pg_ha tls enable' AND check_name !~ '^member'";
+const CLEAR_CLIENTS: &str = "SELECT count(*) FROM ha.status_router_clients WHERE NOT ssl";
 const CERTIFICATE: &str = "SHOW ssl_cert_file";
 const RESUBSCRIBE: &str =
     "psql -X shop -c \"SELECT ha.sub_disable('from_n1')\" -c \"SELECT ha.sub_enable('from_n1')\"";
@@ -172,11 +173,18 @@ fn follow_the_doctor(hosts: &Hosts, certificate: &str) -> Result<()> {
     for number in 1..=4 {
         await_value(hosts, number, FINDINGS, "logins between nodes, TLS for clients")?;
     }
-    hosts.run(
-        APPLICATION,
-        POSTGRES,
-        &client("host=db2 port=6432 sslmode=disable"),
-    )?;
+    // The command locks out no client that it can see.
+    let in_clear_text = client("host=db2 port=6432 sslmode=disable");
+    let stay = "mkfifo input; export PGPASSWORD=application-secret PGSSLMODE=disable
+                exec psql -X -h db2 -p 6432 -U app -f input shop";
+    let resident = Background(hosts.spawn(APPLICATION, stay, "resident.log")?);
+    await_value(hosts, 2, CLEAR_CLIENTS, "1")?;
+    let mut enable = hosts.shell(2, POSTGRES, "pg_ha tls enable")?;
+    refused(&mut enable, 1, &Switch::address(APPLICATION))?;
+    hosts.run(APPLICATION, POSTGRES, &in_clear_text)?;
+    await_value(hosts, 1, FINDINGS, "TLS for clients")?;
+    drop(resident);
+    await_value(hosts, 2, CLEAR_CLIENTS, "0")?;
     hosts.run(2, POSTGRES, "pg_ha tls enable")?;
     for number in 1..=4 {
         await_value(hosts, number, CERTIFICATE, certificate)?;

@@ -15,7 +15,7 @@ use crate::cluster::access;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::host::hba::{self, Network};
+use crate::host::hba::{self, LINK_ROLE, Network, TlsScope};
 use crate::host::{debian, machine};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -27,13 +27,14 @@ const WRONG_HOST_NAME: &str = "does not match host name";
 const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Makes a cluster like a new one. Without `force`, the owner's certificates stay.
-pub(crate) fn enable(session: &Session, force: bool) -> Result<()> {
+pub(crate) fn enable(session: &Session, force: bool, yes: bool) -> Result<()> {
     let mut cluster = Cluster::open(session)?;
     match own_certificate(&cluster)?.filter(|_| !force) {
         Some(own) => bind_channels(&cluster, own, session.is_sharded)?,
         None => certify(&mut cluster, None, session.is_sharded)?,
     }
-    require_tls(&cluster, true)
+    require_tls_of_nodes(&cluster)?;
+    require_tls_of_clients(&cluster, yes)
 }
 
 pub(crate) fn replace_authority(session: &Session, authority: &Authority) -> Result<()> {
@@ -42,14 +43,14 @@ pub(crate) fn replace_authority(session: &Session, authority: &Authority) -> Res
         return Err(own);
     }
     certify(&mut cluster, Some(authority), session.is_sharded)?;
-    require_tls(&cluster, false)
+    require_tls_of_nodes(&cluster)
 }
 
 /// Gives a group certificates from the authority of the cluster that it is about to be part of.
 pub(crate) fn adopt_authority(session: &Session, authority: &Authority) -> Result<()> {
     let mut cluster = Cluster::open(session)?;
     certify(&mut cluster, Some(authority), session.is_sharded)?;
-    require_tls(&cluster, false)
+    require_tls_of_nodes(&cluster)
 }
 
 /// If a member has a certificate that its owner has chosen: the error for a step that would replace it.
@@ -295,12 +296,8 @@ fn install(member: &MemberConnection, authority: Option<&Authority>) -> Result<(
 }
 
 /// Ends the admission of clear text, once the nodes have stopped using it.
-fn require_tls(cluster: &Cluster, of_clients: bool) -> Result<()> {
-    announce(if of_clients {
-        "require TLS from the nodes, and from clients on other hosts, in pg_hba.conf"
-    } else {
-        "require TLS from the nodes in pg_hba.conf"
-    });
+fn require_tls_of_nodes(cluster: &Cluster) -> Result<()> {
+    announce("require TLS from the nodes in pg_hba.conf");
     for role in &link_roles(cluster)? {
         let condition = "NOT ssl AND pg_stat_activity.client_addr IS NOT NULL AND application_name LIKE 'pg_ha%' \
                          AND application_name <> 'pg_ha command'";
@@ -313,35 +310,49 @@ fn require_tls(cluster: &Cluster, of_clients: bool) -> Result<()> {
         }
     }
     for member in &cluster.members {
-        member.with(|connection| access::require_tls(connection, of_clients))?;
-    }
-    if of_clients {
-        warn_of_clear_clients(cluster)?;
+        member.with(|connection| access::require_tls(connection, false))?;
     }
     Ok(())
 }
 
-/// Names the other hosts whose clients are connected without TLS, unless `pg_ha allow --no-tls` has admitted them.
-fn warn_of_clear_clients(cluster: &Cluster) -> Result<()> {
+/// Asks first if that may lock out a client that is connected now.
+fn require_tls_of_clients(cluster: &Cluster, yes: bool) -> Result<()> {
+    let addresses = Vec::from_iter(clear_clients(cluster)?).join(", ");
+    if !addresses.is_empty() {
+        let consequence = format!(
+            "Clients from {addresses} are connected without TLS, and would need it for their next connection."
+        );
+        output::confirm(&consequence, yes).map_err(|_| {
+            Error::new("the nodes are protected, but clients need no TLS yet").detail(consequence).hint(
+                "Let those clients connect again with TLS, or run \"pg_ha allow NETWORK --no-tls\" for them. Then run this \
+                 command again. With --yes it goes ahead regardless.",
+            )
+        })?;
+    }
+    announce("require TLS from clients on other hosts in pg_hba.conf");
+    for member in &cluster.members {
+        member.with(|connection| access::require_tls(connection, true))?;
+    }
+    Ok(())
+}
+
+/// The other hosts that are connected without TLS to a member whose lines are about to change, and have no exception.
+fn clear_clients(cluster: &Cluster) -> Result<BTreeSet<String>> {
     let sql = "SELECT host(client_addr) \
                  FROM (SELECT client_addr FROM pg_stat_activity JOIN pg_stat_ssl USING (pid) \
-                        WHERE NOT ssl AND application_name NOT LIKE 'pg_ha%' \
+                        WHERE NOT ssl AND application_name NOT LIKE 'pg_ha command%' AND usename <> $1 \
                        UNION SELECT client_addr FROM ha.status_router_clients WHERE NOT ssl) c \
                 WHERE NOT client_addr <<= ANY ('{127.0.0.0/8, ::1}'::inet[])";
     let mut addresses = BTreeSet::new();
     for member in &cluster.members {
-        let excepted =
-            hba::networks_without_tls(&member.with(|connection| access::read(connection, "hba_file"))?);
-        let found = member.with(|connection| connection.column(sql, &[]))?;
+        let text = member.with(|connection| access::read(connection, "hba_file"))?;
+        if hba::lines_needing_tls(&text, TlsScope::All { is_container: false }).is_empty() {
+            continue;
+        }
+        let excepted = hba::networks_without_tls(&text);
+        let found = member.with(|connection| connection.column(sql, &[&LINK_ROLE]))?;
         let found = Vec::from_iter(found.iter().flat_map(|address| Network::parse(address)));
         addresses.extend(hba::missing(&excepted, &found).iter().map(Network::to_string));
     }
-    if !addresses.is_empty() {
-        output::warn(&format!(
-            "clients from {} are connected without TLS, and need it for their next connection\n    \
-             If they cannot use it, run: pg_ha allow NETWORK --no-tls",
-            Vec::from_iter(addresses).join(", ")
-        ));
-    }
-    Ok(())
+    Ok(addresses)
 }
