@@ -23,7 +23,7 @@ pub(crate) fn complete_with(completion: Completion) {
     // SAFETY: the library points the variable at its table of functions when it is first loaded, and a later load does
     // nothing. The copy of that table is never freed.
     unsafe {
-        pg_sys::load_file(c"libpqwalreceiver".as_ptr(), false);
+        pg_sys::load_file(c"$libdir/libpqwalreceiver".as_ptr(), false);
         let mut functions = *pg_sys::WalReceiverFunctions;
         ORIGINAL.get_or_init(|| functions.walrcv_connect);
         functions.walrcv_connect = Some(connect);
