@@ -1,6 +1,7 @@
 //! Failure story: a connection string is wrong, and the answer is libpq's raw text, the password included; or half
 //! of the node exists afterwards; or the call hangs.
 
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -28,7 +29,8 @@ type InvalidDsn = (
     &'static [&'static str],
 );
 
-fn invalid_dsns(database: &str, node: &Node) -> Result<Vec<InvalidDsn>> {
+fn invalid_dsns(database: &str, node: &Node, silent: &TcpListener) -> Result<Vec<InvalidDsn>> {
+    let silent = silent.local_addr()?.port();
     let (port, closed) = (node.port, free_port()?);
     let invalid: &[&str] = &["22023", "42601"];
     let unreachable: &[&str] = &["08001", "08006"];
@@ -67,10 +69,12 @@ fn invalid_dsns(database: &str, node: &Node) -> Result<Vec<InvalidDsn>> {
             &["refused"],
         ),
         (
-            "packets vanish",
-            format!("host=192.0.2.1 dbname={database} user=link password={SECRET} connect_timeout=2"),
+            "no answer",
+            format!(
+                "host=127.0.0.1 port={silent} dbname={database} user=link password={SECRET} connect_timeout=2"
+            ),
             unreachable,
-            &["192.0.2.1"],
+            &["no response"],
         ),
         (
             "wrong password",
@@ -126,7 +130,9 @@ fn run(stage: &Stage) -> Result<()> {
     three.on("postgres").exec("CREATE DATABASE other")?;
 
     let before = inventory(three)?;
-    for (what, dsn, states, words) in invalid_dsns(database, three)? {
+    // The kernel accepts its connections, and nothing answers them.
+    let silent = TcpListener::bind("127.0.0.1:0")?;
+    for (what, dsn, states, words) in invalid_dsns(database, three, &silent)? {
         let statement = format!("SELECT ha.node_create('n3', {})", literal(&dsn));
         promptly(what, || three.rejects(&statement, states, words).map(drop))?;
         left_nothing(three, &before)?;
@@ -146,7 +152,7 @@ fn run(stage: &Stage) -> Result<()> {
 
     let (before_one, before_two) = (inventory(one)?, inventory(two)?);
     let unchanged = || left_nothing(two, &before_two).and_then(|()| left_nothing(one, &before_one));
-    for (what, dsn, states, words) in invalid_dsns(database, one)? {
+    for (what, dsn, states, words) in invalid_dsns(database, one, &silent)? {
         let statement = format!("SELECT ha.sub_create('s', {})", literal(&dsn));
         promptly(what, || two.rejects(&statement, states, words).map(drop))?;
         unchanged()?;
