@@ -81,14 +81,14 @@ pub fn node() -> Result<PathBuf> {
     Ok(prefix.join("bin"))
 }
 
-/// The directory into which Go and pgx 5 of Debian testing are unpacked.
-pub fn pgx() -> Result<PathBuf> {
-    let root = layout::cache()?.join("pgx-forky");
+/// The directory into which Go, pgx 5 and lib/pq of Debian testing are unpacked.
+pub fn go() -> Result<PathBuf> {
+    let root = layout::cache()?.join("go-forky");
     if !root.exists() {
-        let mut step = other_release::begin("fetching Go and pgx (Debian forky packages)")?;
+        let mut step = other_release::begin("fetching Go and its drivers (Debian forky packages)")?;
         let selection = Selection {
             codename: "forky",
-            with_dependencies: testkit::drivers::PGX_PACKAGES,
+            with_dependencies: testkit::drivers::GO_PACKAGES,
             ..Selection::default()
         };
         other_release::unpack(&selection, &root, &mut step)?;

@@ -23,10 +23,16 @@ pub const POOL_PACKAGES: &[&str] = &[
     "libhikaricp-java",
     "libslf4j-java",
 ];
-/// Debian's packages of Go and pgx 5. Debian 12 and 13 have only pgx 4.
-pub const PGX_PACKAGES: &[&str] = &["golang-go", "golang-github-jackc-pgx-v5-dev"];
+/// The Debian packages that [`has_perl_and_odbc`] needs.
+pub const PERL_AND_ODBC_PACKAGES: &[&str] = &["libdbd-pg-perl", "odbc-postgresql", "unixodbc"];
+/// Debian's packages of Go, pgx 5 and lib/pq. Debian 12 and 13 have only pgx 4.
+pub const GO_PACKAGES: &[&str] = &[
+    "golang-go",
+    "golang-github-jackc-pgx-v5-dev",
+    "golang-github-lib-pq-dev",
+];
 /// The variable that names the directory into which those are unpacked.
-pub const PGX_ROOT: &str = "PG_HA_PGX";
+pub const GO_ROOT: &str = "PG_HA_GO";
 
 const JARS: [&str; 4] = [
     "/usr/share/java/postgresql.jar",
@@ -48,6 +54,12 @@ pub fn has_pools() -> bool {
         && JARS.iter().all(|jar| Path::new(jar).exists())
 }
 
+/// Whether DBD::Pg and psqlODBC are installed.
+pub fn has_perl_and_odbc() -> bool {
+    succeeds(Command::new("/usr/bin/perl").args(["-MDBD::Pg", "-e", ""]))
+        && succeeds(Command::new("odbcinst").args(["-q", "-d", "-n", "PostgreSQL Unicode"]))
+}
+
 /// The path of a file of these programs.
 pub fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -67,24 +79,32 @@ pub struct Driver {
 enum Language {
     Python,
     TypeScript,
-    Java,
+    /// With JDBC's `preferQueryMode`.
+    Java(&'static str),
     Go,
     Php,
     Ruby,
+    Perl,
 }
 
 impl Driver {
-    pub const ALL: [Driver; 10] = [
+    pub const ALL: [Driver; 16] = [
         Driver::new("psycopg2", Language::Python, "with_psycopg2.py"),
         Driver::new("psycopg", Language::Python, "with_psycopg.py"),
         Driver::new("django", Language::Python, "with_django.py"),
         Driver::new("sqlalchemy", Language::Python, "with_sqlalchemy.py"),
         Driver::new("asyncpg", Language::Python, "with_asyncpg.py"),
+        Driver::new("pg8000", Language::Python, "with_pg8000.py"),
+        Driver::new("psqlodbc", Language::Python, "with_psqlodbc.py"),
         Driver::new("node", Language::TypeScript, "node_postgres.ts"),
-        Driver::new("jdbc", Language::Java, "Jdbc.java"),
+        Driver::new("typeorm", Language::TypeScript, "with_typeorm.ts"),
+        Driver::new("jdbc", Language::Java("extended"), "Jdbc.java"),
+        Driver::new("jdbc_simple", Language::Java("simple"), "Jdbc.java"),
         Driver::new("pgx", Language::Go, "pgx.go"),
+        Driver::new("lib_pq", Language::Go, "lib_pq.go"),
         Driver::new("pdo", Language::Php, "pdo.php"),
         Driver::new("ruby", Language::Ruby, "ruby_pg.rb"),
+        Driver::new("dbd_pg", Language::Perl, "dbd_pg.pl"),
     ];
 
     const fn new(name: &'static str, language: Language, file: &'static str) -> Driver {
@@ -108,10 +128,11 @@ impl Driver {
                 path = beside_node_modules(self.file, directory)?;
                 node_program("node")
             }
-            Language::Java => {
+            Language::Java(query_mode) => {
                 let mut java = Command::new("java");
                 java.args(["-XX:TieredStopAtLevel=1", "-cp", &JARS.join(":")]);
-                java
+                java.arg(path).arg(query_mode);
+                return Ok(java);
             }
             Language::Go => {
                 let program = directory.join(self.name);
@@ -120,6 +141,7 @@ impl Driver {
             }
             Language::Php => Command::new("php"),
             Language::Ruby => Command::new("/usr/bin/ruby"),
+            Language::Perl => Command::new("/usr/bin/perl"),
         };
         command.arg(path);
         Ok(command)
@@ -132,7 +154,10 @@ fn beside_node_modules(file: &str, directory: &Path) -> Result<PathBuf> {
         include_str!("../applications/drivers/package.json"),
         include_str!("../applications/drivers/package-lock.json"),
     )?;
-    std::os::unix::fs::symlink(modules, directory.join("node_modules"))?;
+    let link = directory.join("node_modules");
+    if !link.exists() {
+        std::os::unix::fs::symlink(modules, link)?;
+    }
     for name in ["package.json", file] {
         fs::copy(source(name), directory.join(name))?;
     }
@@ -141,7 +166,7 @@ fn beside_node_modules(file: &str, directory: &Path) -> Result<PathBuf> {
 
 /// A program of Go's toolchain. It takes libraries from Debian's packages, and downloads nothing.
 fn go(program: &str) -> Result<Command> {
-    let root = PathBuf::from(std::env::var_os(PGX_ROOT).with_context(|| format!("{PGX_ROOT} is not set"))?);
+    let root = PathBuf::from(std::env::var_os(GO_ROOT).with_context(|| format!("{GO_ROOT} is not set"))?);
     let mut command = Command::new(root.join("usr/lib/go/bin").join(program));
     command
         .env("GOROOT", root.join("usr/lib/go"))
@@ -176,10 +201,11 @@ pub fn lint(directory: &Path) -> Result<()> {
         &["--no-error-summary", "--cache-dir", &scratch],
     )?;
 
-    let copy = beside_node_modules("node_postgres.ts", directory)?;
     let mut tsc = node_program("node");
-    tsc.arg(directory.join("node_modules/typescript/bin/tsc"))
-        .arg(copy);
+    tsc.arg(directory.join("node_modules/typescript/bin/tsc"));
+    for file in ["node_postgres.ts", "with_typeorm.ts"] {
+        tsc.arg(beside_node_modules(file, directory)?);
+    }
     check(
         tsc,
         &["--noEmit", "--strict", "--skipLibCheck", "--module", "nodenext"],
@@ -196,8 +222,11 @@ pub fn lint(directory: &Path) -> Result<()> {
         "Jdbc.java",
     ];
     check(Command::new("javac"), &javac)?;
-    check(go("go")?, &["vet", "pgx.go"])?;
-    check(go("gofmt")?, &["-d", "pgx.go"])?;
+    for file in ["pgx.go", "lib_pq.go"] {
+        check(go("go")?, &["vet", file])?;
+        check(go("gofmt")?, &["-d", file])?;
+    }
+    check(Command::new("/usr/bin/perl"), &["-c", "dbd_pg.pl"])?;
     for file in ["pdo.php", "pdo_load.php"] {
         check(Command::new("php"), &["-l", file])?;
     }

@@ -39,8 +39,10 @@ pub(crate) enum Need {
     Php,
     /// Ruby and Java, each with its driver and its pool.
     Pools,
-    /// Go and pgx 5.
-    Pgx,
+    /// DBD::Pg and psqlODBC.
+    PerlAndOdbc,
+    /// Go, with pgx 5 and lib/pq.
+    Go,
     /// Python, to install real applications from PyPI.
     Python,
     /// Node.js, to install real applications from npm.
@@ -140,7 +142,8 @@ impl Need {
             }
             Need::Php => testkit::drivers::has_php(),
             Need::Pools => testkit::drivers::has_pools(),
-            Need::Pgx => std::env::var_os(testkit::drivers::PGX_ROOT).is_some(),
+            Need::PerlAndOdbc => testkit::drivers::has_perl_and_odbc(),
+            Need::Go => std::env::var_os(testkit::drivers::GO_ROOT).is_some(),
             Need::Python => testkit::application::is_available(),
             Need::NodeJs => testkit::application::has_node(),
             Need::WebApplications => testkit::application::has_web_applications(),
@@ -203,7 +206,8 @@ impl Need {
             Need::Pools => {
                 "needs a JDK, libpostgresql-jdbc-java, libhikaricp-java, ruby-pg and ruby-connection-pool"
             }
-            Need::Pgx => "needs Go and pgx 5 of Debian testing, unpacked in PG_HA_PGX",
+            Need::PerlAndOdbc => "needs the Debian packages libdbd-pg-perl, odbc-postgresql and unixodbc",
+            Need::Go => "needs Go, pgx 5 and lib/pq of Debian testing, unpacked in PG_HA_GO",
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
             Need::NodeJs => {
                 "needs Node.js 24 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"

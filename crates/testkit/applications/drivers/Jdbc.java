@@ -16,7 +16,10 @@ import java.util.Map;
 import java.util.Scanner;
 import org.postgresql.PGConnection;
 
-/** The JDBC driver with HikariCP, which tests each connection that it lends, and rolls back when that returns. */
+/**
+ * The JDBC driver with HikariCP, which tests each connection that it lends, and rolls back when that returns. The argument
+ * is the driver's preferQueryMode.
+ */
 public final class Jdbc {
     private interface Pattern {
         Object run(Connection connection, int run) throws SQLException, IOException;
@@ -33,6 +36,7 @@ public final class Jdbc {
         PATTERNS.put("returning", Jdbc::returning);
         PATTERNS.put("block", inBlock(Jdbc::returning));
         PATTERNS.put("nested", inBlock(Jdbc::nested));
+        PATTERNS.put("skip_rows", inBlock(Jdbc::skipRows));
         PATTERNS.put("batch", Jdbc::batch);
         PATTERNS.put("batch_in_block", inBlock(Jdbc::batch));
         PATTERNS.put("long_text", (connection, run) -> insertText(connection, run, LONG));
@@ -108,6 +112,19 @@ public final class Jdbc {
         return count;
     }
 
+    private static Object skipRows(Connection connection, int run) throws SQLException {
+        int loaded = 0;
+        for (int row = 0; row < (run == 1 ? 55 : 1); row++) {
+            Savepoint attempt = connection.setSavepoint();
+            try {
+                loaded += insert(connection, run, "a");
+            } catch (SQLException error) {
+                connection.rollback(attempt);
+            }
+        }
+        return loaded;
+    }
+
     private static Object batch(Connection connection, int run) throws SQLException {
         try (PreparedStatement insert = connection.prepareStatement(INSERT)) {
             for (String note : List.of("a", "b", "c")) {
@@ -148,10 +165,11 @@ public final class Jdbc {
         return "ok " + result;
     }
 
-    private static void client(String role, Pattern pattern, int runs) {
+    private static void client(String role, Pattern pattern, int runs, String queryMode) {
         HikariConfig config = new HikariConfig();
         config.setJdbcUrl("jdbc:postgresql://%s:%s/%s?sslmode=disable&gssEncMode=disable"
                 .formatted(System.getenv("PGHOST"), System.getenv("PGPORT"), System.getenv("PGDATABASE")));
+        config.addDataSourceProperty("preferQueryMode", queryMode);
         config.setUsername(role);
         config.setPassword(System.getenv("PGPASSWORD"));
         config.setMaximumPoolSize(1);
@@ -169,11 +187,16 @@ public final class Jdbc {
     public static void main(String[] arguments) {
         // By default the pool tests a connection only if that has been idle for 500 ms.
         System.setProperty("com.zaxxer.hikari.aliveBypassWindowMs", "-1");
+        String queryMode = arguments[0];
+        if (queryMode.equals("simple")) {
+            // Each statement of a batch would commit by itself.
+            PATTERNS.remove("batch");
+        }
         System.out.println("patterns " + String.join(" ", PATTERNS.keySet()));
         Scanner input = new Scanner(System.in);
         while (input.hasNextLine()) {
             String[] words = input.nextLine().split(" ");
-            new Thread(() -> client(words[0], PATTERNS.get(words[1]), Integer.parseInt(words[2]))).start();
+            new Thread(() -> client(words[0], PATTERNS.get(words[1]), Integer.parseInt(words[2]), queryMode)).start();
         }
     }
 }

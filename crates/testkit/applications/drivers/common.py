@@ -2,9 +2,10 @@
 
 import os
 import sys
-import threading
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from multiprocessing import Process
+from threading import Thread
 from typing import Final, TypeVar
 
 Pool = TypeVar("Pool")
@@ -21,6 +22,33 @@ def say(line: str) -> None:
     os.write(sys.stdout.fileno(), f"{line}\n".encode())
 
 
+def rows_to_load(run: int) -> range:
+    return range(55 if run == 1 else 1)
+
+
+def load(run: int, insert_row: Callable[[], object]) -> int:
+    """Skips each row that fails. Returns the number of the others."""
+    loaded = 0
+    for _ in rows_to_load(run):
+        with suppress(Exception):
+            insert_row()
+            loaded += 1
+    return loaded
+
+
+def load_with_savepoints(run: int, execute: Callable[[str], object]) -> int:
+    def insert_row() -> None:
+        execute("SAVEPOINT attempt")
+        try:
+            execute(f"INSERT INTO orders (run, note) VALUES ({run}, 'a')")
+        except Exception:
+            execute("ROLLBACK TO attempt")
+            raise
+        execute("RELEASE attempt")
+
+    return load(run, insert_row)
+
+
 def sqlstate(error: BaseException) -> str:
     """Django and SQLAlchemy wrap the driver's error."""
     cause = error.__cause__
@@ -31,8 +59,14 @@ def sqlstate(error: BaseException) -> str:
 def serve(
     patterns: Sequence[Callable[[Pool, int], object]],
     open_pool: Callable[[str, str], AbstractContextManager[Pool]],
+    recover: Callable[[Pool, Exception], object] = lambda _pool, _error: None,
+    code_of: Callable[[Exception], str] = sqlstate,
+    worker: type[Thread | Process] = Thread,
 ) -> None:
-    """Runs each client on a thread. `open_pool` gets its role and its pattern's name."""
+    """Runs each client in a worker. `open_pool` gets its role and its pattern's name.
+
+    A driver without a pool needs `recover`, to replace a connection that has ended.
+    """
     by_name = {pattern.__name__: pattern for pattern in patterns}
 
     def client(role: str, name: str, runs: str) -> None:
@@ -42,10 +76,11 @@ def serve(
                     try:
                         say(f"{role} ok {by_name[name](pool, run)}")
                     except Exception as error:  # noqa: BLE001
-                        say(f"{role} error {sqlstate(error)}")
+                        say(f"{role} error {code_of(error)}")
+                        recover(pool, error)
         finally:
             say(f"{role} done")
 
     say(f"patterns {' '.join(by_name)}")
     for line in sys.stdin:
-        threading.Thread(target=client, args=line.split()).start()
+        worker(target=client, args=line.split()).start()

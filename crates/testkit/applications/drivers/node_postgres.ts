@@ -55,6 +55,18 @@ const patterns: Record<string, (pool: pg.Pool, run: number) => Promise<unknown>>
       // It goes on after any error, as code often does.
       await client.query(INSERT, [run, null]).catch(() => client.query("ROLLBACK TO attempt"));
     }),
+  skip_rows: (pool, run) =>
+    transaction(pool, async (client) => {
+      let loaded = 0;
+      for (let row = 0; row < (run === 1 ? 55 : 1); row++) {
+        await client.query("SAVEPOINT attempt");
+        await client.query(INSERT, [run, "a"]).then(
+          () => loaded++,
+          () => client.query("ROLLBACK TO attempt"),
+        );
+      }
+      return loaded;
+    }),
   batch: async (pool, run) => {
     await pool.query(["a", "b", "c"].map((note) => insertText(run, note)).join("; "));
   },

@@ -8,6 +8,11 @@ const INSERT = 'INSERT INTO orders (run, note) VALUES (?, ?)';
 const JSON = '{"path": "C:\\\\orders; D:\\\\"}';
 define('LONG', str_repeat('x', 40_000));
 
+function connect(string $role): PDO
+{
+    return new PDO('pgsql:', $role, null, [PDO::ATTR_TIMEOUT => 600]);
+}
+
 function transaction(PDO $db, callable $work): bool
 {
     $db->beginTransaction();
@@ -60,6 +65,22 @@ function nested(PDO $db, int $run): void
     }
 }
 
+function skipRows(PDO $db, int $run): int
+{
+    $loaded = 0;
+    transaction($db, function () use ($db, $run, &$loaded): void {
+        for ($row = 0; $row < ($run === 1 ? 55 : 1); $row++) {
+            $db->exec('SAVEPOINT attempt');
+            try {
+                $loaded += insert($db, $run);
+            } catch (PDOException) {
+                $db->exec('ROLLBACK TO attempt');
+            }
+        }
+    });
+    return $loaded;
+}
+
 /** A scrollable cursor is declared WITH HOLD. */
 function heldCursor(PDO $db): array
 {
@@ -81,12 +102,15 @@ function lock(PDO $db): bool
 
 function client(string $role, callable $pattern, int $runs): void
 {
-    $db = new PDO('pgsql:', $role);
+    $db = connect($role);
     for ($run = 1; $run <= $runs; $run++) {
         try {
             echo "$role ok " . json_encode($pattern($db, $run)) . "\n";
         } catch (PDOException $error) {
             echo "$role error " . ($error->getCode() ?: 'none') . "\n";
+            if ($db->getAttribute(PDO::ATTR_CONNECTION_STATUS) === 'Bad connection.') {
+                $db = connect($role);
+            }
         }
     }
     echo "$role done\n";
@@ -97,6 +121,7 @@ $patterns = [
     'returning' => returning(...),
     'block' => fn (PDO $db, int $run): bool => transaction($db, fn () => insertTwice($db, $run)),
     'nested' => fn (PDO $db, int $run): bool => transaction($db, fn () => nested($db, $run)),
+    'skip_rows' => skipRows(...),
     'batch' => fn (PDO $db, int $run): int => $db->exec(str_repeat("INSERT INTO orders (run, note) VALUES ($run, 'a');", 3)),
     'long_text' => fn (PDO $db, int $run): int => insertText($db, $run, LONG),
     'json' => fn (PDO $db, int $run): int => insertText($db, $run, JSON),

@@ -39,6 +39,7 @@ var patterns = map[string]pattern{
 	"returning":      returning,
 	"block":          inBlock(insert),
 	"nested":         inBlock(nested),
+	"skip_rows":      inBlock(skipRows),
 	"batch":          batch,
 	"batch_in_block": inBlock(batch),
 	"long_text":      insertText(longNote),
@@ -85,6 +86,20 @@ func nested(tx database, run int) (any, error) {
 		return err
 	})
 	return tag, nil
+}
+
+func skipRows(tx database, run int) (any, error) {
+	rows := 1
+	if run == 1 {
+		rows = 55
+	}
+	loaded := 0
+	for row := 0; row < rows; row++ {
+		if _, err := inBlock(insert)(tx, run); err == nil {
+			loaded++
+		}
+	}
+	return loaded, nil
 }
 
 func batch(db database, run int) (any, error) {

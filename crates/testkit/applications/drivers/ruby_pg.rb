@@ -32,6 +32,17 @@ def nested(conn, run)
   end
 end
 
+def skip_rows(conn, run)
+  (run == 1 ? 55 : 1).times.count do
+    conn.exec('SAVEPOINT attempt')
+    insert(conn, run)
+    conn.exec('RELEASE attempt')
+  rescue PG::Error
+    conn.exec('ROLLBACK TO attempt')
+    false
+  end
+end
+
 def batch(conn, run)
   conn.enter_pipeline_mode
   %w[a b c].each { |note| conn.send_query_params(INSERT, [run, note]) }
@@ -72,6 +83,7 @@ PATTERNS = {
   'returning' => method(:returning),
   'block' => ->(conn, run) { conn.transaction { insert(conn, run) } },
   'nested' => ->(conn, run) { conn.transaction { nested(conn, run) } },
+  'skip_rows' => ->(conn, run) { conn.transaction { skip_rows(conn, run) } },
   'batch' => method(:batch),
   'batch_in_block' => ->(conn, run) { conn.transaction { batch(conn, run) } },
   'long_text' => ->(conn, run) { insert_text(conn, run, LONG) },
@@ -90,6 +102,7 @@ def client(role, name, runs)
     $stdout.write("#{role} ok #{pool.with { |conn| PATTERNS.fetch(name).call(conn, run) }}\n")
   rescue PG::Error => e
     $stdout.write("#{role} error #{e.result&.error_field(PG::PG_DIAG_SQLSTATE) || 'none'}\n")
+    pool.with { |conn| conn.reset if conn.status == PG::CONNECTION_BAD }
   end
   pool.shutdown(&:close)
 ensure

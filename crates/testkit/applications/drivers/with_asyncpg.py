@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from asyncpg import NotNullViolationError, Pool, create_pool
 
-from common import JSON, LOCK, LONG, TIMEOUT, UNLOCK, say, sqlstate
+from common import JSON, LOCK, LONG, TIMEOUT, UNLOCK, rows_to_load, say, sqlstate
 
 INSERT = "INSERT INTO orders (run, note) VALUES ($1, $2)"
 
@@ -35,6 +35,17 @@ async def nested(pool: Pool, run: int) -> None:
         with suppress(NotNullViolationError):
             async with conn.transaction():
                 await conn.execute(INSERT, run, None)
+
+
+async def skip_rows(pool: Pool, run: int) -> int:
+    loaded = 0
+    async with pool.acquire() as conn, conn.transaction():
+        for _ in rows_to_load(run):
+            with suppress(Exception):
+                async with conn.transaction():
+                    await conn.execute(INSERT, run, "a")
+                loaded += 1
+    return loaded
 
 
 async def batch(pool: Pool, run: int) -> None:
@@ -88,7 +99,7 @@ async def lock(pool: Pool, _run: int) -> object:
 
 PATTERNS: list[Callable[[Pool, int], Awaitable[object]]] = [
     insert, returning, block, nested, batch, batch_in_block, long_text, json, texts_in_block,
-    cursor, copy, notify, lock,
+    cursor, copy, notify, lock, skip_rows,
 ]  # fmt: skip
 BY_NAME = {pattern.__name__: pattern for pattern in PATTERNS}
 

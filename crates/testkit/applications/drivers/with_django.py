@@ -6,11 +6,11 @@ from contextlib import contextmanager, suppress
 
 import django
 from django.conf import settings
-from django.db import IntegrityError, connection, models, transaction
+from django.db import IntegrityError, close_old_connections, connection, models, transaction
 
-from common import INSERT, JSON, LOCK, LONG, UNLOCK, serve
+from common import INSERT, JSON, LOCK, LONG, UNLOCK, load, serve
 
-DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
+DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"], "CONN_MAX_AGE": None}
 settings.configure(DATABASES={"default": DATABASE}, TIME_ZONE="UTC")
 django.setup()
 
@@ -74,6 +74,11 @@ def nested_exception(_: None, run: int) -> None:
             raise ValueError
 
 
+def skip_rows(_: None, run: int) -> int:
+    with transaction.atomic():
+        return load(run, lambda: block(None, run))
+
+
 def batch(_: None, run: int) -> None:
     with connection.cursor() as cur:
         cur.executemany(INSERT, [(run, note) for note in "abc"])
@@ -120,7 +125,9 @@ def lock(_: None, _run: int) -> object:
 serve(
     [
         insert, returning, block, nested, batch, batch_in_block, long_text, json, texts_in_block,
-        nested_exception, cursor, held_cursor, lock,
+        nested_exception, cursor, held_cursor, lock, skip_rows,
     ],
     connect,
+    # Django does this after each request.
+    recover=lambda _pool, _error: close_old_connections(),
 )  # fmt: skip

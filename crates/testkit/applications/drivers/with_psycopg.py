@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from psycopg import ClientCursor, Connection, IntegrityError
 from psycopg_pool import ConnectionPool
 
-from common import INSERT, JSON, LOCK, LONG, TIMEOUT, UNLOCK, serve
+from common import INSERT, JSON, LOCK, LONG, TIMEOUT, UNLOCK, load, serve
 
 
 @contextmanager
@@ -44,6 +44,15 @@ def nested(pool: ConnectionPool, run: int) -> None:
         conn.execute(INSERT, (run, "a"))
         with suppress(IntegrityError), conn.transaction():
             conn.execute(INSERT, (run, None))
+
+
+def skip_rows(pool: ConnectionPool, run: int) -> int:
+    def insert_row() -> None:
+        with conn.transaction():
+            conn.execute(INSERT, (run, "a"))
+
+    with pool.connection() as conn, conn.transaction():
+        return load(run, insert_row)
 
 
 def batch(pool: ConnectionPool, run: int) -> object:
@@ -107,7 +116,7 @@ def ping(pool: ConnectionPool, run: int) -> object:
 serve(
     [
         insert, returning, block, nested, batch, batch_in_block, long_text, json, texts_in_block,
-        cursor, copy, notify, lock, ping,
+        cursor, copy, notify, lock, skip_rows, ping,
     ],
     open_pool,
 )  # fmt: skip

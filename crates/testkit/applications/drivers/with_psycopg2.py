@@ -9,7 +9,7 @@ from psycopg2.extensions import cursor as Cursor
 from psycopg2.extras import execute_batch
 from psycopg2.pool import ThreadedConnectionPool as Pool
 
-from common import INSERT, JSON, LOCK, LONG, UNLOCK, serve
+from common import INSERT, JSON, LOCK, LONG, UNLOCK, load_with_savepoints, serve
 
 
 @contextmanager
@@ -66,6 +66,11 @@ def nested(pool: Pool, run: int) -> None:
             cur.execute("ROLLBACK TO attempt")
 
 
+def skip_rows(pool: Pool, run: int) -> int:
+    with transaction(pool) as cur:
+        return load_with_savepoints(run, cur.execute)
+
+
 def batch(pool: Pool, run: int) -> None:
     with autocommit(pool) as cur:
         execute_batch(cur, INSERT, [(run, note) for note in "abc"])
@@ -120,7 +125,7 @@ def lock(pool: Pool, _run: int) -> object:
 serve(
     [
         insert, returning, block, nested, batch, batch_in_block, long_text, json, texts_in_block,
-        cursor, copy, notify, lock,
+        cursor, copy, notify, lock, skip_rows,
     ],
     open_pool,
 )  # fmt: skip

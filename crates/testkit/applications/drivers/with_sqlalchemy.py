@@ -8,7 +8,7 @@ from sqlalchemy import insert as insert_into
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from common import JSON, LOCK, LONG, UNLOCK, serve
+from common import JSON, LOCK, LONG, UNLOCK, load, serve
 
 
 class Base(DeclarativeBase):
@@ -55,6 +55,15 @@ def nested(engine: Engine, run: int) -> None:
             session.add(Order(run=run, note=None))
 
 
+def skip_rows(engine: Engine, run: int) -> int:
+    def insert_row() -> None:
+        with session.begin_nested():
+            session.add(Order(run=run, note="a"))
+
+    with Session(engine) as session, session.begin():
+        return load(run, insert_row)
+
+
 def batch(engine: Engine, run: int) -> None:
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
         conn.execute(insert_into(Order), [{"run": run, "note": note} for note in "abc"])
@@ -88,4 +97,6 @@ def ping(engine: Engine, run: int) -> object:
     return block(engine, run)
 
 
-serve([insert, block, nested, batch, batch_in_block, texts_in_block, cursor, lock, ping], open_engine)
+serve(
+    [insert, block, nested, skip_rows, batch, batch_in_block, texts_in_block, cursor, lock, ping], open_engine
+)

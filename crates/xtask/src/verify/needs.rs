@@ -44,6 +44,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("Haproxy", Tier::Full, &["haproxy"]),
     ("Php", Tier::Full, drivers::PHP_PACKAGES),
     ("Pools", Tier::Full, drivers::POOL_PACKAGES),
+    ("PerlAndOdbc", Tier::Full, drivers::PERL_AND_ODBC_PACKAGES),
     ("Python", Tier::Full, &[application::PACKAGE]),
     ("Etcd", Tier::Full, &["etcd-server"]),
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),
@@ -195,7 +196,7 @@ fn variable(run: &Run, need: &str, server: &Server) -> Result<Option<(&'static s
             ("PG_HA_INSTALL_OTHER", run.installed(server)?.bin)
         }
         "NodeJs" if !application::has_node() => ("PG_HA_NODE", prerequisites::node()?),
-        "Pgx" => (drivers::PGX_ROOT, prerequisites::pgx()?),
+        "Go" => (drivers::GO_ROOT, prerequisites::go()?),
         "OldServer" => (
             "PG_HA_OLD_SERVER",
             prerequisites::from_conda_forge("postgresql=13")?.join("bin"),

@@ -1,14 +1,13 @@
 //! The clients of the drivers' programs: how they are started, what their code has seen, and what they have stored.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use testkit::drivers::Driver;
 
 use super::program::Program;
-use super::relay::{Tap, Taps};
+use super::relay::{GoesOn, Tap, Taps};
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
@@ -75,11 +74,13 @@ impl Programs {
         drivers: &[Driver],
         port: u16,
         taps: &Taps,
-        directory: &Path,
+        node: &Node,
     ) -> Result<Self> {
+        let directory = node.directory.join("drivers");
+        std::fs::create_dir(&directory)?;
         let mut programs = BTreeMap::new();
         for driver in drivers {
-            let mut command = driver.prepare(directory)?;
+            let mut command = driver.prepare(&directory)?;
             command.env("PGPASSWORD", PASSWORD);
             let output = directory.join(driver.name).with_extension("out");
             programs.insert(driver.name, Program::start(stage, &mut command, port, &output)?);
@@ -109,8 +110,13 @@ impl Programs {
     /// A client that is not started yet. `suffix` makes the name of its role unique.
     pub(super) fn client(&self, driver: &'static str, pattern: &str, suffix: &str) -> Client {
         let role = format!("{driver}_{pattern}_{suffix}");
+        let goes_on = match driver {
+            "jdbc_simple" => Some(GoesOn::AfterBegin),
+            "pg8000" => Some(GoesOn::AfterFlush),
+            _ => None,
+        };
         Client {
-            tap: self.taps.add(&role),
+            tap: self.taps.add(&role, goes_on),
             role,
             driver,
             pattern: pattern.to_owned(),

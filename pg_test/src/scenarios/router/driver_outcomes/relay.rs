@@ -19,6 +19,8 @@ use nix::libc::{MSG_DONTWAIT, MSG_PEEK};
 
 use crate::harness::ports::free_port;
 
+pub(super) const IN_DOUBT: &str = "08007";
+
 /// A message's tag and length.
 const HEADER: usize = 5;
 /// How the codes of SSLRequest and GSSENCRequest begin. Both packets have 8 bytes.
@@ -26,7 +28,7 @@ const ENCRYPTION_REQUEST: [u8; 6] = [0, 0, 0, 8, 4, 210];
 /// The text of a request that the router puts in front of the client's, if the backend is new to that client.
 const DIRECTIVE: &[u8] = b"DISCARD SEQUENCES /*pg_ha directive*/";
 
-/// Where a request stands when the primary is lost.
+/// Where a request stands when the primary is lost, or how its wait for a backend ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Moment {
     /// The client sends it after the failover.
@@ -35,16 +37,30 @@ pub(super) enum Moment {
     Sent,
     /// It has run, and the standbys have its commit. The router lacks the last write of its answer.
     Executed,
+    Canceled,
+    TimedOut,
 }
 
 impl Moment {
-    pub(super) const ALL: [Moment; 3] = [Moment::Unsent, Moment::Sent, Moment::Executed];
+    pub(super) const OF_LOSS: [Moment; 3] = [Moment::Unsent, Moment::Sent, Moment::Executed];
+    pub(super) const OF_WAIT: [Moment; 2] = [Moment::Canceled, Moment::TimedOut];
+
+    /// The SQLSTATE which says that nothing has committed.
+    pub(super) fn sqlstate(self) -> &'static str {
+        match self {
+            Moment::Unsent | Moment::Sent | Moment::Executed => "40001",
+            Moment::Canceled => "57014",
+            Moment::TimedOut => "53300",
+        }
+    }
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Moment::Unsent => "unsent",
             Moment::Sent => "sent",
             Moment::Executed => "executed",
+            Moment::Canceled => "canceled",
+            Moment::TimedOut => "timeout",
         }
     }
 }
@@ -55,6 +71,14 @@ pub(super) struct Request {
     pub(super) tags: String,
     /// The start of its last text.
     pub(super) text: String,
+    pub(super) is_in_block: bool,
+}
+
+/// Where a driver never waits for an answer. What it sends next is of the same request, and reaches the router in one write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum GoesOn {
+    AfterBegin,
+    AfterFlush,
 }
 
 #[derive(Default)]
@@ -72,6 +96,11 @@ struct State {
     backends: Vec<TcpStream>,
     /// The SQLSTATE with which the router has ended a connection, or `closed`.
     disconnection: Option<String>,
+    /// By the last ReadyForQuery.
+    is_in_block: bool,
+    cancel_key: Vec<u8>,
+    /// Its request waits for a backend, and the router has sent nothing since.
+    is_waiting: bool,
 }
 
 /// What the relays know about one client, and what they do with its bytes.
@@ -79,6 +108,7 @@ struct State {
 pub(super) struct Tap {
     state: Mutex<State>,
     released: Condvar,
+    goes_on: Option<GoesOn>,
 }
 
 impl Tap {
@@ -124,10 +154,45 @@ impl Tap {
         self.state().disconnection.clone()
     }
 
+    pub(super) fn cancel_key(&self) -> Vec<u8> {
+        self.state().cancel_key.clone()
+    }
+
+    pub(super) fn note_wait(&self) {
+        self.state().is_waiting = true;
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.state().is_waiting
+    }
+
+    /// Records a message of the router.
+    fn note(&self, message: &[u8]) {
+        let mut state = self.state();
+        state.is_waiting = false;
+        match message[0] {
+            b'K' => state.cancel_key = message[HEADER..].to_vec(),
+            b'Z' => state.is_in_block = message[HEADER..] != *b"I",
+            b'E' => {
+                let code = strings(message).find_map(|field| field.strip_prefix(b"C"));
+                let code = code.unwrap_or_default().escape_ascii().to_string();
+                // The connection ends behind the ReadyForQuery of that error.
+                if code == IN_DOUBT || strings(message).any(|field| field == b"VFATAL") {
+                    state.disconnection.get_or_insert(code);
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Records a request, and returns when it may go to the router.
     fn await_turn(&self, request: Request) {
         let mut state = self.state();
-        state.requests.push(request);
+        let is_in_block = state.is_in_block;
+        state.requests.push(Request {
+            is_in_block,
+            ..request
+        });
         drop(
             self.released
                 .wait_while(state, |state| state.hold == Some(state.requests.len())),
@@ -173,9 +238,14 @@ impl Tap {
 pub(super) struct Taps(Arc<Mutex<HashMap<String, Arc<Tap>>>>);
 
 impl Taps {
-    pub(super) fn add(&self, role: &str) -> Arc<Tap> {
+    pub(super) fn add(&self, role: &str, goes_on: Option<GoesOn>) -> Arc<Tap> {
+        let tap = Arc::new(Tap {
+            goes_on,
+            ..Tap::default()
+        });
         let mut taps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(taps.entry(role.to_owned()).or_default())
+        taps.insert(role.to_owned(), Arc::clone(&tap));
+        tap
     }
 
     fn of(&self, startup: &[u8]) -> Option<Arc<Tap>> {
@@ -314,6 +384,8 @@ fn hold_requests(pair: &Pair, tap: &Tap, has_left: &AtomicBool) -> io::Result<()
             b'p' => {}
             // Whether psycopg sends a Flush behind a Sync depends on how soon the answer comes.
             b'H' if request.tags == "H" => {}
+            b'Q' if tap.goes_on == Some(GoesOn::AfterBegin) && request.text == "BEGIN" => continue,
+            b'H' if tap.goes_on == Some(GoesOn::AfterFlush) => continue,
             b'S' | b'H' | b'Q' | b'c' | b'f' => tap.await_turn(request),
             _ => continue,
         }
@@ -327,11 +399,7 @@ fn watch_for_disconnection(pair: &Pair, tap: &Tap, has_left: &AtomicBool) -> io:
     let mut input = BufReader::new(&pair.server);
     let mut bytes = Vec::new();
     while let Ok(message) = read_packet(&mut input, HEADER) {
-        if message[0] == b'E' && strings(&message).any(|field| field == b"VFATAL") {
-            let code = strings(&message).find_map(|field| field.strip_prefix(b"C"));
-            let code = code.unwrap_or_default().escape_ascii().to_string();
-            tap.state().disconnection.get_or_insert(code);
-        }
+        tap.note(&message);
         bytes.extend_from_slice(&message);
         if input.buffer().is_empty() {
             (&pair.client).write_all(&std::mem::take(&mut bytes))?;

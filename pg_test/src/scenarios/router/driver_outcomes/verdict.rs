@@ -4,144 +4,67 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 
-use super::clients::{Client, Run, Seen};
-use super::relay::{Moment, Request};
+use super::cases::{Case, RUNS, Selection, is_loader};
+use super::clients::{Run, Seen};
+use super::relay::{IN_DOUBT, Moment};
 use crate::runner::scenario::Stage;
-
-/// The second run shows whether the application can go on.
-pub(super) const RUNS: usize = 2;
-
-const ROLLED_BACK: &str = "40001";
-const IN_DOUBT: &str = "08007";
-
-/// What a pattern does without a fault.
-pub(super) struct Recording {
-    pub(super) requests: Vec<Request>,
-    /// How many of them open the pool.
-    pub(super) opening: usize,
-    pub(super) run: Run,
-}
-
-/// A client that stands at a moment of one request of its pattern.
-pub(super) struct Case {
-    pub(super) client: Client,
-    pub(super) recording: Arc<Recording>,
-    /// Counted from 1, after those that open the pool.
-    pub(super) request: usize,
-    pub(super) moment: Moment,
-}
-
-impl Case {
-    fn pattern(&self) -> String {
-        format!("{}/{}", self.client.driver, self.client.pattern)
-    }
-
-    fn place(&self) -> String {
-        format!("{} {}", self.request, self.moment.name())
-    }
-
-    fn describe(&self, runs: &[Run]) -> String {
-        let request = &self.recording.requests[self.recording.opening + self.request - 1];
-        let mut text = format!(
-            "{} {} ({} {}):",
-            self.pattern(),
-            self.place(),
-            request.tags,
-            request.text
-        );
-        for run in runs {
-            _ = write!(text, " {:?} with {} rows;", run.seen, run.stored.ids.len());
-        }
-        text + &self.client.tap.disconnection().unwrap_or_default()
-    }
-}
-
-/// The patterns that `PG_HA_DRIVERS` names, as in `jdbc,pgx/ping,/lock`. Without it, all.
-pub(super) struct Selection(Option<Vec<(String, String)>>);
-
-impl Selection {
-    pub(super) fn from_environment() -> Selection {
-        let Ok(list) = std::env::var("PG_HA_DRIVERS") else {
-            return Selection(None);
-        };
-        let items = list
-            .split(',')
-            .map(|item| item.split_once('/').unwrap_or((item, "")));
-        Selection(Some(
-            items
-                .map(|(driver, pattern)| (driver.to_owned(), pattern.to_owned()))
-                .collect(),
-        ))
-    }
-
-    pub(super) fn has_driver(&self, name: &str) -> bool {
-        let Some(items) = &self.0 else { return true };
-        items
-            .iter()
-            .any(|(driver, _)| ["", name].contains(&driver.as_str()))
-    }
-
-    pub(super) fn has_pattern(&self, driver_name: &str, name: &str) -> bool {
-        let Some(items) = &self.0 else { return true };
-        items.iter().any(|(driver, pattern)| {
-            ["", driver_name].contains(&driver.as_str()) && ["", name].contains(&pattern.as_str())
-        })
-    }
-
-    fn has_line(&self, line: &str) -> bool {
-        let pattern = line.split_once(':').and_then(|(name, _)| name.split_once('/'));
-        pattern.is_some_and(|(driver, pattern)| self.has_pattern(driver, pattern))
-    }
-}
 
 /// What a case has come to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
     Committed,
+    /// The application has the error of its moment.
     RolledBack,
     /// The application has its answer, but the router has ended the connection with this code.
     Disconnected(String),
     /// The application has no answer. The router has ended the connection with this code.
     Unanswered(String),
-    /// The application hangs. Or its connection has stayed, but it has got another error than 40001, or its next run has failed.
+    /// The connection has stayed, but the application has got another error than that of its moment.
     Failed(String),
+    /// The application hangs, or its pool does not recover.
+    Stuck,
     False,
 }
 
 impl Verdict {
-    const COLUMNS: [&str; 7] = [
+    const COLUMNS: [&str; 8] = [
         "ok",
-        "40001",
+        "error",
         "08007",
         "lost",
         "lost later",
         "other error",
+        "STUCK",
         "FALSE",
     ];
 
     fn of(case: &Case, runs: &[Run]) -> Verdict {
-        if !runs.iter().all(|run| is_true(run, &case.recording.run)) {
+        if !runs.iter().all(|run| is_true(run, case)) {
             return Verdict::False;
         }
-        if runs.iter().any(|run| run.seen == Seen::Nothing) {
-            return Verdict::Failed("no end".to_owned());
-        }
-        let errors = runs.iter().map(|run| match &run.seen {
+        let disconnection = case.client.tap.disconnection();
+        let errors = Vec::from_iter(runs.iter().filter_map(|run| match &run.seen {
             Seen::Value(_) | Seen::Nothing => None,
             Seen::Error(code) => Some(code.as_str()),
-        });
+        }));
+        // A driver may notice only with its next request that the connection has ended.
+        let allowed_errors = 1 + usize::from(disconnection.is_some());
+        let has_recovered = matches!(runs.get(RUNS - 1).map(|run| &run.seen), Some(Seen::Value(_)));
+        if !has_recovered || errors.len() > allowed_errors {
+            return Verdict::Stuck;
+        }
+        let expected = case.moment.sqlstate();
+        let is_answered = matches!(runs[0].seen, Seen::Value(_)) || errors.first() == Some(&expected);
         // Which error a driver raises for a connection that has ended depends on when it notices that.
-        match (case.client.tap.disconnection(), &errors.collect::<Vec<_>>()[..]) {
-            (Some(code), [None | Some(ROLLED_BACK), ..]) => Verdict::Disconnected(code),
+        match (disconnection, errors.first()) {
+            (Some(code), _) if is_answered => Verdict::Disconnected(code),
             (Some(code), _) => Verdict::Unanswered(code),
-            (None, [Some(code), ..]) if *code != ROLLED_BACK => Verdict::Failed(format!("error {code}")),
-            (None, [_, Some(code)]) => Verdict::Failed(format!("error {code} in the next run")),
-            (None, [None, ..]) => Verdict::Committed,
-            (None, _) => Verdict::RolledBack,
+            (None, None) => Verdict::Committed,
+            (None, Some(code)) if *code == expected => Verdict::RolledBack,
+            (None, Some(code)) => Verdict::Failed(format!("error {code}")),
         }
     }
 
@@ -153,39 +76,51 @@ impl Verdict {
             Verdict::Unanswered(_) => 3,
             Verdict::Disconnected(_) => 4,
             Verdict::Failed(_) => 5,
-            Verdict::False => 6,
+            Verdict::Stuck => 6,
+            Verdict::False => 7,
         }
+    }
+
+    fn is_wrong(&self) -> bool {
+        matches!(self, Verdict::Stuck | Verdict::False)
     }
 
     /// Its name in the golden file, if it belongs there.
     fn label(&self) -> Option<String> {
         match self {
-            Verdict::Committed | Verdict::RolledBack | Verdict::False => None,
+            Verdict::Committed | Verdict::RolledBack | Verdict::Stuck | Verdict::False => None,
             Verdict::Disconnected(code) => Some(format!("an answer and {code}")),
             Verdict::Unanswered(label) | Verdict::Failed(label) => Some(label.clone()),
         }
     }
 }
 
-/// A run that returns has the recording's value and rows, one that raises 40001 has no rows, and any other has all or none.
+/// A run that returns has the recording's value and rows. One that raises 40001, or any error after a wait, has no rows. Any
+/// other has all or none. A doomed transaction on a plain server gives no less.
 ///
 /// The value of the pattern `lock` says whether the session still had its lock. If not, another client could have taken that.
-fn is_true(run: &Run, recorded: &Run) -> bool {
+fn is_true(run: &Run, case: &Case) -> bool {
+    let recorded = &case.recording.run;
     let has_all = run.stored.notes == recorded.stored.notes;
     let has_none = run.stored.notes.is_empty();
+    // A canceled reset of a pool fails after the commit, on a plain server too.
+    let is_refused = Moment::OF_WAIT.contains(&case.moment) && !case.has_committed;
     match &run.seen {
+        Seen::Value(loaded) if is_loader(&case.client.pattern) => *loaded == run.stored.ids.len().to_string(),
         Seen::Value(value) => {
             let ids = run.stored.ids.iter().zip(&recorded.stored.ids);
             let as_recorded = ids.fold(value.clone(), |value, (own, other)| value.replace(own, other));
             has_all && recorded.seen == Seen::Value(as_recorded)
         }
-        Seen::Error(code) if code == ROLLED_BACK => has_none,
+        Seen::Error(code) if is_refused || code == Moment::Sent.sqlstate() => has_none,
         Seen::Error(_) | Seen::Nothing => has_all || has_none,
     }
 }
 
+/// `golden` names the file that lists the cases without an answer.
 pub(super) fn judge(
     stage: &Stage,
+    golden: &str,
     cases: &[Case],
     runs: &HashMap<String, Vec<Run>>,
     selection: &Selection,
@@ -196,19 +131,24 @@ pub(super) fn judge(
         let runs = runs.get(&case.client.role).filter(|runs| !runs.is_empty());
         let runs = runs.with_context(|| format!("{} has not reported its runs", case.client.role))?;
         let verdict = Verdict::of(case, runs);
-        if verdict == Verdict::False {
-            writeln!(details, "FALSE {}", case.describe(runs))?;
-        } else if selection.0.is_some() || matches!(verdict, Verdict::Failed(_)) {
+        if verdict.is_wrong() {
+            writeln!(
+                details,
+                "{} {}",
+                Verdict::COLUMNS[verdict.column()],
+                case.describe(runs)
+            )?;
+        } else if selection.is_partial() || matches!(verdict, Verdict::Failed(_)) {
             writeln!(details, "{}", case.describe(runs))?;
         }
         verdicts.push((case, verdict));
     }
     let summary = format!("{details}{}", table(&verdicts));
-    let differences = compare_with_golden(stage.name, &golden_lines(&verdicts), selection)?;
-    let is_false = verdicts.iter().any(|(_, verdict)| *verdict == Verdict::False);
+    let differences = compare_with_golden(golden, &golden_lines(&verdicts), selection)?;
+    let is_wrong = verdicts.iter().any(|(_, verdict)| verdict.is_wrong());
     ensure_rows!(
-        !is_false,
-        "applications have got false answers\n{summary}\n{differences}"
+        !is_wrong,
+        "applications have got false answers, or are stuck\n{summary}\n{differences}"
     );
     ensure!(
         differences.is_empty(),
@@ -227,12 +167,12 @@ fn table(verdicts: &[(&Case, Verdict)]) -> String {
         total[verdict.column()] += 1;
     }
     let mut text = format!(
-        "{:10}  cases  {}",
+        "{:11}  cases  {}",
         "driver",
         Verdict::COLUMNS.map(|name| format!("{name:>5}")).join("  ")
     );
     for (driver, counts) in rows.into_iter().chain([("all", total)]) {
-        _ = write!(text, "\n{driver:10}  {:5}", counts.iter().sum::<usize>());
+        _ = write!(text, "\n{driver:11}  {:5}", counts.iter().sum::<usize>());
         for (count, name) in counts.iter().zip(Verdict::COLUMNS) {
             _ = write!(text, "  {count:width$}", width = name.len().max(5));
         }
@@ -258,8 +198,8 @@ fn golden_lines(verdicts: &[(&Case, Verdict)]) -> BTreeSet<String> {
 }
 
 /// Returns the lines that differ. `PG_HA_GOLDEN=write` replaces those of the selected patterns instead.
-fn compare_with_golden(scenario: &str, lines: &BTreeSet<String>, selection: &Selection) -> Result<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("golden/{scenario}.txt"));
+fn compare_with_golden(golden: &str, lines: &BTreeSet<String>, selection: &Selection) -> Result<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("golden/{golden}.txt"));
     let text = fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))?;
     let (expected, others): (BTreeSet<String>, BTreeSet<String>) = text
         .lines()

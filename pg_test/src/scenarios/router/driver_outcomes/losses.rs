@@ -1,21 +1,15 @@
-//! The oracle: drivers by patterns by moments, during one loss of the primary.
-//!
-//! A first run of each pattern records its requests, its value and its rows. Then one client for each [`Moment`] of each
-//! request runs the pattern twice, and stands at that moment of its first run when the primary is lost.
+//! The oracle of losses: every client stands at its moment during one loss of the primary.
 
-use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use testkit::drivers::Driver;
+use anyhow::{Context, Result};
 
 use super::super::unconfirmed::Stalled;
 use super::super::{await_router, routed};
-use super::clients::{self, Client, Programs, Run, Seen};
-use super::relay::{Moment, Relay, Request, Taps};
-use super::verdict::{self, Case, Recording, Selection};
+use super::cases::{self, BATCH, Selection};
+use super::clients::{self, Client, Programs};
+use super::relay::{Moment, Relay, Taps};
+use super::verdict;
 use crate::harness::cluster::Cluster;
 use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
@@ -24,17 +18,12 @@ use crate::harness::standalone_router::StandaloneRouter;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
-pub(super) const RELEASE: &str = "0.6.0";
+pub(super) const RELEASE: &str = "0.7.0";
 
 const OLD_PRIMARY: usize = 1;
 const NEW_PRIMARY: usize = 2;
 /// The member whose router the clients use. It is never promoted.
 const ENTRY: usize = 3;
-
-/// So many clients move at once.
-const BATCH: usize = 32;
-/// After this time the router has ended the implicit transaction of a client that has prepared a statement without a Sync.
-const PREPARE_TIME: Duration = Duration::from_millis(400);
 
 const HBA: &str = "local all all trust\nlocal replication all trust\nhost replication all 127.0.0.1/32 trust\n\
     host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 md5\n";
@@ -45,6 +34,8 @@ pub(super) enum Variant {
     Retry,
     /// The same without that setting. The other variants have it.
     NoRetry,
+    /// The database has a foreign server, so the router cannot learn whether a request has committed.
+    InDoubt,
     /// `pg_ha router`.
     Standalone,
     /// The old primary runs [`RELEASE`].
@@ -60,8 +51,7 @@ pub(super) enum Fault {
 }
 
 pub(super) fn run(stage: &Stage, variant: Variant, fault: Fault) -> Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    cases::allow_many_files()?;
     let selection = Selection::from_environment();
     let taps = Taps::default();
     let (cluster, back) = start_group(stage, variant, &taps)?;
@@ -82,18 +72,9 @@ pub(super) fn run(stage: &Stage, variant: Variant, fault: Fault) -> Result<()> {
         &taps,
     )?;
 
-    let directory = entry.directory.join("drivers");
-    fs::create_dir(&directory)?;
-    let mut drivers = Driver::ALL.to_vec();
-    drivers.retain(|driver| selection.has_driver(driver.name));
-    let mut programs = Programs::start(stage, &drivers, front.port, &taps, &directory)?;
-    let cases = record(&mut programs, &drivers, &selection, &cluster)?;
-    let everyone: Vec<&Client> = cases.iter().map(|case| &case.client).collect();
-    clients::create_roles(&everyone, old, entry)?;
-
-    hold_at_requests(&mut programs, &cases)?;
-    wait::let_run(PREPARE_TIME)?;
-    let [unsent, sent, executed] = Moment::ALL.map(|moment| {
+    let mut programs = Programs::start(stage, &selection.drivers(), front.port, &taps, entry)?;
+    let cases = cases::prepare(&mut programs, &selection, &Moment::OF_LOSS, old, entry)?;
+    let [unsent, sent, executed] = Moment::OF_LOSS.map(|moment| {
         let at_moment = cases.iter().filter(|case| case.moment == moment);
         at_moment.map(|case| &case.client).collect::<Vec<_>>()
     });
@@ -118,7 +99,11 @@ pub(super) fn run(stage: &Stage, variant: Variant, fault: Fault) -> Result<()> {
         _ = programs.await_ends(batch);
     }
     programs.read()?;
-    verdict::judge(stage, &cases, &programs.runs(new)?, &selection)
+    let golden = match variant {
+        Variant::NoRetry | Variant::InDoubt => stage.name,
+        _ => "router_outcome_drivers",
+    };
+    verdict::judge(stage, golden, &cases, &programs.runs(new)?, &selection)
 }
 
 /// Starts a group of three, in which all connections to the first primary pass the returned relay.
@@ -128,8 +113,8 @@ fn start_group(stage: &Stage, variant: Variant, taps: &Taps) -> Result<(Arc<Clus
     let mut plan = routed(group::plan(3))
         .with("ha.router_retry", retry)
         .with("ha.router_wait_timeout", "3min")
-        .with("ha.router_max_backends", "2400")
-        .with("max_connections", "2500");
+        .with("ha.router_max_backends", "2900")
+        .with("max_connections", "3000");
     for number in 1..=3 {
         plan = plan.node(number, |spec| spec.hba = Some(HBA.to_owned()));
     }
@@ -158,6 +143,9 @@ fn start_group(stage: &Stage, variant: Variant, taps: &Taps) -> Result<(Arc<Clus
         .replace(&format!("port={}", old.port), &format!("port={}", back.port));
     old.exec(&format!("SELECT ha.node_set('{}', 'dsn', '{dsn}')", old.name))?;
     old.exec(clients::SCHEMA)?;
+    if variant == Variant::InDoubt {
+        old.exec("CREATE FOREIGN DATA WRAPPER far; CREATE SERVER far FOREIGN DATA WRAPPER far")?;
+    }
     for node in &cluster.nodes[1..] {
         group::join(&cluster, node)?;
     }
@@ -168,99 +156,6 @@ fn start_group(stage: &Stage, variant: Variant, taps: &Taps) -> Result<(Arc<Clus
     old.exec("SELECT ha.config_set('sync_strict', 'on')")?;
     await_router(entry)?;
     Ok((cluster, back))
-}
-
-/// Runs each pattern without a fault, and returns a case for each moment of its requests.
-fn record(
-    programs: &mut Programs,
-    drivers: &[Driver],
-    selection: &Selection,
-    cluster: &Cluster,
-) -> Result<Vec<Case>> {
-    // One client only opens its pool. What that sends is left out.
-    let mut pairs = Vec::new();
-    for driver in drivers {
-        for pattern in programs.patterns(driver.name) {
-            if selection.has_pattern(driver.name, pattern) {
-                pairs
-                    .push(["opened", "recorded"].map(|suffix| programs.client(driver.name, pattern, suffix)));
-            }
-        }
-    }
-    ensure!(!pairs.is_empty(), "no pattern is selected");
-    let primary = cluster.node(OLD_PRIMARY)?;
-    clients::create_roles(
-        &Vec::from_iter(pairs.iter().flatten()),
-        primary,
-        cluster.node(ENTRY)?,
-    )?;
-    for batch in pairs.chunks(BATCH / 2) {
-        for [opened, recorded] in batch {
-            programs.launch(opened, 0)?;
-            programs.launch(recorded, 1)?;
-        }
-        programs.await_ends(&Vec::from_iter(batch.iter().flatten()))?;
-    }
-
-    let runs = programs.runs(primary)?;
-    let mut cases = Vec::new();
-    for [opened, recorded] in &pairs {
-        let requests = recorded.tap.requests();
-        let opening = opened.tap.requests().len();
-        let run = match runs.get(&recorded.role).map(Vec::as_slice) {
-            Some(
-                [
-                    run @ Run {
-                        seen: Seen::Value(_), ..
-                    },
-                ],
-            ) if requests.len() > opening => run.clone(),
-            other => anyhow::bail!(
-                "without a fault, {} has sent {requests:?}, with the result {other:?}",
-                recorded.role
-            ),
-        };
-        let recording = Arc::new(Recording {
-            requests,
-            opening,
-            run,
-        });
-        for request in 1..=recording.requests.len() - opening {
-            for moment in Moment::ALL {
-                let suffix = format!("{request}_{}", moment.name());
-                cases.push(Case {
-                    client: programs.client(recorded.driver, &recorded.pattern, &suffix),
-                    recording: Arc::clone(&recording),
-                    request,
-                    moment,
-                });
-            }
-        }
-    }
-    Ok(cases)
-}
-
-/// Starts the clients, and lets each run up to its request.
-fn hold_at_requests(programs: &mut Programs, cases: &[Case]) -> Result<()> {
-    for batch in cases.chunks(BATCH) {
-        for case in batch {
-            case.client.tap.hold(case.recording.opening + case.request);
-            programs.launch(&case.client, verdict::RUNS)?;
-        }
-        let clients: Vec<&Client> = batch.iter().map(|case| &case.client).collect();
-        programs.await_each(&clients, "has come to its request", |client| client.tap.is_held())?;
-    }
-    let tags = |requests: &[Request]| Vec::from_iter(requests.iter().map(|request| request.tags.clone()));
-    for case in cases {
-        let recorded = &case.recording.requests[..case.recording.opening + case.request];
-        let requests = case.client.tap.requests();
-        ensure!(
-            tags(&requests) == tags(recorded),
-            "{} has sent {requests:?}, unlike its recording: {recorded:?}",
-            case.client.role
-        );
-    }
-    Ok(())
 }
 
 /// Brings clients to [`Moment::Executed`].
