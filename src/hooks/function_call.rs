@@ -12,6 +12,7 @@ use crate::logical::consistency::redirect as consistency;
 use crate::pg::function::{self, Function};
 use crate::pg::own_snapshot;
 use crate::pg::scope::call::{self, Call};
+use crate::router::session::{self, process_state};
 
 static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
 
@@ -35,15 +36,16 @@ pub(crate) fn register() {
 unsafe extern "C-unwind" fn needs_call(function: Oid) -> bool {
     // SAFETY: the hook that was there before, with its own argument.
     let previous = |previous: unsafe extern "C-unwind" fn(Oid) -> bool| unsafe { previous(function) };
-    PREVIOUS.get().and_then(|hooks| hooks.0).is_some_and(previous)
-        || !function::is_built_in(function)
-            && (call::is_watching() || consistency::may_apply())
-            && is_selected(function)
+    !function::is_built_in(function)
+        && (session::is_active() || call::is_watching() || consistency::may_apply())
+        && is_selected(function)
+        || PREVIOUS.get().and_then(|hooks| hooks.0).is_some_and(previous)
 }
 
 #[pg_guard]
 extern "C-unwind" fn is_selected(oid: Oid) -> bool {
-    call::is_watching() && Function::find(oid).is_some_and(call::must_see)
+    process_state::before_call(oid)
+        || call::is_watching() && Function::find(oid).is_some_and(call::must_see)
         || consistency::may_apply() && consistency::hides_calls(oid)
 }
 
@@ -60,15 +62,20 @@ unsafe extern "C-unwind" fn on_call(
         // SAFETY: the previous hook with the arguments that are meant for it.
         unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| previous(event, function, private)) };
     }
-    if event == FmgrHookEventType::FHET_START {
-        // SAFETY: the server's record of the function that it is about to call.
-        begin_call(unsafe { (*function).fn_oid });
+    // SAFETY: the server's record of the function that it calls.
+    let oid = unsafe { (*function).fn_oid };
+    match event {
+        FmgrHookEventType::FHET_START => begin_call(oid),
+        FmgrHookEventType::FHET_END => process_state::after_call(oid),
+        _ => {}
     }
 }
 
 /// The server reports no end of a call for which this raises an error, so nothing that can raise one comes after the first
 /// step that is recorded.
 fn begin_call(function: Oid) {
+    // The server has not asked whether it must report a function that is SECURITY DEFINER or has a SET clause.
+    process_state::before_call(function);
     let needs_renewal = own_snapshot::is_needed_by(function);
     let call = Call::begin(function);
     CALLS.with_borrow_mut(|calls| calls.push(call));

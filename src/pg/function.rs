@@ -17,7 +17,9 @@ pub(crate) struct Function {
     language: u32,
     pub(crate) is_definer: bool,
     pub(crate) is_immutable: bool,
-    is_volatile: bool,
+    pub(crate) is_volatile: bool,
+    /// The number of its input parameters.
+    pub(crate) arguments: i16,
     pub(crate) is_event_trigger: bool,
     /// It has a `SET` clause.
     pub(crate) has_settings: bool,
@@ -60,6 +62,7 @@ impl Function {
                 is_definer: form.prosecdef,
                 is_immutable: form.provolatile as u8 == pg_sys::PROVOLATILE_IMMUTABLE,
                 is_volatile: form.provolatile as u8 == pg_sys::PROVOLATILE_VOLATILE,
+                arguments: form.pronargs,
                 is_event_trigger: form.prorettype == pg_sys::EVENT_TRIGGEROID,
                 has_settings: !pg_sys::heap_attisnull(tuple, settings, std::ptr::null_mut()),
                 has_defaults: form.pronargdefaults > 0,
@@ -74,9 +77,17 @@ impl Function {
         !is_built_in(self.oid) && ![INTERNAL, C].contains(&self.language)
     }
 
+    pub(crate) fn is_in_c(self) -> bool {
+        self.language == C
+    }
+
+    pub(crate) fn procedural_language(self) -> Option<Oid> {
+        (self.is_interpreted() && self.language != SQL).then(|| self.language.into())
+    }
+
     /// Whether it is written in a procedural language, and takes a snapshot for each of its statements.
     pub(crate) fn takes_snapshots(self) -> bool {
-        self.is_volatile && self.is_interpreted() && self.language != SQL
+        self.is_volatile && self.procedural_language().is_some()
     }
 
     /// Whether the planner would inline it, unless a hook asks for its calls.

@@ -11,6 +11,7 @@ mod liveness;
 mod login;
 mod outcome;
 mod pins;
+pub(crate) mod process_state;
 pub(crate) mod second_attempt;
 mod sequences;
 mod settings;
@@ -31,7 +32,7 @@ use pg_ha_router_api::backend::{
 use pg_ha_router_api::directive::TEXT_BETWEEN;
 use pg_ha_router_api::outcome::{is_completion, is_result};
 use pg_ha_router_api::standalone::STANDALONE;
-use pgrx::pg_catalog::pg_proc::{PgProc, ProVolatile};
+use pgrx::pg_catalog::pg_proc::PgProc;
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
 use crate::group::fence;
@@ -39,6 +40,7 @@ use crate::guc;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::compat::executor::has_targets;
 use crate::pg::error::Report;
+use crate::pg::function::Function;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, large_object, server};
@@ -432,7 +434,10 @@ extern "C-unwind" fn report() {
     let Changes { state, channels } = changes;
     let state = state.filter(|state| state != reported.state.as_deref().unwrap_or(EMPTY_STATE));
     let (was_notified, own_notifications) = channels::take_notified();
-    pins.set(Pin::Process, IS_ALTERED.load(Relaxed));
+    pins.set(
+        Pin::Process,
+        IS_ALTERED.load(Relaxed) || process_state::has_link(),
+    );
     pins.set(Pin::Requested, guc::router_pin());
     // SAFETY: a setting of this process.
     let idle_timeout_ms = unsafe { pg_sys::IdleSessionTimeout }.unsigned_abs().into();
@@ -561,6 +566,9 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     unsafe {
         let node = (*statement.planned()).utilityStmt;
         tags::before_utility(node);
+        if (*node).type_ == NodeTag::T_DoStmt {
+            process_state::before_block(&*node.cast());
+        }
         match (*node).type_ {
             NodeTag::T_TransactionStmt => {
                 let pg_sys::TransactionStmt { kind, chain, .. } = *node.cast();
@@ -653,7 +661,9 @@ impl CallEffect {
             pg_sys::F_PG_BACKEND_PID => CallEffect::ShowsPid,
             pg_sys::F_SET_CONFIG => CallEffect::SetsConfig,
             pg_sys::F_PG_NOTIFY => CallEffect::Notifies,
-            pg_sys::F_SETSEED | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => CallEffect::AltersProcess,
+            pg_sys::F_SETSEED | pg_sys::F_PG_BACKUP_START | pg_sys::F_PG_REPLICATION_ORIGIN_SESSION_SETUP => {
+                CallEffect::AltersProcess
+            }
             other if sequences::is_wrapped(other) => CallEffect::UsesSequence,
             // The functions for session-level advisory locks have consecutive numbers.
             pg_sys::F_PG_ADVISORY_LOCK_INT8..=pg_sys::F_PG_TRY_ADVISORY_LOCK_SHARED_INT8
@@ -678,7 +688,6 @@ pub(crate) fn watches(function: pg_sys::Oid) -> bool {
 
 /// This module's part of the object access hook: a function is about to be used.
 pub(crate) fn function_called(function: pg_sys::Oid) {
-    const C_LANGUAGE: pg_sys::Oid = pg_sys::Oid::from_u32(13);
     if !is_active() {
         return;
     }
@@ -706,28 +715,29 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
             report_pin(Pin::AdvisoryLock);
         }
         Some(CallEffect::ReleasesLock) => note(LOCKS),
-        // Such as set_limit() of pg_trgm, which changes a setting without any statement.
-        Some(CallEffect::Unknown)
-            if PgProc::new(function).is_some_and(|function| {
-                function.prolang() == C_LANGUAGE && matches!(function.provolatile(), ProVolatile::Volatile)
-            }) =>
-        {
-            note(SETTINGS);
-            if !keeps_session(function) {
-                tags::note_session_change();
-            }
+        Some(CallEffect::Unknown) => Function::find(function).into_iter().for_each(extension_called),
+        None => {}
+    }
+}
+
+fn extension_called(function: Function) {
+    if process_state::is_kept_by(function) {
+        process_state::keep();
+    }
+    // Such as set_limit() of pg_trgm, which changes a setting without any statement.
+    if function.is_in_c() && function.is_volatile {
+        note(SETTINGS);
+        if !keeps_session(function) {
+            tags::note_session_change();
         }
-        Some(CallEffect::Unknown) | None => {}
     }
 }
 
 /// Whether a function in C is known to leave the session as it is. Such functions make the keys of ordinary commits.
-fn keeps_session(function: pg_sys::Oid) -> bool {
-    let library = PgProc::new(function).and_then(|function| function.probin());
+fn keeps_session(function: Function) -> bool {
+    let library = PgProc::new(function.oid).and_then(|function| function.probin());
     let name = library.as_deref().and_then(|path| path.rsplit('/').next());
-    matches!(name, Some("uuid-ossp" | "pgcrypto"))
-        // SAFETY: a catalog lookup in the caller's transaction, of a function that exists.
-        || server::is_own_schema(unsafe { pg_sys::get_func_namespace(function) })
+    matches!(name, Some("uuid-ossp" | "pgcrypto")) || function.is_ours()
 }
 
 /// This module's part of the executor hook. Identity columns advance their sequences without a function call.

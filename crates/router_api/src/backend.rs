@@ -145,7 +145,7 @@ pub enum Pin {
     Cursor,
     /// A statement made by PREPARE.
     Prepare,
-    /// LOAD or a random seed.
+    /// What nothing resets: LOAD, a random seed, or the state of an extension or a language.
     Process,
     /// Settings that the role could not set by itself, or that are too large.
     Settings,
@@ -160,7 +160,7 @@ const PIN_NAMES: [&str; 8] = [
     "temporary object",
     "held cursor",
     "PREPARE",
-    "LOAD or setseed",
+    "process state",
     "settings",
     "ha.router_pin",
 ];

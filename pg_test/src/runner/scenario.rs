@@ -53,6 +53,8 @@ pub(crate) enum Need {
     Repack,
     /// PostGIS, pg_partman, pg_cron and pgaudit, installed for this server.
     Extensions,
+    /// PL/Perl, PL/Python and PL/Tcl, installed for this server.
+    Languages,
     /// The sources of locales.
     Locales,
     /// A build of pg_ha with the feature `injection_points`.
@@ -151,6 +153,9 @@ impl Need {
             Need::Extensions => ["postgis-3", "pg_partman_bgw", "pg_cron", "pgaudit"]
                 .iter()
                 .all(|name| install.has_library(name)),
+            Need::Languages => ["plperl", "plpython3", "pltcl"]
+                .iter()
+                .all(|name| install.has_library(name)),
             Need::Locales => Path::new("/usr/share/i18n/locales/ja_JP").exists(),
             Need::InjectionPoints => install.has_injection_points(),
             Need::OtherVersion => install
@@ -216,6 +221,7 @@ impl Need {
                 "needs the Debian packages curl, redmine-pgsql, redmine, mediawiki, php-cli and php-pgsql"
             }
             Need::Repack => "needs pg_repack for this server (Debian package: postgresql-N-repack)",
+            Need::Languages => "needs the Debian packages postgresql-plperl-N, -plpython3-N and -pltcl-N",
             Need::Extensions => {
                 "needs the Debian packages postgresql-N-postgis-3, postgresql-N-partman, postgresql-N-cron and postgresql-N-pgaudit"
             }

@@ -48,6 +48,13 @@ pub(super) fn take_refusal() -> bool {
     HAS_REFUSED.swap(false, Relaxed)
 }
 
+/// Refuses the running statement, if this backend runs split reads.
+pub(super) fn refuse_if_installed() {
+    if PREVIOUS.get().is_some() {
+        refuse();
+    }
+}
+
 struct ReadGuard;
 
 impl PlannerHook for ReadGuard {

@@ -57,12 +57,19 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("Rpms", Tier::Full, super::pgdg::PACKAGES),
 ];
 
-/// The needs that have Debian packages for each version of the server, whose names begin with `postgresql-N-`.
+/// The needs that have Debian packages for each version of the server, whose names begin with `postgresql-`. `N` is the version.
 const FOR_SERVER: &[(&str, &[&str])] = &[
-    ("Repack", &["repack"]),
+    ("Repack", &["N-repack"]),
+    ("Languages", &["plperl-N", "plpython3-N", "pltcl-N"]),
     (
         "Extensions",
-        &["postgis-3", "postgis-3-scripts", "partman", "cron", "pgaudit"],
+        &[
+            "N-postgis-3",
+            "N-postgis-3-scripts",
+            "N-partman",
+            "N-cron",
+            "N-pgaudit",
+        ],
     ),
 ];
 
@@ -89,6 +96,7 @@ pub(super) fn is_of_host_packages(need: &str) -> bool {
         "BackupTools",
         "Repack",
         "Extensions",
+        "Languages",
         "Packages",
         "Rpms",
     ]
@@ -115,7 +123,7 @@ fn packages(needs: &BTreeSet<&str>, major: Major) -> Vec<String> {
     let of_server = FOR_SERVER.iter().filter(|(need, _)| needs.contains(need));
     let of_server = of_server.flat_map(|(_, names)| *names);
     let of_server: Vec<String> = of_server
-        .map(|name| format!("postgresql-{major}-{name}"))
+        .map(|name| format!("postgresql-{}", name.replace('N', &major.to_string())))
         .collect();
     packages.extend(
         of_server
@@ -138,7 +146,9 @@ pub(super) fn install_for_tier(run: &Run, tier: Tier, versions: &[VersionPlan]) 
         && server::on_host(run.main()).is_none_or(|server| server.is_packaged())
     {
         needs.insert("Repack");
-        needs.extend((tier == Tier::Full).then_some("Extensions"));
+        if tier == Tier::Full {
+            needs.extend(["Extensions", "Languages"]);
+        }
     }
     let mut wanted = packages(&needs, run.main());
     wanted.extend(match is_given {

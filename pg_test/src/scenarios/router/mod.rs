@@ -22,6 +22,7 @@ mod memory;
 mod outcome;
 mod pooling;
 mod postgres_19;
+mod process_state;
 mod reads;
 mod release;
 mod saved_password;
@@ -69,6 +70,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     reads::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,
+    process_state::SCENARIOS,
     login_cache::SCENARIOS,
     login::SCENARIOS,
     login_limits::SCENARIOS,
