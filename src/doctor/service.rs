@@ -13,6 +13,8 @@ use crate::pg::error::SqlResult;
 use crate::pg::{config, server, spi};
 
 const UNITS: &str = "/etc/systemd/system";
+/// `pg_ha service` writes it.
+const DROP_IN: &str = "50-pg_ha.conf";
 /// Where Debian lists the clusters that have `auto` in their `start.conf`.
 const GENERATED_UNITS: &str = "/run/systemd/generator";
 /// A server that one of these has started merely shares its control group.
@@ -23,6 +25,7 @@ const SKIPPED_FILE: &str = "upgrade_skipped";
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = Vec::from_iter(skipped_upgrade());
     checks.extend(next_start()?);
+    checks.extend(stop_hook());
     if is_permanent() {
         checks.extend(restart());
         checks.extend(binaries());
@@ -73,11 +76,9 @@ fn restart() -> Option<Check> {
     if !Path::new("/run/systemd/system").is_dir() {
         return None;
     }
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
-    let unit = names.find(|name| name.ends_with(".service") && !LOGIN_SERVICES.contains(name));
+    let unit = own_unit();
     let is_postgresql = |unit: &str| unit.starts_with("postgresql@") || unit.starts_with("postgresql-");
-    let (ok, found) = match unit {
+    let (ok, found) = match unit.as_deref() {
         None => (false, "runs outside systemd".to_owned()),
         Some(unit) if is_postgresql(unit) && !has_restart(unit) => {
             (false, format!("{unit} does not restart it after a crash"))
@@ -87,14 +88,42 @@ fn restart() -> Option<Check> {
         }
         Some(unit) => (true, format!("runs under {unit}")),
     };
-    let data = shell_word(&server::data_directory().to_string_lossy());
     Some(Check::new(
         "service: restart",
         ok,
         found,
         "a unit that starts the server at boot and after a crash",
-        format!("Run, with --user unless the server's user is postgres: sudo pg_ha service -D {data}"),
+        service_command(),
     ))
+}
+
+/// `None` unless the unit has the drop-in of release 0.7.0, whose prefix `+` gives the hook root's rights.
+fn stop_hook() -> Option<Check> {
+    let unit = own_unit()?;
+    let text = fs::read_to_string(format!("{UNITS}/{unit}.d/{DROP_IN}")).ok()?;
+    text.lines()
+        .any(|line| line.starts_with("ExecStop=\"-+"))
+        .then(|| {
+            Check::new(
+                "service: stop hook",
+                false,
+                format!("{unit} runs it as root, with the server's environment"),
+                "a hook that runs as the server's user",
+                service_command(),
+            )
+        })
+}
+
+fn own_unit() -> Option<String> {
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
+    let unit = names.find(|name| name.ends_with(".service") && !LOGIN_SERVICES.contains(name));
+    unit.map(str::to_owned)
+}
+
+fn service_command() -> String {
+    let data = shell_word(&server::data_directory().to_string_lossy());
+    format!("Run, with --user unless the server's user is postgres: sudo pg_ha service -D {data}")
 }
 
 /// Whether the administrator's files give the unit a `Restart`. The packages' units have none.

@@ -178,7 +178,7 @@ pub(crate) fn remove(options: &ServiceOptions) -> Result<()> {
     Ok(())
 }
 
-/// systemd runs a hook as root. It asks only systemd before it gives that up.
+/// apt's unit runs its hook as root, and so does the server's with a drop-in of release 0.7.0.
 pub(crate) fn hook(hook: Hook, options: &ServiceOptions) -> Result<()> {
     match hook {
         Hook::Stop => stop_hook(options),
@@ -194,7 +194,7 @@ fn stop_hook(options: &ServiceOptions) -> Result<()> {
     let mut waits = false;
     if drop_in::installed().len() > 1 {
         output::step("This host has several members, so this one waits for no turn.");
-    } else if !systemctl::host_will_be_back() {
+    } else if powers_off() {
         output::step("The host powers off, so this member waits for no turn.");
     } else {
         waits = true;
@@ -208,6 +208,20 @@ fn stop_hook(options: &ServiceOptions) -> Result<()> {
     )?
     .exec();
     Err(Error::new(format!("could not run \"pg_ha stop\": {error}")))
+}
+
+/// If that is not known, a wait for the turn costs less than a stop of all writes.
+fn powers_off() -> bool {
+    match systemctl::host_will_be_back() {
+        Ok(will_be_back) => !will_be_back,
+        Err(error) => {
+            output::warn(&format!(
+                "could not ask systemd whether the host powers off: {}",
+                error.message
+            ));
+            false
+        }
+    }
 }
 
 fn upgrade_hook(options: &ServiceOptions) -> Result<()> {

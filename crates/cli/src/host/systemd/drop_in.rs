@@ -1,6 +1,8 @@
 //! pg_ha's drop-ins: one for the server's unit, and one for Debian's unattended upgrades.
 //!
 //! They outlive the package and its releases. So a server also stops cleanly without the command, and upgrades go on.
+//!
+//! Nothing in the server's unit runs as root. All its commands share one environment, whose files the server's user may own.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -129,8 +131,8 @@ impl DropIn {
             .turn_timeout
             .map(|seconds| format!(" --turn-timeout {seconds}"));
         let timeout = timeout.unwrap_or_default();
-        // The prefixes belong inside the quotes.
-        let hook = program.replacen('"', "\"-+", 1);
+        // The prefix belongs inside the quotes.
+        let hook = program.replacen('"', "\"-", 1);
         let particular = match self.unit {
             Unit::Debian { .. } => "# If the server still runs then, a fast shutdown.\n\
                  ExecStop=-/bin/sh -c 'test -z \"$$MAINPID\" || pg_ctlcluster --skip-systemctl-redirect -m fast %i stop'\n\
@@ -142,20 +144,21 @@ impl DropIn {
                  # Longer than the wait for a turn.\n\
                  TimeoutStopSec=1h\n"
                 .to_owned(),
-            Unit::Own => format!("User={user}\nExecStart=\nExecStart={program} start --foreground {server}\n"),
+            Unit::Own => format!("ExecStart=\nExecStart={program} start --foreground {server}\n"),
         };
         format!(
             "{HEADING}{RECORD}{record}\n\n\
              [Unit]\n\
              StartLimitIntervalSec=0\n\
-             # A planned stop talks to the other members, also during a shutdown.\n\
-             After=network.target nss-lookup.target\n\n\
+             # A planned stop talks to the other members, and asks systemd whether the host powers off.\n\
+             After=network.target nss-lookup.target dbus.service\n\n\
              [Service]\n\
+             User={user}\n\
              Restart=on-failure\n\
              RestartSec=2\n\
              # PostgreSQL recovers from a killed backend by itself.\n\
              OOMPolicy=continue\n\
-             # A planned stop. It begins as root, which alone can tell a reboot from a power-off, and goes on as the user.\n\
+             # A planned stop.\n\
              ExecStop=\n\
              ExecStop={hook} service-hook stop --user {user} {server}{timeout}\n\
              {particular}"
@@ -199,7 +202,7 @@ mod tests {
         let drop_in = own("/srv/100%n of o'clock");
         drop_in.check().unwrap();
         let text = drop_in.unit_text("/usr/bin/pg_ha");
-        let stop = "ExecStop=\"-+/usr/bin/pg_ha\" service-hook stop --user postgres \
+        let stop = "ExecStop=\"-/usr/bin/pg_ha\" service-hook stop --user postgres \
                     --pgdata \"/srv/100%%n of o'clock\" --turn-timeout 90";
         assert!(text.lines().any(|line| line == stop), "{text}");
         assert_eq!(DropIn::parse(&text), Some(drop_in));

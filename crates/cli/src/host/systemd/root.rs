@@ -37,7 +37,7 @@ pub(super) struct Root {
 }
 
 impl Root {
-    /// Fails if another user could replace this command, which the units would run as root.
+    /// Fails if another user could replace this command, which apt's unit would run as root.
     pub(super) fn new(user: &str) -> Result<Root> {
         let program = std::env::current_exe().context(|| "could not find this program".to_owned())?;
         let is_roots = |path: &&Path| {
@@ -117,6 +117,7 @@ impl Root {
             write(&drop_in::apt_file(&name), &drop_in.apt_text(&self.program))?;
         }
         if let Unit::Debian { .. } = drop_in.unit {
+            warn_of_added_commands(&name, &self.user)?;
             systemctl::run(&["add-wants", "--no-reload", DEBIAN_UNIT, &name])?;
             if systemctl::run(&["is-enabled", DEBIAN_UNIT]).is_err() {
                 output::warn(&format!(
@@ -128,6 +129,18 @@ impl Root {
         // This reloads the units too.
         systemctl::run(&["enable", "--", &name]).map(drop)
     }
+}
+
+/// Without the drop-in, Debian's unit runs its commands as root. These are not the package's.
+fn warn_of_added_commands(name: &str, user: &str) -> Result<()> {
+    for setting in ["ExecCondition", "ExecStartPre", "ExecStartPost"] {
+        if !systemctl::property(name, setting)?.is_empty() {
+            output::warn(&format!(
+                "{name} runs its {setting} as user \"{user}\"; if that command needs root, begin it with \"+\""
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn find(name: &str) -> Option<Installed> {

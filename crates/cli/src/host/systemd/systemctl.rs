@@ -34,9 +34,9 @@ pub(super) fn exists(unit: &str) -> Result<bool> {
     Ok(property(unit, "LoadState")? != "not-found")
 }
 
-/// Whether the host stays up or reboots, as far as is certain. Only root can ask, since D-Bus stops early in a shutdown.
-pub(crate) fn host_will_be_back() -> bool {
-    run(&["list-jobs", "--no-legend", "--full"]).is_ok_and(|jobs| will_be_back(&jobs))
+/// Whether the host stays up or reboots. Any user but root needs D-Bus for this.
+pub(crate) fn host_will_be_back() -> Result<bool> {
+    run(&["list-jobs", "--no-legend", "--full"]).map(|jobs| will_be_back(&jobs))
 }
 
 fn will_be_back(jobs: &str) -> bool {

@@ -15,7 +15,8 @@ use crate::runner::scenario::Stage;
 /// Makes the directories that [`ENTER`] mounts. Its argument is the text of `systemctl`.
 const PREPARE: &str = r#"umask 022
     mkdir -p run/systemd/system etc/system sbin
-    touch run/pg_ha
+    touch run/pg_ha run/environment
+    install -m 666 /dev/null run/requests
     printf %s "$1" >sbin/systemctl
     printf '#!/bin/sh\necho n1\n' >sbin/systemd-escape
     chmod +x sbin/*"#;
@@ -65,12 +66,20 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         "the unit has not taken the server over"
     );
 
+    // The loader acts on these before the program begins, and only root can write there.
+    fs::write(
+        user.home.join("run/environment"),
+        "LD_DEBUG=statistics LD_DEBUG_OUTPUT=/run/systemd/made",
+    )?;
     let stop = ["/usr/sbin/systemctl", "stop", "--", "pg_ha@n1.service"];
     trimmed_output(&mut as_root(stage, &user, &stop))?;
     ensure!(
         user.sql(&admin, STARTED).is_err(),
         "the unit has not stopped the server"
     );
+
+    let made = fs::read_dir(user.home.join("run/systemd"))?.count() - 1;
+    ensure!(made == 0, "the unit's environment has made root create a file");
 
     perform(as_root(stage, &user, &service).arg("--remove"))?;
     let left = Vec::from_iter(fs::read_dir(user.home.join("etc/system"))?);

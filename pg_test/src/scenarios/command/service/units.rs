@@ -27,6 +27,10 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         hosts.run(1, POSTGRES, &holds(NO_FAILOVER))?;
         hosts.until(1, DOCTOR)?;
         crash_and_stop(&hosts, 1, UNIT, DATA).context("Debian's unit")?;
+        drop_in_of_0_7(&hosts).context("a drop-in of release 0.7.0")?;
+        environment_file(&hosts, 1, UNIT, POSTGRES).context("Debian's unit")?;
+        environment_file(&hosts, 2, ODD_UNIT, "keeper").context("pg_ha's own unit")?;
+        reboot_and_power_off(&hosts)?;
         refusals(&hosts)?;
         removal(&hosts, 1)
     };
@@ -129,6 +133,61 @@ fn crash_and_stop(hosts: &PackageHosts, number: usize, unit: &str, data: &str) -
     root(&format!("test $(systemctl is-active {unit}) = inactive"))?;
     hosts.run(number, "root", &format!("systemctl start {unit}"))?;
     root(&is_ready)
+}
+
+/// It still stops the server as planned, and the doctor fails until the command that it names has rewritten it.
+fn drop_in_of_0_7(hosts: &PackageHosts) -> Result<()> {
+    let earlier = format!(
+        "sed -i -e /^User=/d -e 's/ dbus.service//' -e 's/^ExecStop=\"-/&+/' /etc/systemd/system/{UNIT}.service.d/50-pg_ha.conf
+         systemctl daemon-reload; systemctl restart {UNIT}"
+    );
+    hosts.run(1, "root", &earlier)?;
+    hosts.until_as(
+        1,
+        "root",
+        &format!("journalctl -u {UNIT} | grep 'The server has stopped'"),
+    )?;
+    let rewrite = format!("pg_ha service -D {DATA}");
+    hosts.until(1, &format!("pg_ha doctor >/tmp/findings && exit 1; grep 'as root' /tmp/findings; grep '{rewrite}' /tmp/findings"))?;
+    hosts.run(1, "root", &rewrite)?;
+    hosts.until(1, DOCTOR)
+}
+
+/// The server's user writes the unit's `EnvironmentFile`. With these variables, the loader of each program creates a file.
+fn environment_file(hosts: &PackageHosts, number: usize, unit: &str, user: &str) -> Result<()> {
+    let script = format!(
+        "install -d -o {user} /srv/loader; mkdir -p /run/systemd/system/{unit}.service.d
+         printf '[Service]\\nEnvironmentFile=/srv/loader/variables\\n' >/run/systemd/system/{unit}.service.d/variables.conf
+         printf 'LD_DEBUG=statistics\\nLD_DEBUG_OUTPUT=/srv/loader/made\\n' | runuser -u {user} -- tee /srv/loader/variables >&2
+         systemctl daemon-reload; systemctl reload {unit}; systemctl stop {unit}
+         rm -r /run/systemd/system/{unit}.service.d; systemctl daemon-reload; systemctl start {unit}
+         find /srv/loader -name 'made.*' -printf '%u\\n' | sort -u"
+    );
+    let owners = hosts.run(number, "root", &script)?;
+    ensure!(owners == user, "the unit's commands have run as {owners}");
+    hosts.until(1, DOCTOR)
+}
+
+/// Without root, the hook still tells the two apart while the host shuts down.
+fn reboot_and_power_off(hosts: &PackageHosts) -> Result<()> {
+    let last_stop =
+        format!("journalctl --boot -1 -u {UNIT} >/tmp/journal; grep 'The server has stopped' /tmp/journal");
+    hosts.run(1, "root", "mkdir -p /var/log/journal; journalctl --flush")?;
+    hosts.reboot(&[1])?;
+    hosts.run(
+        1,
+        "root",
+        &format!("{last_stop}; ! grep -e 'no turn' -e 'could not ask' /tmp/journal"),
+    )?;
+    hosts.until(1, DOCTOR)?;
+    hosts.power_off(1)?;
+    hosts.power_on(&[1])?;
+    hosts.run(
+        1,
+        "root",
+        &format!("{last_stop}; grep 'The host powers off' /tmp/journal"),
+    )?;
+    hosts.until(1, DOCTOR)
 }
 
 fn refusals(hosts: &PackageHosts) -> Result<()> {
