@@ -12,6 +12,7 @@ use super::message::{LongText, Remainder, Request, string, text_of};
 use super::queue::{Reply, Sender, Undo};
 use super::registry::{Registry, ServerName};
 use super::state::Session;
+use super::statements::Statements;
 use super::type_oids::TypeUse;
 use crate::lexer::{self, Kind, Statement};
 use crate::memory::{self, LARGE};
@@ -22,6 +23,29 @@ const MAX_OUTPUT: usize = 256 << 10;
 /// The number of replies that a backend may owe before no further message is taken. After an error it reads on without
 /// answering.
 const MAX_PENDING: usize = 1 << 16;
+
+/// Sends the start of a Bind, with the statement's name on the backend. Returns the offset from which the rest is forwarded.
+fn send_bind(
+    statements: &mut Statements,
+    link: &mut Link,
+    request: &Request<'_>,
+    now: u64,
+    sender: &mut Sender<'_>,
+) -> Result<Option<usize>, SqlError> {
+    let (portal, rest) = string(request.head)?;
+    let (name, parameters) = string(rest)?;
+    let (copy, statement) = statements.resolve(link, name, now, sender)?;
+    let target = copy.as_ref().map_or(name, |copy| &copy.0);
+    statements.type_oids.note_parameters(parameters);
+    statements.unnamed.awaits_bind &= !name.is_empty();
+    statements.portals.bind(portal, statement);
+    wire::put_header(sender.out, b'B', request.length - name.len() + target.len());
+    for part in [portal, b"\0", target] {
+        sender.out.extend_from_slice(part);
+    }
+    sender.expect_for(Reply::Bound, statement.kind);
+    Ok(Some(HEADER + portal.len() + 1 + name.len()))
+}
 
 impl Session {
     /// Takes bytes from the client while it has a backend. Returns how many it has consumed.
@@ -211,21 +235,7 @@ impl Session {
         Ok(match (request.tag, request.head) {
             (b'Q' | b'F', _) => self.send_query(request, out)?,
             (b'P', _) => self.send_parse(link, registry, request, now, out)?,
-            (b'B', head) => {
-                let (portal, rest) = string(head)?;
-                let (name, parameters) = string(rest)?;
-                let (copy, statement) = statements.resolve(link, name, now, sender)?;
-                let target = copy.as_ref().map_or(name, |copy| &copy.0);
-                statements.type_oids.note_parameters(parameters);
-                statements.unnamed.awaits_bind &= !name.is_empty();
-                statements.portals.bind(portal, statement);
-                wire::put_header(sender.out, b'B', request.length - name.len() + target.len());
-                for part in [portal, b"\0", target] {
-                    sender.out.extend_from_slice(part);
-                }
-                sender.expect_for(Reply::Bound, statement.kind);
-                Some(HEADER + portal.len() + 1 + name.len())
-            }
+            (b'B', _) => send_bind(statements, link, request, now, sender)?,
             (b'D', [b'S', name @ ..]) => {
                 let name = string(name)?.0;
                 let (copy, statement) = statements.resolve(link, name, now, sender)?;
