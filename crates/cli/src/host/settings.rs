@@ -99,6 +99,28 @@ impl Settings {
         self.0.iter().map(|(name, value)| line(name, value)).collect()
     }
 
+    /// The text of a `pg_ha.conf` from the set-up of another node, as a restored server has it, with the owner's settings
+    /// above the heading. There they outlast [`Settings::write`].
+    pub(crate) fn with_earlier_kept(&self, text: &str) -> String {
+        let Some((foreign, earlier)) = text.split_once(HEADING) else {
+            return text.to_owned();
+        };
+        let had_authority =
+            auto_conf::value(earlier, "ssl_cert_file").as_deref() == Some(pg_ha_tls::SERVER_FILE);
+        let mut kept = foreign.to_owned();
+        for line in earlier.lines() {
+            let (name, _) = auto_conf::assignment(line);
+            let is_chosen_again = self.get(&name).is_some()
+                || name == FAILOVER_ONLY
+                || is_of_archive(&name)
+                || had_authority && ["ssl", "ssl_cert_file", "ssl_key_file"].contains(&&*name);
+            if !is_chosen_again && !NOT_INHERITED.contains(&&*name) {
+                kept.extend([line, "\n"]);
+            }
+        }
+        kept + HEADING + earlier
+    }
+
     /// Writes `pg_ha.conf` beside `configuration_file`, and includes it there. If the administrator has a file of that
     /// name, its lines stay above the new ones; or, unless they were in effect, move to `pg_ha.conf.orig`.
     pub(crate) fn write(&self, configuration_file: &Path) -> Result<()> {

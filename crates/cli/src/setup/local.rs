@@ -505,6 +505,12 @@ impl<'a> Local<'a> {
         let file = server.configuration_file();
         let own = file.with_file_name(settings::FILE);
         let before = std::fs::read(&own).unwrap_or_default();
+        if self.destination.server.is_some()
+            && !self.destination.is_prepared(self.options)
+            && !before.is_empty()
+        {
+            directory::edit_file(&own, |text| settings.with_earlier_kept(text))?;
+        }
         settings.write(&file)?;
         if let Err(error) = server.check_configuration() {
             directory::write_file(&own, before)?;

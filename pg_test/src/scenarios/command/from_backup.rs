@@ -30,7 +30,54 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .weight(2)
     .full_only(),
+    Scenario::new(
+        "command_restored_settings",
+        "a restored server loses the settings of its first set-up when it founds a group",
+        restored_settings,
+    )
+    .full_only(),
 ];
+
+fn restored_settings(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let repository = user.home.join("backups");
+    stage.install.private_directory(&repository)?;
+    let repository = repository.to_string_lossy();
+    init(
+        &user,
+        &[
+            "--backup-to",
+            &repository,
+            "-c",
+            "timezone=Europe/Berlin",
+            "-c",
+            "work_mem=5MB",
+        ],
+    )?;
+    user.run("n1", &["backup"])?;
+    trimmed_output(user.program("pg_ha").args(["stop", "-D", "n1"]))?;
+    let port = user.port("r1")?.to_string();
+    trimmed_output(user.program("pg_ha").args([
+        "restore",
+        "-D",
+        "r1",
+        "--from",
+        &repository,
+        "--port",
+        &port,
+    ]))?;
+    trimmed_output(
+        user.setup("init", "r1", None)?
+            .args(["--dbname", "shop", "-c", "work_mem=6MB"]),
+    )?;
+    let local = format!("host={} port={port} dbname=shop", user.home.display());
+    let found = user.sql(
+        &local,
+        "SELECT current_setting('timezone'), current_setting('work_mem')",
+    )?;
+    ensure!(found == "Europe/Berlin|6MB", "the server has {found}");
+    Ok(())
+}
 
 fn rejected(stage: &Stage) -> Result<()> {
     const CAUSE: &str = "pg_hba.conf rejects replication connection";
