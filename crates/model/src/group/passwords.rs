@@ -241,7 +241,7 @@ mod tests {
         for given in [
             "host=a user=u password = 'it\\'s' sslpassword=key",
             "postgresql://u:it%27s@a/shop?sslpassword=key",
-            "postgresql://u:p@ss@a/shop",
+            "postgresql://a/shop?user=me@srv&password=x",
         ] {
             let mut passwords = Passwords::default();
             store(&mut passwords, Place::Node, given);

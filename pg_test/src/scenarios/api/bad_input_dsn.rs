@@ -74,7 +74,7 @@ fn invalid_dsns(database: &str, node: &Node, silent: &TcpListener) -> Result<Vec
                 "host=127.0.0.1 port={silent} dbname={database} user=link password={SECRET} connect_timeout=2"
             ),
             unreachable,
-            &["no response"],
+            &["did not respond"],
         ),
         (
             "wrong password",
