@@ -213,7 +213,7 @@ fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
             "Group \"{}\" has it too, and the others copy it from one group.",
             source.group
         ))
-        .hint("Drop or rename it on all groups but the one whose contents you want."));
+        .hint("If that group has lost its state directory, call ha.rejoin() in the database there. Otherwise drop or rename it on all groups but the one whose contents you want."));
     }
     interrupt::RESUMABLE.store(true, SeqCst);
     if *presence == Presence::Missing {
