@@ -35,7 +35,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
     servers.ensure_no_slots()?;
 
     let trusted: Vec<_> = authors.lines().flat_map(|role| ["--trust-role", role]).collect();
-    let report = expect(&mut servers.import(&trusted)?, true, &["It stays in the WAL"])?;
+    let report = expect(&mut servers.import(&trusted)?, true, &[])?;
     let can_grant_all = servers
         .on_group("postgres", "SHOW server_version_num")?
         .starts_with("15");
