@@ -4,14 +4,13 @@ use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::{join_state, joins};
 use crate::logical::dormancy;
 use crate::node::prerequisites::Check;
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
-use pg_ha_model::Release;
 
 /// One failed check for each node that is between two states, or has parted, and for what a join has left.
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
-    if !catalog_has(Release::V0_2) {
+    if !has_catalog() {
         return Ok(Vec::new());
     }
     // The view's text lacks the SQLSTATE, by which a finding is redacted.

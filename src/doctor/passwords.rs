@@ -1,14 +1,14 @@
 //! Checks of the nodes' password: that it is known, settled, and not in the database.
 
+use pg_ha_model::Conninfo;
 use pg_ha_model::group::passwords;
 use pg_ha_model::marker::ROTATING;
-use pg_ha_model::{Conninfo, Release};
 
 use crate::logical::catalog::subscriptions::Subscription;
 use crate::node::catalog::Node;
 use crate::node::passwords::REPLACE_LOST;
 use crate::node::prerequisites::Check;
-use crate::node::release::catalog_has;
+use crate::node::release::has_current_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::{server, spi};
 use crate::shmem::databases;
@@ -54,5 +54,5 @@ fn is_in_database(local: &Node) -> SqlResult<bool> {
     let sql = "SELECT dsn FROM ha.node_catalog WHERE node_id = $1 \
                UNION ALL SELECT provider_dsn FROM ha.subscription_catalog";
     let stored: Vec<String> = spi::read(sql, &[local.node_id.into()], |row| row.get(1))?;
-    Ok(catalog_has(Release::V0_8) && stored.iter().any(|dsn| passwords::secrets(dsn).is_some()))
+    Ok(has_current_catalog() && stored.iter().any(|dsn| passwords::secrets(dsn).is_some()))
 }

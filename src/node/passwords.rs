@@ -3,12 +3,11 @@
 //!
 //! Everything else sees whole connection strings: workers, the group's log and the nodes' handshake.
 
-use pg_ha_model::Release;
 pub(crate) use pg_ha_model::group::passwords::Place;
 use pg_ha_model::group::passwords::{self, Change, Passwords};
 use pgrx::PgSqlErrorCode as Code;
 
-use super::release::catalog_has;
+use super::release::has_current_catalog;
 use super::{entries, identity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, spi};
@@ -84,7 +83,7 @@ pub(crate) fn mask_if_stored(dsn: &str) -> String {
 /// A password that the catalog has already is in the backups too. It stays, so that the doctor reports it until it is
 /// changed. Members of the previous release read only the catalog, and are gone once that has been updated.
 fn is_worth_concealing(dsn: &str) -> SqlResult<bool> {
-    let Some(secrets) = passwords::secrets(dsn).filter(|_| catalog_has(Release::V0_8)) else {
+    let Some(secrets) = passwords::secrets(dsn).filter(|_| has_current_catalog()) else {
         return Ok(false);
     };
     Ok(stored_dsns()?

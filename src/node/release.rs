@@ -1,6 +1,6 @@
 //! The release of the local catalog, which lags behind the library until `ALTER EXTENSION pg_ha UPDATE`.
 
-use pg_ha_model::Release;
+use pg_ha_model::{CatalogState, Release};
 use pgrx::pg_sys;
 
 use crate::pg::process_cell::ProcessCell;
@@ -21,18 +21,38 @@ fn read() -> Option<Release> {
     release
 }
 
-/// Whether the catalog has every object of a release. In a transaction; needs no privilege and no snapshot.
-///
-/// The server records the new version before it runs the script, so a release does not count during its own script. Code
-/// that such a script reaches asks for the table that it needs instead.
-pub(crate) fn catalog_has(release: Release) -> bool {
-    if server::runs_own_script() {
-        return read() > Some(release);
-    }
+fn installed() -> Option<Release> {
     inval::register();
     let generation = inval::generation();
     let known = KNOWN.get().filter(|known| known.0 == generation);
     let installed = known.map_or_else(read, |known| known.1);
     KNOWN.set(Some((generation, installed)));
-    installed >= Some(release)
+    installed
+}
+
+/// The state of this database's catalog. In a transaction; needs no privilege and no snapshot.
+pub(crate) fn catalog_state() -> CatalogState {
+    if server::runs_own_script() {
+        // The server records the new version before it runs the script.
+        return CatalogState::on_the_way_to(read());
+    }
+    CatalogState::of(installed())
+}
+
+/// Whether this database has a catalog that the library works on: the previous one or the current one.
+pub(crate) fn has_catalog() -> bool {
+    catalog_state() >= CatalogState::Previous
+}
+
+/// Whether the catalog is newer than that of [`Release::PREVIOUS`].
+pub(crate) fn has_current_catalog() -> bool {
+    catalog_state() == CatalogState::Current
+}
+
+/// Whether the catalog has every object of a release, which does not count during its own script.
+pub(crate) fn catalog_has(release: Release) -> bool {
+    if server::runs_own_script() {
+        return read() > Some(release);
+    }
+    installed() >= Some(release)
 }

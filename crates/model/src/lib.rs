@@ -33,5 +33,5 @@ pub use backoff::Backoff;
 pub use conninfo::{Conninfo, ConninfoError};
 pub use node::{NodeId, NodeIdError, NodeNameError, trailing_number, validate_node_name};
 pub use position::{Epoch, Lsn, ParseLsnError, Timeline};
-pub use release::Release;
+pub use release::{CatalogState, Release};
 pub use time::{Millis, PgTimestamp};

@@ -1,5 +1,7 @@
 //! Releases of pg_ha, by which a node decides what its own catalog and other nodes can do.
 
+use std::fmt;
+
 /// A feature release. The patch releases of one have the same catalog and protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
@@ -14,7 +16,10 @@ impl Release {
     pub const V0_5: Release = Release { major: 0, minor: 5 };
     pub const V0_6: Release = Release { major: 0, minor: 6 };
     pub const V0_7: Release = Release { major: 0, minor: 7 };
-    pub const V0_8: Release = Release { major: 0, minor: 8 };
+    pub const CURRENT: Release = Release { major: 0, minor: 8 };
+    /// The oldest release whose programs work with this one. Code that exists for it asks for this name, so that the
+    /// next release finds that code.
+    pub const PREVIOUS: Release = Release { major: 0, minor: 7 };
 
     /// The release of a version such as `0.4.1`. None for any other text, such as the empty one of a node that has not
     /// answered yet.
@@ -31,9 +36,68 @@ impl Release {
     }
 }
 
+/// Its first version, such as `0.8.0`.
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.0", self.major, self.minor)
+    }
+}
+
+/// What the extension's catalog in one database has. It lags behind the library until `ALTER EXTENSION pg_ha UPDATE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CatalogState {
+    /// The database has no extension.
+    Absent,
+    /// It is older than [`Release::PREVIOUS`], to which the primary updates it by itself.
+    Outdated,
+    Previous,
+    Current,
+}
+
+impl CatalogState {
+    /// The state of a catalog of this release, or of none.
+    pub fn of(installed: Option<Release>) -> CatalogState {
+        match installed {
+            None => CatalogState::Absent,
+            Some(release) if release < Release::PREVIOUS => CatalogState::Outdated,
+            Some(Release::PREVIOUS) => CatalogState::Previous,
+            Some(_) => CatalogState::Current,
+        }
+    }
+
+    /// The state while the script that leads to this release runs. Its objects do not count yet.
+    pub fn on_the_way_to(release: Option<Release>) -> CatalogState {
+        match CatalogState::of(release) {
+            CatalogState::Current => CatalogState::Previous,
+            CatalogState::Previous => CatalogState::Outdated,
+            other => other,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::Release;
+    use super::{CatalogState, Release};
+
+    #[test]
+    fn the_current_release_is_the_version_of_the_crate() {
+        assert_eq!(Release::of(env!("CARGO_PKG_VERSION")), Some(Release::CURRENT));
+        assert_eq!(Release::PREVIOUS.minor + 1, Release::CURRENT.minor);
+    }
+
+    #[test]
+    fn a_script_does_not_count_while_it_runs() {
+        use CatalogState::{Absent, Current, Outdated, Previous};
+        for (release, afterwards, meanwhile) in [
+            (None, Absent, Absent),
+            (Release::of("0.0.9"), Outdated, Outdated),
+            (Some(Release::PREVIOUS), Previous, Outdated),
+            (Some(Release::CURRENT), Current, Previous),
+        ] {
+            assert_eq!(CatalogState::of(release), afterwards);
+            assert_eq!(CatalogState::on_the_way_to(release), meanwhile);
+        }
+    }
 
     #[test]
     fn releases_are_ordered_by_number() {
@@ -41,7 +105,6 @@ mod tests {
         for version in ["0.3.0", "0.3.1-rc1", "0.10.0", "1.0.0"] {
             assert!(!Release::V0_3.is_newer_than(version), "{version}");
         }
-        assert!(Release::of(env!("CARGO_PKG_VERSION")) >= Some(Release::V0_8));
     }
 
     #[test]
