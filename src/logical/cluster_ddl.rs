@@ -12,7 +12,7 @@ use crate::logical::ddl::{
 use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::{dormancy, sequence};
 use crate::node::catalog;
-use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::local::{require_local_node, require_updated_primary};
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::{bgworker, relation, server, session, xact};
 
@@ -30,7 +30,7 @@ pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
         .detail("The mode was not changed.")
         .hint("Valid modes are manual and automatic."));
     }
-    reject_in_recovery("change the schema mode")?;
+    require_updated_primary("change the schema mode")?;
     let own_group = require_local_node()?.group_name;
     if schema_mode::is_automatic() == automatic {
         return Ok(());
@@ -141,7 +141,7 @@ fn log(tag: &str, command: String, action: Action) -> SqlResult<i64> {
 
 /// Runs a command as the caller, and sends its DDL through these sets.
 pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool> {
-    reject_in_recovery("run DDL")?;
+    require_updated_primary("run DDL")?;
     privileged(|| {
         require_local_node()?;
         for name in &sets {
@@ -218,7 +218,7 @@ fn set_suspension(tag: &str, name: &str, node: Option<String>) -> SqlResult<()> 
 
 /// Applies the entries of another group's log that this node lacks.
 pub(crate) fn ddl_catch_up(group: &str) -> SqlResult<i64> {
-    reject_in_recovery("run DDL")?;
+    require_updated_primary("run DDL")?;
     if !schema_mode::is_automatic() {
         return Ok(ddl_log::position());
     }
@@ -262,6 +262,6 @@ pub(crate) fn ddl_request(request: &str) -> SqlResult<String> {
             .hint("Install the same version of pg_ha on all nodes.")
     };
     let request = serde_json::from_str(request).map_err(invalid)?;
-    reject_in_recovery("serve DDL")?;
+    require_updated_primary("serve DDL")?;
     serde_json::to_string(&bgworker::with_latest_snapshot(|| serve(request))?).map_err(invalid)
 }

@@ -1,9 +1,11 @@
 //! The local node, and the errors for a database that is none or cannot be written.
 
+use pg_ha_model::Release;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog::{self as node_catalog, Node};
 use crate::node::identity;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 
@@ -51,6 +53,23 @@ pub(crate) fn require_local_node() -> SqlResult<Node> {
              If it was a node and has lost its state directory, run: SELECT ha.rejoin('<name>')",
         )
     })
+}
+
+/// Fails on a standby, and on an outdated catalog, which lacks objects that the caller needs.
+pub(crate) fn require_updated_primary(what: &str) -> SqlResult<()> {
+    reject_in_recovery(what)?;
+    if has_catalog() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot {what} before extension \"pg_ha\" is updated"),
+    )
+    .detail(format!(
+        "Its catalog in this database is older than {}.",
+        Release::PREVIOUS
+    ))
+    .hint("Run ALTER EXTENSION pg_ha UPDATE."))
 }
 
 /// Fails on a standby.

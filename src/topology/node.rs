@@ -16,7 +16,7 @@ use crate::logical::{dormancy, sequence};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
-use crate::node::local::{local_node, reject_in_recovery, require_local_node};
+use crate::node::local::{local_node, reject_in_recovery, require_local_node, require_updated_primary};
 use crate::node::passwords::{self, Place};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::{dsn_checks, find_primary, handshake as peer_handshake};
@@ -40,7 +40,7 @@ pub(crate) struct NewNode {
 /// Makes this server and database a node.
 pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
     parse_dsn(&new.dsn)?;
-    reject_in_recovery("create a node")?;
+    require_updated_primary("create a node")?;
     if let Some(identity) = further_database::server_identity()? {
         require_not_node(identity::current()?.as_ref())?;
         return further_database::create(new, &identity, identity::lock_for_change()?);
@@ -122,7 +122,7 @@ pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
 
 /// `ha.cluster_create` without arguments: wakes multi-master, and returns the node's id.
 pub(crate) fn cluster_wake() -> SqlResult<i32> {
-    reject_in_recovery("wake multi-master")?;
+    require_updated_primary("wake multi-master")?;
     let local = require_local_node()?;
     if !schema_mode::is_automatic() {
         return Err(Report::new(

@@ -41,15 +41,20 @@ TABLE defaults EXCEPT SELECT defaclobjtype, defaclacl::text FROM pg_default_acl;
 DROP EXTENSION pg_ha;
 -- An update takes back what they gave, and keeps an administrator's grants.
 CREATE EXTENSION pg_ha VERSION '0.2.0';
-SELECT ha.node_create('n1', :'dsn' || ' password=s3cret') > 0 AS created;
+INSERT INTO ha.node_catalog (node_id, node_name, group_name, dsn, node_uid, system_identifier)
+    VALUES (1022, 'n0', 'n0', 'password=s3cret', gen_random_uuid(), '0');
 ANALYZE ha.node_catalog;
 GRANT EXECUTE ON FUNCTION ha.node_join, ha.switchover TO regress_operator;
 GRANT SELECT ON ha.status, ha.conflict_history TO regress_operator;
 ALTER DEFAULT PRIVILEGES IN SCHEMA ha GRANT TRUNCATE ON TABLES TO regress_operator;
-SELECT found FROM ha.doctor() WHERE check_name = 'privileges in schema ha';
 ALTER EXTENSION pg_ha UPDATE;
 TABLE differences;
+DELETE FROM ha.node_catalog;
+SELECT ha.node_create('n1', :'dsn' || ' password=s3cret') > 0 AS created;
 SELECT found FROM ha.doctor() WHERE check_name = 'privileges in schema ha';
+GRANT SELECT ON ha.node_catalog TO regress_app;
+SELECT found FROM ha.doctor() WHERE check_name = 'privileges in schema ha';
+REVOKE SELECT ON ha.node_catalog FROM regress_app;
 -- pg_dump would leave out a grant that counts as the extension's own.
 SELECT count(*) FROM pg_init_privs WHERE initprivs::text LIKE '%regress%';
 -- pg_read_all_data reads everything but passwords.

@@ -1,6 +1,5 @@
--- A type in the temporary schema never stands in for a built-in one in pg_ha's queries. The library alone ensures that, also
--- on the catalog of release 0.4.0.
-CREATE EXTENSION pg_ha VERSION '0.4.0';
+-- A type in the temporary schema never stands in for a built-in one in pg_ha's queries.
+CREATE EXTENSION pg_ha;
 SELECT ha.cluster_create('n1', :'dsn') > 0 AS created;
 CREATE ROLE shadow_owner IN ROLE pg_monitor;
 CREATE SCHEMA app AUTHORIZATION shadow_owner;

@@ -25,8 +25,11 @@ CREATE EXTENSION pg_ha VERSION '0.4.0';
 CREATE TABLE parted (id int PRIMARY KEY, name text, email text) PARTITION BY RANGE (id);
 CREATE TABLE low PARTITION OF parted FOR VALUES FROM (0) TO (10);
 CREATE TABLE plain (id int PRIMARY KEY);
-SELECT ha.schema_set_residency('own', 'local'), ha.table_set_residency('parted', 'shared', columns => '{id,name}'),
-       ha.table_set_residency('low', 'shared', 'id > 5');
+INSERT INTO ha.local_schemas VALUES ('own');
+INSERT INTO ha.residency_rules VALUES ('parted', false, NULL, '{id,name}'), ('low', false, '(id > 5)', NULL);
+-- The library needs the update first.
+SELECT ha.table_set_residency('plain', 'local');
+SELECT ha.cluster_create('n1', :'dsn');
 TABLE labels;
 ALTER EXTENSION pg_ha UPDATE;
 TABLE labels;

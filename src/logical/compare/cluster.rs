@@ -8,7 +8,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::progress::{self, Progress};
 use crate::node::catalog;
-use crate::node::local::{reject_in_recovery, require_local_node, require_origin};
+use crate::node::local::{require_local_node, require_origin, require_updated_primary};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
@@ -68,7 +68,7 @@ fn no_such_node(name: &str) -> Report {
 impl Cluster {
     /// Connects to all groups. Only this needs a transaction.
     pub(super) fn connect(reach: Reach<'_>, purpose: progress::Purpose) -> SqlResult<Cluster> {
-        reject_in_recovery("compare tables")?;
+        require_updated_primary("compare tables")?;
         let (local, founder) = (require_local_node()?, require_origin()?);
         let mut cluster = Cluster {
             groups: vec![Group {

@@ -11,7 +11,7 @@ use crate::logical::catalog::write_sets::{self, Change};
 use crate::logical::ddl::protocol::{Reply, Request};
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
-use crate::node::local::{reject_in_recovery, require_origin};
+use crate::node::local::{require_origin, require_updated_primary};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{permissions, relation, server, session, spi};
 
@@ -122,7 +122,7 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
 /// Takes the DDL lock. A strict level wakes multi-master first, unless it will be refused for one of `chosen_tables`, whose
 /// replication sets waking does not change.
 fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -> SqlResult<()> {
-    reject_in_recovery("change the consistency")?;
+    require_updated_primary("change the consistency")?;
     if session::is_read_only() {
         return Err(Report::new(
             Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,

@@ -20,7 +20,7 @@ use crate::guc;
 use crate::logical::catalog::dormancy::{self, State, UNCAPTURED_DDL};
 use crate::logical::catalog::{joins, schema_mode, write_sets};
 use crate::logical::ddl::{lock, privileged};
-use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
 use crate::node::peer::groups;
@@ -113,7 +113,7 @@ pub(crate) fn dissolve() -> SqlResult<()> {
 
 /// Repeats steps until the goal is reached. Fails if none makes progress within `timeout`.
 fn reach(goal: Goal, timeout: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> SqlResult<()> {
-    reject_in_recovery(goal.action())?;
+    require_updated_primary(goal.action())?;
     if session::is_read_only() {
         let message = format!("cannot {} in a read-only transaction", goal.action());
         return Err(Report::new(Code::ERRCODE_READ_ONLY_SQL_TRANSACTION, message));

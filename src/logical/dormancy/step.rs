@@ -19,7 +19,7 @@ use crate::logical::ddl::{lock, privileged};
 use crate::logical::sequence::lone;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
-use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::peer::call::Call;
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
@@ -90,7 +90,7 @@ pub(crate) fn respond(request: &str) -> SqlResult<String> {
     let mut request: Request = serde_json::from_str(request).map_err(Request::invalid)?;
     request.stride = request.stride.clamp(1, guc::MAX_SEQUENCE_STRIDE);
     request.wait = request.wait.min(lock_wait::LONGEST);
-    reject_in_recovery(request.goal.action())?;
+    require_updated_primary(request.goal.action())?;
     require_local_node()?;
     require_trusted(request.goal.action())?;
     let progress = match subxact::run(|| privileged(|| perform(&request, Extent::Batch))) {

@@ -26,7 +26,7 @@ use crate::logical::wait::sync_event;
 use crate::logical::{dormancy, join};
 use crate::node::capacity;
 use crate::node::catalog::{self, Node};
-use crate::node::local::{reject_in_recovery, require_origin};
+use crate::node::local::{require_origin, require_updated_primary};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::{FirstValue, InterruptMode};
@@ -42,7 +42,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         serde_json::to_value(answer?).map_err(invalid)
     }
     let request: Request = serde_json::from_value(request).map_err(invalid)?;
-    reject_in_recovery("take part in a join or part")?;
+    require_updated_primary("take part in a join or part")?;
     let local = require_origin()?;
     require_trusted("add or remove a node")?;
     match request {

@@ -14,7 +14,7 @@ use crate::logical::catalog::join_state;
 use crate::logical::large_object::storage;
 use crate::logical::sequence;
 use crate::node::catalog::Node;
-use crate::node::local::{local_node, reject_in_recovery, require_origin};
+use crate::node::local::{local_node, require_origin, require_updated_primary};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::{dsn_checks, handshake};
 use crate::node::{capacity, group_members};
@@ -42,7 +42,7 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     } = new;
     parse_dsn(&existing_dsn)?;
     parse_dsn(&dsn)?;
-    reject_in_recovery("join a cluster")?;
+    require_updated_primary("join a cluster")?;
     require_empty()?;
     let identity = further_database::server_identity()?;
     let own_group = identity

@@ -13,7 +13,7 @@ use crate::logical::catalog::{join_state, repsets, subscriptions};
 use crate::logical::large_object::{capture, chunks, storage, wrappers};
 use crate::logical::sequence;
 use crate::node::catalog;
-use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{large_object as native, memory, server, spi};
@@ -25,7 +25,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Returns how many existing objects are sent to the other groups.
 pub(crate) fn replicate(enabled: bool, set_name: String) -> SqlResult<i64> {
     let set = enabled.then_some(set_name);
-    reject_in_recovery("switch the replication of large objects")?;
+    require_updated_primary("switch the replication of large objects")?;
     require_local_node()?;
     require_read_committed()?;
     let nodes = catalog::all()?;

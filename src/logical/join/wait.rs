@@ -10,7 +10,7 @@ use pgrx::PgSqlErrorCode as Code;
 use super::member::GroupConnection;
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::results;
-use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::{catalog, redaction};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{bgworker, latch, xact};
@@ -25,7 +25,7 @@ fn latest() -> SqlResult<Option<JoinState>> {
 
 /// Refuses a function that waits for other processes, which might wait for this transaction.
 pub(super) fn require_own_transaction(function: &str) -> SqlResult<()> {
-    reject_in_recovery(&format!("call {function}"))?;
+    require_updated_primary(&format!("call {function}"))?;
     if xact::wrote() {
         return Err(Report::new(
             Code::ERRCODE_ACTIVE_SQL_TRANSACTION,

@@ -22,7 +22,7 @@ use crate::logical::catalog::residency::{self, Change, Part, Share};
 use crate::logical::catalog::{residency_labels, row_filter, schema_mode, strict_checks};
 use crate::logical::ddl::{self, capture, private, privileged};
 use crate::logical::repset::tables;
-use crate::node::local::reject_in_recovery;
+use crate::node::local::require_updated_primary;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::relation::{self, Relation};
 use crate::pg::{self, permissions, session, spi, systable};
@@ -179,19 +179,12 @@ fn set_schema(schema: Oid, is_local: bool) -> SqlResult<()> {
 
 /// See [`ddl::rules::begin_change`].
 fn begin() -> SqlResult<Option<Vec<String>>> {
-    reject_in_recovery("change a residency")?;
+    require_updated_primary("change a residency")?;
     if session::is_read_only() {
         return Err(Report::new(
             Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
             "cannot change a residency in a read-only transaction",
         ));
-    }
-    if !residency::is_supported() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this version of the extension has no residency rules",
-        )
-        .hint("Run ALTER EXTENSION pg_ha UPDATE."));
     }
     // In that mode a restore creates its tables in one group too.
     let is_for_all = guc::replicate_ddl() && !pg::restore::is_running();

@@ -38,7 +38,7 @@ use crate::logical::supervisor::remote_cleanup;
 use crate::logical::tablesync::schema_restore::{extensions, reordered_tables};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
-use crate::node::local::{reject_in_recovery, require_local_node, require_origin};
+use crate::node::local::{require_local_node, require_origin, require_updated_primary};
 use crate::node::peer::connection::{Peer, Purpose, parse_dsn};
 use crate::node::peer::dsn_checks;
 use crate::node::peer::handshake::{self, Request, Response};
@@ -114,7 +114,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     }
     parse_dsn(&dsn)?;
 
-    reject_in_recovery("create a subscription")?;
+    require_updated_primary("create a subscription")?;
     let local = require_local_node()?;
     let existing = subscriptions::all()?;
     require_capacity(&name, &existing)?;

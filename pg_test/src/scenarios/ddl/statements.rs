@@ -211,16 +211,13 @@ fn modes(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(Plan::nodes(2))?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     cluster.create_database()?;
-    one.exec("CREATE EXTENSION pg_ha")?;
-    two.exec("CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
+    cluster.everywhere("CREATE EXTENSION pg_ha")?;
     cluster.on_all(|node| cluster.create_node(node))?;
     cluster.subscribe(2, 1)?;
     let switch = |words: &[&str]| {
         one.rejects("SELECT ha.set_schema_mode('automatic')", &["55000"], words)
             .map(drop)
     };
-    switch(&["n2", "ALTER EXTENSION"])?;
-    two.exec("ALTER EXTENSION pg_ha UPDATE")?;
     switch(&["subscriptions"])?;
     cluster.subscribe(1, 2)?;
     one.exec("CREATE TABLE stays (id int PRIMARY KEY)")?;

@@ -207,10 +207,6 @@ fn bad_input(stage: &Stage) -> Result<()> {
         &["encoding", "LATIN1"],
     )?;
 
-    small.exec("DROP EXTENSION pg_ha; CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
-    cluster.create_node(small)?;
-    new.rejects(&through(&small.dsn()), &["0A000"], &["0.1.0", "ALTER EXTENSION"])?;
-
     has_peers(one, 0)?;
     new.expect("SELECT count(*) FROM ha.nodes", "0")?;
     new.exec(&join)?;

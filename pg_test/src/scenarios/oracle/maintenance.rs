@@ -39,9 +39,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "maintenance_update",
-        "REINDEX stops a stream on the catalog of an earlier release, or ALTER EXTENSION pg_ha UPDATE does",
+        "REINDEX stops a stream on the catalog of the previous release, or ALTER EXTENSION pg_ha UPDATE does",
         |stage| {
-            let site = Site::start(stage, Plan::nodes(2), Mode::Automatic, Some("0.4.0"))?;
+            let site = Site::start(stage, Plan::nodes(2), Mode::Automatic, Some("0.7.0"))?;
             site.run_all(&[Job::Sql(REINDEX), Job::Sql(UPDATE)], &Hold::Disable)
         },
     )

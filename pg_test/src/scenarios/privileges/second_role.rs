@@ -13,20 +13,12 @@ use crate::harness::sql::{self, Session};
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "privileges_second_role",
-        "a monitor, a grantee or a referenced table's owner runs code as another role, or reads a closed table",
-        |stage| run(stage, None),
-    )
-    .full_only(),
-    Scenario::new(
-        "privileges_second_role_old_catalog",
-        "the same before ALTER EXTENSION, on the catalog of 0.5.0",
-        |stage| run(stage, Some("0.5.0")),
-    )
-    .full_only(),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "privileges_second_role",
+    "a monitor, a grantee or a referenced table's owner runs code as another role, or reads a closed table",
+    run,
+)
+.full_only()];
 
 /// The planner folds the predicates for any query on these tables.
 const OWNERS_TABLES: &str = "
@@ -51,16 +43,9 @@ const ORPHANS: &str = "
     SET session_replication_role = replica; INSERT INTO child VALUES (2, 9);
     SET SESSION AUTHORIZATION owner; INSERT INTO owner.tree VALUES (1, 1), (2, 9)";
 
-fn run(stage: &Stage, catalog: Option<&str>) -> Result<()> {
+fn run(stage: &Stage) -> Result<()> {
     let cluster = stage.cluster(sightings::plan(3))?;
-    cluster.on_all(|node| match catalog {
-        None => template::use_ready_database(node, &node.database),
-        Some(version) => {
-            node.on("postgres")
-                .exec(&format!("CREATE DATABASE {}", node.database))?;
-            node.exec(&format!("CREATE EXTENSION pg_ha VERSION '{version}'"))
-        }
-    })?;
+    cluster.on_all(|node| template::use_ready_database(node, &node.database))?;
     let node = cluster.node(1)?;
     sightings::create_dormant_node(node)?;
     sightings::set_up(node, &["owner", "grantee", "monitor"])?;
@@ -80,14 +65,12 @@ fn run(stage: &Stage, catalog: Option<&str>) -> Result<()> {
         findings.check(&what, referenced_table(node, role));
     }
     findings.check("a monitor's temporary view in ha.doctor()", temporary_view(node));
-    if catalog.is_none() {
-        findings.check(
-            "a stable default in ha.check_foreign_keys()",
-            stable_default(node),
-        );
-        findings.check("a cast to json in ha.check_foreign_keys()", cast_to_json(node));
-        findings.check("ha.table_diff() under autovacuum", under_autovacuum(&cluster));
-    }
+    findings.check(
+        "a stable default in ha.check_foreign_keys()",
+        stable_default(node),
+    );
+    findings.check("a cast to json in ha.check_foreign_keys()", cast_to_json(node));
+    findings.check("ha.table_diff() under autovacuum", under_autovacuum(&cluster));
     findings.check("a grantee's trigger in a join", grantees_trigger(&cluster));
     findings.require_none()
 }

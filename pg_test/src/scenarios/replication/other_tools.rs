@@ -55,6 +55,7 @@ fn client(node: &Node, program: &str, database: &str, options: &[&str], file: &P
     run(command.arg(file).args(options)).map(drop)
 }
 
+/// Tables with sets, counters and a resolver, as release 0.1.0 has stored them.
 const TABLES: &str = "
     CREATE TABLE t (id int PRIMARY KEY, junk int, n int, m int);
     ALTER TABLE t DROP junk;
@@ -62,9 +63,17 @@ const TABLES: &str = "
     CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (0) TO (10);
     CREATE FUNCTION keep(text, jsonb, timestamptz, name, jsonb, timestamptz, name) RETURNS text RETURN 'keep_local';
     INSERT INTO t VALUES (1, 2, 3); INSERT INTO parts VALUES (1, 2);
-    SELECT * FROM ha.repset_add_tables('default', 'public.*');
-    SELECT ha.column_set_merge('t', 'n', 'delta'), ha.column_set_merge('t', 'm', 'delta'),
-           ha.column_set_merge('parts', 'n', 'delta'), ha.table_set_conflict('t', 'insert_exists', 'public.keep')";
+    INSERT INTO ha.replication_set_tables (relation, set_id) VALUES ('t', 1), ('parts', 1);
+    INSERT INTO ha.column_merge_rules VALUES ('t', 'n', 'delta', 3), ('t', 'm', 'delta', 4), ('parts', 'n', 'delta', 2);
+    INSERT INTO ha.conflict_resolvers VALUES ('t', 'insert_exists', 'function', 'keep'::regproc);
+    CREATE TRIGGER ha_remember_delete_1 AFTER DELETE OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION ha.remember_delete();
+    CREATE TRIGGER ha_remember_delete_2 AFTER DELETE OR UPDATE ON parts FOR EACH ROW EXECUTE FUNCTION ha.remember_delete();
+    CREATE TRIGGER \"~ha_merge_columns\" BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION ha.merge_columns(3, 4);
+    CREATE TRIGGER \"~ha_merge_columns\" BEFORE INSERT OR UPDATE ON parts FOR EACH ROW EXECUTE FUNCTION ha.merge_columns(2);
+    ALTER TRIGGER ha_remember_delete_1 ON t DEPENDS ON EXTENSION pg_ha;
+    ALTER TRIGGER ha_remember_delete_2 ON parts DEPENDS ON EXTENSION pg_ha;
+    ALTER TRIGGER \"~ha_merge_columns\" ON t DEPENDS ON EXTENSION pg_ha;
+    ALTER TRIGGER \"~ha_merge_columns\" ON parts DEPENDS ON EXTENSION pg_ha";
 
 /// Each table has both triggers once, with the numbers that its counters have after a restore.
 fn is_restored(node: &Node, database: &str) -> Result<()> {
@@ -87,10 +96,10 @@ fn dump(stage: &Stage) -> Result<()> {
     let [old, whole, tables] = ["old", "whole", "tables"].map(|name| node.directory.join(name));
     cluster.create_database()?;
     node.exec("CREATE EXTENSION pg_ha VERSION '0.1.0'")?;
-    cluster.create_node(node)?;
     node.exec(TABLES)?;
     client(node, "pg_dump", DB, &[], &old)?;
     node.exec("ALTER EXTENSION pg_ha UPDATE")?;
+    cluster.create_node(node)?;
     client(node, "pg_dump", DB, &["--inserts"], &whole)?;
     client(node, "pg_dump", DB, &["-t", "t", "-t", "parts*"], &tables)?;
 

@@ -215,13 +215,12 @@ fn dumps(stage: &Stage) -> Result<()> {
     whole.restore("--single-transaction", &[])?;
     is_restored(&cluster)?;
 
-    // The steps of the manual, for a dump of 0.4.0.
+    // The steps of the manual, for a dump of 0.4.0, which has the same rows and no labels.
     eu.on("postgres").exec("CREATE DATABASE old")?;
-    eu.on("old")
-        .exec(&format!("CREATE EXTENSION pg_ha VERSION '0.4.0'; {SCHEMA}"))?;
-    eu.on("old").expect("TABLE pg_seclabel", "(no rows)")?;
-    eu.on("old")
-        .exec("CREATE TABLE omitted (); SELECT ha.table_set_residency('omitted', 'local')")?;
+    eu.on("old").exec(&format!("CREATE EXTENSION pg_ha; {SCHEMA}"))?;
+    eu.on("old").exec(
+        "CREATE TABLE omitted (); SELECT ha.table_set_residency('omitted', 'local'); DELETE FROM pg_seclabel",
+    )?;
     let old = Archive::of(&cluster, "old", &["--exclude-table=omitted"])?;
     eu.exec(DROP_ALL)?;
     let manual = include_str!("../../../../docs/guides/residency.md");
