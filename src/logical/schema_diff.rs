@@ -27,9 +27,8 @@ const UNFINISHED: &str = "SELECT format('index %I on %s', c.relname, i.indrelid:
 const JOBS: &str = "SELECT format('index %I on %s', relname, relation), CASE action WHEN 'drop' THEN 'dropped' ELSE 'built' END \
       FROM ha.ddl_jobs JOIN pg_class c ON c.oid = index_name WHERE state = 'pending'";
 
-/// Has a row unless the catalog is older than jobs.
-const HAS_JOBS: &str =
-    "SELECT 'yes', '' WHERE has_table_privilege(to_regclass('ha.ddl_jobs')::oid, 'SELECT')";
+/// Has a row if the role may read the jobs.
+const MAY_READ_JOBS: &str = "SELECT 'yes', '' WHERE has_table_privilege('ha.ddl_jobs', 'SELECT')";
 
 /// Longest part of a definition that is shown.
 const SHOWN_CHARACTERS: usize = 200;
@@ -116,7 +115,7 @@ fn mark_pending(
     query: &mut dyn FnMut(&str) -> SqlResult<Rows>,
 ) -> SqlResult<()> {
     let mut rows = query(UNFINISHED)?;
-    if !query(HAS_JOBS)?.is_empty() {
+    if !query(MAY_READ_JOBS)?.is_empty() {
         rows.extend(query(JOBS)?);
     }
     for row in rows {

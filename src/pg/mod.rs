@@ -71,7 +71,6 @@ pub(crate) mod shmem;
 pub(crate) mod signal;
 pub(crate) mod slot;
 pub(crate) mod snapshot;
-pub(crate) mod snapshot_exemption;
 pub(crate) mod socket_watch;
 pub(crate) mod spi;
 pub(crate) mod ssl;

@@ -9,7 +9,6 @@
 pub(crate) use pg_ha_replication::ddl::protocol::Failure;
 use pgrx::pg_sys::Oid;
 
-use super::membership::extension_relation;
 use crate::pg::error::{Report, code_of_sqlstate, sqlstate_text};
 use crate::pg::spi::{Error, execute, read, read_one, write};
 use crate::pg::xact;
@@ -53,15 +52,7 @@ pub(crate) fn error_in_group(failure: Failure, group: &str) -> Report {
     Report::new(code_of_sqlstate(&failure.sqlstate), message).detail(detail)
 }
 
-/// Whether the catalog has the table, as from 0.4.0.
-pub(crate) fn are_supported() -> bool {
-    extension_relation(c"ddl_job_catalog").is_some()
-}
-
 fn select(condition: &str, argument: i64) -> Result<Vec<Job>, Error> {
-    if !are_supported() {
-        return Ok(Vec::new());
-    }
     let sql = format!(
         "SELECT index_oid, action = 'drop', state = 'pending', entry, sqlstate, error, detail, state = 'rebuilt' \
            FROM ha.ddl_job_catalog WHERE {condition} AND {CURRENT} ORDER BY ddl_id"
@@ -204,9 +195,6 @@ pub(crate) fn add_refresh(view: Oid, id: i64, entry: &str) -> Result<(), Error> 
 
 /// The oldest refresh that the worker has yet to do.
 pub(crate) fn next_refresh() -> Result<Option<Refresh>, Error> {
-    if !are_supported() {
-        return Ok(None);
-    }
     let sql = "SELECT index_oid, ddl_id, entry FROM ha.ddl_job_catalog WHERE action = 'refresh' ORDER BY ddl_id LIMIT 1";
     read_one(sql, &[], |row| {
         Ok(Refresh {

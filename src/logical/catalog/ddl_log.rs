@@ -278,11 +278,6 @@ fn read_row(table: &std::ffi::CStr, visit: impl FnMut(CatalogRow)) -> bool {
         .is_some()
 }
 
-/// Whether the catalog has the tables, which that of 0.1.0 has not.
-pub(crate) fn exists() -> bool {
-    extension_relation(c"ddl_log").is_some()
-}
-
 /// The id of the last entry.
 pub(crate) fn position() -> i64 {
     let mut position = 0;

@@ -7,6 +7,7 @@ use pgrx::pg_sys::{CommandId, Oid};
 
 use super::ddl_jobs::{self, Failure};
 use super::{dormancy, schema_mode};
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::index_build::{self, Rebuilt};
 use crate::pg::relation::{self, with_partitions};
@@ -20,7 +21,7 @@ const STANDS_ALONE: &str = "FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class 
 
 /// Whether DDL is replicated, so that the groups must have the same valid indexes.
 pub(crate) fn matter() -> bool {
-    schema_mode::is_automatic() && dormancy::state() != dormancy::State::Dormant
+    has_catalog() && schema_mode::is_automatic() && dormancy::state() != dormancy::State::Dormant
 }
 
 fn privileged<R>(work: impl FnOnce() -> R) -> R {
@@ -77,7 +78,7 @@ pub(crate) enum Extent {
 
 /// For any current user.
 pub(crate) fn extent(index: Oid) -> Result<Extent, Error> {
-    // The valid one is the retry. Releases before 0.6.0 may have given it the leftover's name in other groups.
+    // The valid one is the retry. Under such a release it may have got the leftover's name in other groups.
     let has_twin = "SELECT FROM pg_index i JOIN pg_index twin USING (indrelid, indisunique) \
                      WHERE i.indexrelid = $1 AND twin.indisvalid AND i.indkey::text = twin.indkey::text \
                        AND pg_get_expr(i.indexprs, indrelid) IS NOT DISTINCT FROM pg_get_expr(twin.indexprs, indrelid) \
@@ -109,21 +110,17 @@ pub(crate) fn keep_invalid(since: CommandId) -> SqlResult<()> {
         return Ok(());
     }
     privileged(|| {
-        let (has_jobs, mut without_job) = (ddl_jobs::are_supported(), Vec::new());
+        let mut without_job = Vec::new();
         for Rebuilt {
             before,
             now,
             is_unique,
         } in rebuilt
         {
-            let is_drop = if has_jobs {
-                ddl_jobs::follow(before, now)?
-            } else {
-                None
-            };
+            let is_drop = ddl_jobs::follow(before, now)?;
             // The other groups have it, or it has become a part of something that they have.
             if is_drop == Some(false) && !is_unique || !stands_alone(now)? {
-                has_jobs.then(|| ddl_jobs::delete(now)).transpose()?;
+                ddl_jobs::delete(now)?;
                 continue;
             }
             // A job goes on from here.
@@ -133,7 +130,7 @@ pub(crate) fn keep_invalid(since: CommandId) -> SqlResult<()> {
         // Last, since a new row removes the jobs of valid indexes.
         for index in without_job {
             set_not_ready(index)?;
-            has_jobs.then(|| ddl_jobs::set_rebuilt(index)).transpose()?;
+            ddl_jobs::set_rebuilt(index)?;
             if !bgworker::is_own() {
                 stays_invalid(index).warn();
             }

@@ -3,6 +3,7 @@
 use crate::guc;
 use crate::logical::catalog::dormancy::UNCAPTURED_DDL;
 use crate::logical::catalog::schema_mode;
+use crate::node::release::has_catalog;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::{bgworker, server, session, spi};
 
@@ -85,7 +86,7 @@ pub(super) fn would_replicate() -> bool {
 }
 
 pub(super) fn is_automatic_for_session() -> bool {
-    guc::replicate_ddl() && !is_uncaptured() && schema_mode::is_automatic() && !is_repack()
+    guc::replicate_ddl() && !is_uncaptured() && has_catalog() && schema_mode::is_automatic() && !is_repack()
 }
 
 /// Whether this is a session of pg_repack, whose tables and triggers serve the rewrite on this node alone.

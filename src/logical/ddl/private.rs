@@ -205,10 +205,7 @@ pub(super) fn plan_validation(facts: &Facts, run: &mut Run) -> SqlResult<()> {
 
 /// Whether an entry that is replayed for real has run on this node's rows in a trial. Needs a superuser.
 pub(super) fn has_passed_trial(entry: &Entry) -> SqlResult<bool> {
-    let attempt = entry
-        .attempt
-        .as_deref()
-        .filter(|_| !context::is_trial() && ddl_jobs::are_supported());
+    let attempt = entry.attempt.as_deref().filter(|_| !context::is_trial());
     Ok(matches!(
         attempt.map(ddl_jobs::trial_result).transpose()?,
         Some(Some(Ok(())))

@@ -2,15 +2,12 @@
 
 use super::privileged;
 use super::protocol::Traits;
-use crate::logical::catalog::ddl_jobs;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::{server, spi};
 
-/// What sets this group apart. None if its catalog knows no trials. Needs a superuser.
+/// What sets this group apart. Needs a superuser.
 pub(super) fn own() -> SqlResult<Option<Traits>> {
-    if !ddl_jobs::are_supported() {
-        return Ok(None);
-    }
     // From PostgreSQL 19 on, a native subscription can depend on a foreign server.
     let sql = "SELECT EXISTS (SELECT FROM ha.local_ddl) OR EXISTS (SELECT FROM pg_catalog.pg_publication) \
                    OR EXISTS (SELECT FROM pg_catalog.pg_depend WHERE classid = 'pg_catalog.pg_subscription'::pg_catalog.regclass)";
@@ -24,7 +21,7 @@ pub(super) fn own() -> SqlResult<Option<Traits>> {
 
 /// Records that DDL runs on this node alone.
 pub(super) fn note_local_ddl() -> SqlResult<()> {
-    if ddl_jobs::are_supported() {
+    if has_catalog() {
         let sql = "INSERT INTO ha.local_ddl SELECT now() WHERE NOT EXISTS (SELECT FROM ha.local_ddl)";
         privileged(|| Ok(spi::execute(sql, &[])?))?;
     }

@@ -3,9 +3,7 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
-use crate::logical::catalog::ddl_jobs;
 use crate::pg::error::SqlResult;
-use crate::pg::snapshot_exemption::Exemption;
 use crate::pg::{latch, origin, server, spi};
 use crate::shmem::subscription;
 
@@ -33,7 +31,5 @@ pub(crate) fn wait(
     timeout: Option<Duration>,
     is_reached: impl FnMut() -> SqlResult<bool>,
 ) -> SqlResult<bool> {
-    // Without DDL jobs the applier builds indexes itself, and would wait for this statement's snapshot.
-    let _exemption = (!ddl_jobs::are_supported()).then(Exemption::take);
     latch::try_poll(timeout.unwrap_or(Duration::MAX), is_reached)
 }

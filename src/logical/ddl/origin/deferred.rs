@@ -166,10 +166,7 @@ impl Deferred {
                 };
                 pg::lock::hold_against_ddl(table);
                 transaction::with_concurrent(|it| it.locked = Some(table));
-                match ddl_jobs::are_supported() {
-                    true => privileged(|| Ok(ddl_jobs::add_own(index, false)?)),
-                    false => Ok(()),
-                }
+                privileged(|| Ok(ddl_jobs::add_own(index, false)?))
             }),
             Kind::Drop { index } => self.begin_drop(index, entry.clone(), run.clone()),
             _ => {}
@@ -238,10 +235,10 @@ impl Deferred {
                         )
                         .hint("See ha.ddl_history."));
                 }
-                match is_unique || !ddl_jobs::are_supported() {
-                    true => Ok(()),
-                    false => Ok(ddl_jobs::delete(index)?),
+                if !is_unique {
+                    ddl_jobs::delete(index)?;
                 }
+                Ok(())
             })?;
         }
         let user = session::current_user();

@@ -57,16 +57,6 @@ fn await_rows(view: Option<Oid>) {
 
 /// Applies an entry unless this node has it. `subscribed`: its statement is meant for this node. Returns its new state.
 pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>> {
-    if !ddl_log::exists() && !subscribed {
-        return Ok(None);
-    }
-    if !ddl_log::exists() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this version of the extension cannot apply DDL",
-        )
-        .hint("Run ALTER EXTENSION pg_ha UPDATE."));
-    }
     let entry = &*versions::translate(entry);
     await_rows(None);
     let is_first = REPLAY.lock(false);
@@ -216,9 +206,7 @@ fn run_statement(entry: &Entry, run: &Run, automatic: bool) -> SqlResult<State> 
 fn replay_as_job(entry: &Entry, run: &Run, role: Oid, automatic: bool) -> SqlResult<bool> {
     let owned = |index: &Option<ddl_log::ConcurrentIndex>| {
         let index = index.as_ref().and_then(jobs::find);
-        index.filter(|index| {
-            ddl_jobs::are_supported() && Scope::of_replay(role, true).run(|| privileges::may_change(*index))
-        })
+        index.filter(|index| Scope::of_replay(role, true).run(|| privileges::may_change(*index)))
     };
     if let Some((index, id)) = owned(&run.dropped_index).zip(entry.id.filter(|_| automatic)) {
         return jobs::drop_later(index, id, entry).map(|()| true);
@@ -315,10 +303,7 @@ fn fill_local_view(entry: &Entry, run: &Run, name: &TableName) -> SqlResult<()> 
         run_as_on_origin(entry, run)?;
     }
     let view = find_table(name)?;
-    let Some(id) = entry
-        .id
-        .filter(|_| ddl_jobs::are_supported() && !context::is_trial())
-    else {
+    let Some(id) = entry.id.filter(|_| !context::is_trial()) else {
         return refresh_local_view(entry, run, view);
     };
     // The query may read a view that is yet to be refreshed.

@@ -40,18 +40,10 @@ fn with_lasting_settings<R>(settings: &[(&str, &str)], work: &dyn Fn() -> R) -> 
     bgworker::with_setting(&name, &value, || with_lasting_settings(others, work))
 }
 
-/// Creates the index of an entry in state [`State::Building`], and leaves its build to a job. A catalog without jobs has it
-/// built here. Returns false if the table is locked. Between transactions.
+/// Creates the index of an entry in state [`State::Building`], and leaves its build to a job. Returns false if the table is
+/// locked. Between transactions.
 pub(crate) fn begin_index() -> SqlResult<bool> {
-    let pending = || {
-        bgworker::read(|| {
-            if ddl_log::exists() {
-                ddl_log::building()
-            } else {
-                Ok(None)
-            }
-        })
-    };
+    let pending = || bgworker::read(ddl_log::building);
     if pending()?.is_none() {
         return Ok(true);
     }
@@ -80,19 +72,13 @@ pub(crate) fn begin_index() -> SqlResult<bool> {
 }
 
 fn create_index(id: i64, entry: &Entry) -> SqlResult<()> {
-    let (role, has_jobs) =
-        bgworker::read(|| SqlResult::Ok((require_role(entry)?, ddl_jobs::are_supported())))?;
+    let role = bgworker::read(|| require_role(entry))?;
     let statement = encoding::c_string(&text::with_concurrently(&entry.command)).unwrap_or_default();
     let path = path_of(entry);
     let mut settings = settings_of(entry, &path);
     // As the role, since even parsing a constant can run its code.
     let scope = || with_session_user(Scope::of_replay(role, !entry.superuser), entry);
     let run = |at_start: &dyn Fn()| Scope::run_at_top_level(&statement, &scope, at_start);
-    if !has_jobs {
-        bgworker::read(|| drop_unfinished(entry))?;
-        with_lasting_settings(&settings, &|| bgworker::catch(|| run(&|| ())))?;
-        return bgworker::read(|| ddl_log::set_applied(id));
-    }
     let (index, stored) = (
         entry.run().and_then(|run| run.concurrent_index.clone()),
         entry.to_json()?,

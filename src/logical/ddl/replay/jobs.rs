@@ -32,9 +32,9 @@ use crate::shmem;
 /// The pause after a job was canceled, or lost a deadlock.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether this catalog has jobs, and no group is known to run a release without them. Needs a superuser.
+/// Whether no group is known to run a release without jobs. Needs a superuser.
 pub(crate) fn are_everywhere() -> SqlResult<bool> {
-    Ok(ddl_jobs::are_supported() && requirements::providers_before(Release::V0_4)?.is_empty())
+    Ok(requirements::providers_before(Release::V0_4)?.is_empty())
 }
 
 pub(crate) fn find(index: &ConcurrentIndex) -> Option<Oid> {
@@ -68,9 +68,6 @@ pub(crate) fn drop_later(index: Oid, id: i64, entry: &Entry) -> SqlResult<()> {
 
 /// Frees the name of a leftover, and has the worker drop it. If a session is still building it, that statement fails.
 pub(crate) fn discard(index: Oid) -> SqlResult<()> {
-    if !ddl_jobs::are_supported() {
-        return copied_indexes::drop_index(index);
-    }
     relation::rename(index, &ddl_jobs::dropped_name(index));
     Ok(ddl_jobs::add(index, true, 0, None)?)
 }
@@ -213,7 +210,7 @@ pub(crate) fn status(id: i64) -> SqlResult<Reply> {
 /// Fails while a dump would leave out an index that the cluster has, or have one that is dropped.
 pub(crate) fn require_built() -> SqlResult<()> {
     let is_left_out = |job: &Job| job.is_drop && index_build::is_invalid(job.index);
-    if !ddl_log::exists() || ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(is_left_out) {
+    if ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(is_left_out) {
         return Ok(());
     }
     Err(Report::new(

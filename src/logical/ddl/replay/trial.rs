@@ -58,7 +58,7 @@ pub(crate) fn run(message: &[u8], sets: &[String]) -> SqlResult<()> {
     };
     stop();
     let needs_worker = bgworker::read(|| {
-        let is_asked = trial.groups.contains(&local_identity()?.group_name) && ddl_jobs::are_supported();
+        let is_asked = trial.groups.contains(&local_identity()?.group_name);
         if is_asked && !meets_own_rows(&trial.entries) {
             return try_and_store(&trial, sets).map(|()| false);
         }

@@ -163,9 +163,6 @@ fn check(requirements: Vec<Requirement>) -> SqlResult<Reply> {
 
 /// The answer to [`Request::Tried`].
 fn trial_result(attempt: &str, group: &str) -> SqlResult<Reply> {
-    if !ddl_jobs::are_supported() {
-        return Ok(Reply::Done);
-    }
     match ddl_jobs::trial_result(attempt)? {
         Some(result) => Ok(result.map_or_else(Reply::Failed, |()| Reply::Done)),
         None => Ok(Reply::pending(
