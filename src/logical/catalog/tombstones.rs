@@ -7,7 +7,6 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pgrx::pg_sys::Oid;
 
-use super::membership::extension_has_column;
 use crate::pg::origin::ADVANCED;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
@@ -39,18 +38,9 @@ pub(crate) fn table() -> Result<pgrx::pg_sys::Oid, Error> {
     .ok_or(Error::Null { column: 1 })
 }
 
-/// Whether the installed catalog can store batches; that of 0.1.0 cannot.
-fn has_batches() -> bool {
-    extension_has_column(c"dead_row_entries", c"keys")
-}
-
 /// SQL for a table like `ha.dead_row_entries`, with its `xmin`, in which each key of a batch is a row with its
-/// digest. In a transaction.
-pub(crate) fn entries() -> &'static str {
-    if !has_batches() {
-        return "ha.dead_row_entries";
-    }
-    "(SELECT e.relation, e.key, e.step, e.committed_at, e.origin, e.xmin FROM ha.dead_row_entries e WHERE e.keys IS NULL \
+/// digest.
+pub(crate) const ENTRIES: &str = "(SELECT e.relation, e.key, e.step, e.committed_at, e.origin, e.xmin FROM ha.dead_row_entries e WHERE e.keys IS NULL \
       UNION ALL \
       SELECT e.relation, \
              CASE WHEN pg_catalog.substr(e.keys, p.start + 1, 7) <> pg_catalog.decode('00000000000000', 'hex') \
@@ -60,16 +50,10 @@ pub(crate) fn entries() -> &'static str {
                                         ::bit(64)::bigint::text)) packed (n)) END, \
              e.step, e.committed_at, e.origin, e.xmin \
         FROM ha.dead_row_entries e, pg_catalog.generate_series(1, pg_catalog.octet_length(e.keys), 16) p (start) \
-       WHERE e.keys IS NOT NULL)"
-}
+       WHERE e.keys IS NOT NULL)";
 
 /// SQL for the number of tombstones in the entry `d`.
-fn tombstones_in_entry() -> &'static str {
-    match has_batches() {
-        true => "coalesce(pg_catalog.octet_length(d.keys) / 16, 1)",
-        false => "1",
-    }
-}
+const TOMBSTONES_IN_ENTRY: &str = "coalesce(pg_catalog.octet_length(d.keys) / 16, 1)";
 
 /// A query for the distinct values of `relation` in a table of metadata. The server has no other way to skip to the
 /// next distinct key of an index.
@@ -91,13 +75,12 @@ fn number(query: &str) -> Result<i64, Error> {
 
 /// The number of tombstones, or 0 if a table of so many bytes is too small to hold more than `limit`.
 fn count_above(limit: i64, bytes: i64) -> Result<i64, Error> {
-    let each = tombstones_in_entry();
     // A tombstone takes at least 16 bytes in a batch, and 60 alone. Batches are few, and adjacent in the index.
     if bytes / 16 <= limit {
         return Ok(0);
     }
     let batched = number(&format!(
-        "SELECT sum((SELECT sum({each}) FROM ha.dead_row_entries d \
+        "SELECT sum((SELECT sum({TOMBSTONES_IN_ENTRY}) FROM ha.dead_row_entries d \
                       WHERE d.relation = r.relation AND d.key > pg_catalog.int8send(0) \
                         AND d.key < pg_catalog.int8send(1)))::bigint \
            FROM ({}) r",
@@ -106,7 +89,9 @@ fn count_above(limit: i64, bytes: i64) -> Result<i64, Error> {
     if (bytes - 16 * batched) / 60 + batched <= limit {
         return Ok(0);
     }
-    number(&format!("SELECT sum({each}) FROM ha.dead_row_entries d"))
+    number(&format!(
+        "SELECT sum({TOMBSTONES_IN_ENTRY}) FROM ha.dead_row_entries d"
+    ))
 }
 
 /// The 64-bit id before which all transactions have ended.
@@ -174,7 +159,7 @@ pub(crate) fn purge(
     if bytes == 0 {
         return Ok(Purged::default());
     }
-    let (count, each) = (count_above(max_rows, bytes)?, tombstones_in_entry());
+    let count = count_above(max_rows, bytes)?;
     let OldestEntries { first, median } = oldest_entries(bytes)?;
     let (watermark_text, expired_text) = (time(watermark), time(expired));
     let prunable = time(watermark.min(keep_after));
@@ -190,7 +175,7 @@ pub(crate) fn purge(
         &format!(
             "SELECT o.ctid::text \
                FROM (SELECT n.ctid, n.at, sum(n.held) OVER (ORDER BY n.at ROWS UNBOUNDED PRECEDING) - n.held + 1 AS place \
-                       FROM (SELECT d.ctid, {AT} AS at, {each} AS held FROM ha.dead_row_entries d \
+                       FROM (SELECT d.ctid, {AT} AS at, {TOMBSTONES_IN_ENTRY} AS held FROM ha.dead_row_entries d \
                               WHERE d.ctid >= $3::tid LIMIT $1) n) o \
               WHERE o.at <= {prunable} OR o.at <= {expired_text} {crowded}"
         ),
@@ -316,10 +301,7 @@ pub(crate) fn later_generations(root: Oid, version: Version, step: u32) -> Resul
     let later = format!("{AT} >= {at} AND ({AT} > {at} OR (coalesce(d.origin, $2), d.step) >= ($2, {step}))");
     let origin = i32::from(version.origin.get());
     let keys = read(
-        &format!(
-            "SELECT DISTINCT d.key FROM {} d WHERE d.relation = $1 AND d.key <> '' AND {later}",
-            entries()
-        ),
+        &format!("SELECT DISTINCT d.key FROM {ENTRIES} d WHERE d.relation = $1 AND d.key <> '' AND {later}"),
         &[root.into(), origin.into()],
         |row| row.get(1),
     )?;

@@ -79,11 +79,9 @@ fn flush() {
         let transaction = pg_sys::GetTopFullTransactionId().value;
         for (table, mut digests) in tables {
             let root = pg_sys::Oid::from(table);
-            let is_batched =
-                digests.len() >= MIN_BATCHED && writer.takes_batches() && has_capacity(root, &digests[0]);
-            if !(is_batched && tombstone_table::takes_packed_keys()) {
-                digests = digests.into_iter().map(row_versions::expand).collect();
-            }
+            let is_batched = digests.len() >= MIN_BATCHED
+                && tombstone_table::TAKES_BATCHES
+                && has_capacity(root, &digests[0]);
             if is_batched {
                 tombstone_hints::count_batch(table);
                 tombstone_batch::split(&digests, |bucket, batch| {
@@ -91,6 +89,7 @@ fn flush() {
                     writer.insert(root, &locator, 0, None, Some(batch));
                 });
             } else {
+                digests = digests.into_iter().map(row_versions::expand).collect();
                 // In the order of the index.
                 digests.sort_unstable();
                 for digest in &digests {

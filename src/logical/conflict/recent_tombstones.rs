@@ -15,7 +15,7 @@ const REBUILD: NamedLock = NamedLock { kind: 50, key: 0 };
 
 /// Records the tombstone of a row that the current transaction has deleted. False if the hash cannot take it.
 pub(super) fn record(root: pg_sys::Oid, digest: &Digest) -> bool {
-    let Some(hash) = tombstone_hints::hash().filter(|_| tombstone_table::takes_packed_keys()) else {
+    let Some(hash) = tombstone_hints::hash() else {
         return false;
     };
     // SAFETY: in a transaction that writes.
@@ -46,7 +46,7 @@ pub(super) fn locators(root: pg_sys::Oid, digest: &Digest) -> impl Iterator<Item
 
 /// Rebuilds the hash, unless another process is doing that. In a transaction.
 pub(crate) fn try_rebuild() {
-    if REBUILD.try_lock() {
+    if tombstone_table::find().is_some() && REBUILD.try_lock() {
         rebuild_and_unlock();
     }
 }
@@ -58,7 +58,7 @@ fn rebuild_and_unlock() {
 
 /// Enters the stored entries, also those of prepared transactions. No process adds one while there is no hash.
 fn restore_all(hash: &TombstoneHash) {
-    let Some((table, _)) = tombstone_table::find().filter(|_| tombstone_table::takes_packed_keys()) else {
+    let Some((table, _)) = tombstone_table::find() else {
         return;
     };
     let (mut dirty, lock) = (tombstones::dirty_snapshot(), pg_sys::AccessShareLock as i32);

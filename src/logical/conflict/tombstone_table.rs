@@ -3,41 +3,38 @@
 
 use std::cell::Cell;
 
-use pg_ha_model::Release;
 use pg_ha_replication::conflict::tombstone_batch::{self, Digest};
 use pgrx::{IntoDatum, pg_sys};
 
 use super::recent_tombstones;
 use super::tombstones::{self, column};
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
 
-/// The number of the column `keys`, which is the last one. The 0.1.0 catalog lacks it.
+/// The number of the column `keys`, which is the last one.
 pub(super) const KEYS_COLUMN: i32 = 6;
+
+/// Whether a page can hold a batch.
+pub(super) const TAKES_BATCHES: bool = pg_sys::BLCKSZ >= 8192;
 
 const LOCK: pg_sys::LOCKMODE = pg_sys::RowExclusiveLock as pg_sys::LOCKMODE;
 
 /// An invalidation generation, and the table and its index at that time.
 static FOUND: ProcessCell<Option<(u64, (pg_sys::Oid, pg_sys::Oid))>> = ProcessCell::new(None);
 
-/// The table and its index on (relation, key). In a transaction.
+/// The table and its index on (relation, key). None on an outdated catalog, where no other group's change
+/// is applied and no write is made that would need a tombstone. In a transaction.
 pub(super) fn find() -> Option<(pg_sys::Oid, pg_sys::Oid)> {
     let generation = inval::generation();
     if let Some((_, entries)) = FOUND.get().filter(|found| found.0 == generation) {
         return Some(entries);
     }
     inval::register();
-    let entries = tombstones::find(c"dead_row_entries", c"dead_row_entries_key")?;
+    let entries = tombstones::find(c"dead_row_entries", c"dead_row_entries_key").filter(|_| has_catalog())?;
     FOUND.set(Some((generation, entries)));
     Some(entries)
-}
-
-/// Whether the catalog is that of 0.4.0 or later. Before that, a standby may run a release that finds neither packed keys
-/// nor recent tombstones. In a transaction.
-pub(super) fn takes_packed_keys() -> bool {
-    catalog_has(Release::V0_4)
 }
 
 /// Takes a writer's lock on the table until the end of the transaction.
@@ -52,7 +49,7 @@ pub(super) fn lock_for_writing() {
 /// The table is open.
 unsafe fn has_known_columns(heap: pg_sys::Relation) -> bool {
     // SAFETY: an open table has a descriptor.
-    (KEYS_COLUMN - 1..=KEYS_COLUMN).contains(&unsafe { (*(*heap).rd_att).natts })
+    unsafe { (*(*heap).rd_att).natts == KEYS_COLUMN }
 }
 
 /// The table, open for inserts. The abort of the transaction closes it too.
@@ -121,12 +118,6 @@ impl EntryWriter {
             // Count again now that the entry can be found, so that a process that read the counter earlier rechecks.
             tombstone_hints::count_tombstone(relation.to_u32());
         }
-    }
-
-    /// Whether the installed catalog can store batches, and a page can hold one.
-    pub(super) fn takes_batches(&self) -> bool {
-        // SAFETY: the table is open.
-        pg_sys::BLCKSZ >= 8192 && unsafe { (*(*self.heap).rd_att).natts == KEYS_COLUMN }
     }
 
     /// Inserts an entry. `version`: commit time and node, if they differ from the current transaction's. `batch`: the
@@ -241,7 +232,7 @@ pub(super) unsafe fn scan_key(
 ) {
     let goes_on = Cell::new(true);
     let digest = Digest::try_from(key).ok();
-    // SAFETY: the caller's promise; `keys` is read only where the table has it.
+    // SAFETY: the caller's promise.
     unsafe {
         if digest.as_ref().and_then(tombstone_batch::unpack).is_none() {
             tombstones::scan(entries, relation, key, snapshot, |slot| {
@@ -251,9 +242,8 @@ pub(super) unsafe fn scan_key(
         }
         let Some(digest) = digest else { return };
         let mut visit_batch = |slot: *mut pg_sys::TupleTableSlot| {
-            let holds = (*(*slot).tts_tupleDescriptor).natts >= KEYS_COLUMN
-                && column::<&[u8]>(slot, KEYS_COLUMN)
-                    .is_some_and(|batch| tombstone_batch::holds(batch, &digest));
+            let holds = column::<&[u8]>(slot, KEYS_COLUMN)
+                .is_some_and(|batch| tombstone_batch::holds(batch, &digest));
             goes_on.set(!holds || visit(slot, true));
             goes_on.get()
         };

@@ -97,7 +97,7 @@ fn require_current_subscriber() {
 }
 
 /// For the COPY of a table's tombstones: its query, changed to return a row for each key of a batch. This is done on the
-/// provider because a subscriber with 0.1.0 sends the same command, and would silently miss those keys.
+/// provider because the command of `Release::PREVIOUS` reads the table as it is, and would miss those keys.
 ///
 /// # Safety
 /// In a transaction with an active snapshot.
@@ -107,7 +107,7 @@ unsafe fn with_single_tombstones(command: &CStr) -> Option<*mut pg_sys::Query> {
         .to_str()
         .ok()?
         .split_once(&format!(" FROM ha.dead_row_entries{JOIN}"))?;
-    let command = CString::new(format!("{before} FROM {}{JOIN}{after}", tombstones::entries())).ok()?;
+    let command = CString::new(format!("{before} FROM {}{JOIN}{after}", tombstones::ENTRIES)).ok()?;
     // SAFETY: the caller's promise; the parser returns raw statements, and a node's tag identifies its type.
     unsafe {
         let only = |list: *mut pg_sys::List| (list.as_ref()?.length == 1).then(|| pg_sys::list_nth(list, 0));
