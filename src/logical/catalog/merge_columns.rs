@@ -219,13 +219,8 @@ pub(crate) unsafe fn resolvers_of(relation: pg_sys::Relation) -> Rc<TableResolve
     unsafe {
         let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
         let of = |name: &CStr| pg_sys::get_relname_relid(name.as_ptr(), schema);
-        // The 0.1.0 catalog has functions by OID, in a table that has since become a view.
-        let by_name = of(c"resolver_catalog") != pg_sys::InvalidOid;
-        let (table, index) = if by_name {
-            (of(c"resolver_catalog"), of(c"resolver_catalog_pkey"))
-        } else {
-            (of(c"conflict_resolvers"), of(c"conflict_resolvers_pkey"))
-        };
+        let table = of(c"resolver_catalog");
+        let index = of(c"resolver_catalog_pkey");
         if table != pg_sys::InvalidOid && index != pg_sys::InvalidOid {
             scan(table, index, Some(root_of(relation)), |row| {
                 let text = |column| {
@@ -241,11 +236,7 @@ pub(crate) unsafe fn resolvers_of(relation: pg_sys::Relation) -> Rc<TableResolve
                 };
                 if let (Some(kind), Some(resolver)) = (kind, resolver) {
                     let function = (resolver == Resolver::Function).then(|| {
-                        if by_name {
-                            resolver_function(&row.name(c"function_schema"), &row.name(c"function_name"))
-                        } else {
-                            pg_sys::Oid::from_u32(row.integer(c"function").cast_unsigned())
-                        }
+                        resolver_function(&row.name(c"function_schema"), &row.name(c"function_name"))
                     });
                     found.push((kind, resolver, function));
                 }
