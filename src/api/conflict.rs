@@ -34,7 +34,8 @@ fn check_merge_rules(relation: Option<Oid>) {
     or_raise(rules::check_merge_rules(relation));
 }
 
-/// The event trigger of the 0.1.0 catalog asks whether a rewrite keeps row versions. It always does, or is rejected.
+/// The first script needs this symbol. Its event trigger asks whether a rewrite keeps row versions. It always does,
+/// or is rejected.
 #[pg_extern(sql = false)]
 fn note_rewrite(_relation: Oid) -> bool {
     true

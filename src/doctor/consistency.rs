@@ -14,7 +14,7 @@ use crate::pg::spi::read;
 use crate::shmem::tokens;
 
 pub(super) fn checks(may_connect: bool) -> SqlResult<Vec<Check>> {
-    if !write_sets::are_supported() || !schema_mode::is_automatic() {
+    if !schema_mode::is_automatic() {
         return Ok(Vec::new());
     }
     let mut checks = Vec::from_iter(suggestion()?);

@@ -1,6 +1,5 @@
 //! Checks of the server's other databases: the findings of the replicated ones, and those that only some groups have.
 
-use pg_ha_model::Release;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::groups;
 use crate::node::prerequisites::Check;
-use crate::node::release::catalog_has;
 use crate::node::{group_members, identity};
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
@@ -122,14 +120,14 @@ const LIST: &str = "SELECT database::text, CASE WHEN subscriptions > 0 THEN 'nod
 /// Names the databases that reach no other group, although a group lacks them or replicates them. In mode `manual` that
 /// is an ordinary choice.
 pub(super) fn on_some_groups(local: &Node) -> SqlResult<Option<Check>> {
-    if !catalog_has(Release::V0_3) || !schema_mode::is_automatic() {
+    if !schema_mode::is_automatic() {
         return Ok(None);
     }
     let own = spi::read(LIST, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
     let mut lists: Vec<(String, BTreeMap<String, String>)> =
         vec![(local.group_name.clone(), own.into_iter().collect())];
     for other in groups::others()? {
-        // Other checks report a group that cannot be reached. One of an older release has no such view.
+        // Other checks report a group that cannot be reached.
         if let Ok(rows) = groups::connect(&other).and_then(|mut group| Ok(group.peer.query(LIST, &[])?)) {
             let rows = rows
                 .iter()

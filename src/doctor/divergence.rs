@@ -3,10 +3,8 @@
 use crate::logical::catalog::membership;
 use crate::logical::catalog::schema_mode;
 use crate::node::prerequisites::Check;
-use crate::node::release::catalog_has;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
-use pg_ha_model::Release;
 
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = vec![unsent_changes()?];
@@ -68,21 +66,18 @@ pub(super) fn delete_triggers() -> SqlResult<Check> {
 }
 
 fn unsent_changes() -> SqlResult<Check> {
-    let mut found = Vec::new();
-    if catalog_has(Release::V0_2) {
-        let changes: Vec<(pgrx::pg_sys::Oid, String)> = read(
-            "SELECT relation, pg_catalog.format('%s on %s since %s', operation, relation::pg_catalog.regclass, \
+    let changes: Vec<(pgrx::pg_sys::Oid, String)> = read(
+        "SELECT relation, pg_catalog.format('%s on %s since %s', operation, relation::pg_catalog.regclass, \
                                                 pg_catalog.date_trunc('second', min(first_at))) \
                FROM ha.unsent_changes GROUP BY relation, operation ORDER BY 2",
-            &[],
-            |row| Ok((row.get(1)?, row.get(2)?)),
-        )?;
-        // Tables that were dropped, or are no longer replicated, do not matter.
-        let replicated = changes
-            .into_iter()
-            .filter(|(table, _)| membership::of(*table).is_some());
-        found.extend(replicated.map(|(_, change)| change));
-    }
+        &[],
+        |row| Ok((row.get(1)?, row.get(2)?)),
+    )?;
+    // Tables that were dropped, or are no longer replicated, do not matter.
+    let replicated = changes
+        .into_iter()
+        .filter(|(table, _)| membership::of(*table).is_some());
+    let found: Vec<String> = replicated.map(|(_, change)| change).collect();
     Ok(Check::new(
         "replication sets: unsent changes",
         found.is_empty(),

@@ -4,15 +4,11 @@ use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::{join_state, joins};
 use crate::logical::dormancy;
 use crate::node::prerequisites::Check;
-use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
 
 /// One failed check for each node that is between two states, or has parted, and for what a join has left.
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
-    if !has_catalog() {
-        return Ok(Vec::new());
-    }
     // The view's text lacks the SQLSTATE, by which a finding is redacted.
     let own_error = join_state::read()?.and_then(|join| join.error);
     let check = |name: String, state: String, has_error: bool| {

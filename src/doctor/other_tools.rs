@@ -4,7 +4,7 @@
 use pg_ha_model::{NodeId, slot_name};
 
 use super::schema::none_of;
-use crate::logical::catalog::{dormancy, schema_mode};
+use crate::logical::catalog::schema_mode;
 use crate::logical::subscription::native;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::groups;
@@ -21,12 +21,9 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
     if with_connections {
         checks.extend(native_subscriptions(&others)?);
     }
-    // The earlier catalogs lack the functions.
-    if dormancy::is_supported() {
-        checks.extend(extension_tables()?);
-        if with_connections {
-            checks.extend(scheduled_jobs(&others)?);
-        }
+    checks.extend(extension_tables()?);
+    if with_connections {
+        checks.extend(scheduled_jobs(&others)?);
     }
     Ok(checks)
 }
@@ -70,7 +67,7 @@ fn native_subscriptions(others: &[Node]) -> SqlResult<Option<Check>> {
     )))
 }
 
-/// Releases before 0.4.0 have left these tables out.
+/// Releases before 0.4.0 have left these tables out, and the stored sets stay as they were.
 fn extension_tables() -> SqlResult<Option<Check>> {
     const UNSENT: &str = "\
         SELECT c.oid::regclass::text FROM pg_extension e \

@@ -56,7 +56,7 @@ fn query(named: &BTreeMap<String, String>) -> String {
 /// None if a group's catalog is older than 0.4.0. A table that only one group has is left to the check of the schema.
 pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Option<Check>> {
     let is_current = "SELECT 1 WHERE pg_catalog.to_regproc('ha.residency_text') IS NOT NULL";
-    if !residency::is_supported() || peer.query(is_current, &[])?.is_empty() {
+    if peer.query(is_current, &[])?.is_empty() {
         return Ok(None);
     }
     let read = |named: &BTreeMap<String, String>| {

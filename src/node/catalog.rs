@@ -1,14 +1,13 @@
 //! `ha.node_catalog`: every node that this one knows of.
 
 use pg_ha_join::request::Group;
-use pg_ha_model::Release;
 use pgrx::JsonB;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::identity::Identity;
 use super::passwords::{self, Place};
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
@@ -191,9 +190,9 @@ pub(crate) fn provider_slots_of(database_oid: u32) -> Result<Vec<String>, Error>
     )
 }
 
-/// The uids of the nodes that created the groups that were parted. Empty on the 0.1.0 catalog.
+/// The uids of the nodes that created the groups that were parted. Empty on an outdated catalog.
 pub(crate) fn parted() -> Result<Vec<String>, Error> {
-    if !catalog_has(Release::V0_2) {
+    if !has_catalog() {
         return Ok(Vec::new());
     }
     read("SELECT node_uid::text FROM ha.parted_nodes", &[], |row| {

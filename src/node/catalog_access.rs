@@ -47,7 +47,7 @@ const WITHOUT_ROW_VALUES: [&str; 10] = [
 /// Whether an access to a table reads what may be a value of a user's row, or its digest, by no more than
 /// `pg_read_all_data`.
 fn reads_hidden_rows(access: &Access, table: &str) -> bool {
-    // Catalogs before 0.6.0 grant this one to `pg_monitor`.
+    // An outdated catalog grants this one to `pg_monitor`.
     let is_granted = || table != "row_versions" && access.is_granted();
     !WITHOUT_ROW_VALUES.contains(&table)
         && access.reads_varying_values()

@@ -48,11 +48,3 @@ pub(crate) fn has_catalog() -> bool {
 pub(crate) fn has_current_catalog() -> bool {
     catalog_state() == CatalogState::Current
 }
-
-/// Whether the catalog has every object of a release, which does not count during its own script.
-pub(crate) fn catalog_has(release: Release) -> bool {
-    if server::runs_own_script() {
-        return read() > Some(release);
-    }
-    installed() >= Some(release)
-}

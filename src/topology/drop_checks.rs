@@ -169,7 +169,7 @@ pub(crate) fn extension() -> SqlResult<()> {
             ),
         );
     }
-    // Version 0.1.0 could leave these behind. If another database is the node, they are its own.
+    // A node that was dropped long ago may have left these behind. If another database is the node, they are its own.
     if identity::current()?.is_none() {
         standby_slots::drop_all()?;
     }

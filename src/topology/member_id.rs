@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pg_ha_model::Release;
 use pg_ha_model::{Epoch, NodeId};
 use pgrx::PgSqlErrorCode as Code;
 
@@ -13,7 +12,6 @@ use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::local::require_origin;
 use crate::node::peer::{find_primary, handshake};
-use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::spi;
@@ -63,10 +61,8 @@ pub(super) fn choose(name: &str, elsewhere: &[Vec<Node>]) -> SqlResult<i32> {
         }
         taken.insert(node.node_id.cast_signed());
     }
-    if catalog_has(Release::V0_2) {
-        let reserved = "SELECT node_id FROM ha.joins UNION SELECT node_id FROM ha.parted_nodes";
-        taken.extend(spi::read(reserved, &[], |row| row.get::<i32>(1))?);
-    }
+    let reserved = "SELECT node_id FROM ha.joins UNION SELECT node_id FROM ha.parted_nodes";
+    taken.extend(spi::read(reserved, &[], |row| row.get::<i32>(1))?);
     let origins = known.iter().filter(|node| node.is_origin());
     let groups: Vec<NodeId> = origins
         .filter_map(|node| NodeId::try_from(node.node_id).ok())

@@ -255,8 +255,7 @@ pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
     }
 }
 
-/// Stores a member's weight in the group's state. The weight is an entry, because release 0.1.0 could not read it in a
-/// member's record.
+/// Stores a member's weight in the group's state. It is an entry, and no part of the member's record.
 fn set_weight(node: &Node) -> SqlResult<()> {
     let is_ours = node.kind != "former" && require_local_node()?.group_name == node.group_name;
     match NodeId::new(node.node_id.unsigned_abs()).ok().filter(|_| is_ours) {

@@ -24,9 +24,9 @@ pub(super) fn check() -> SqlResult<Option<Check>> {
             false,
             format!("granted to {}", roles.join(", ")),
             "no privilege on ha.node_catalog or ha.node_exchange(), except for nodes",
-            "Such a role may get the nodes' passwords and the power of a superuser. ALTER EXTENSION pg_ha UPDATE revokes \
-             what default privileges gave. Otherwise run: REVOKE ALL ON ALL TABLES IN SCHEMA ha FROM <role>; REVOKE ALL ON \
-             ALL FUNCTIONS IN SCHEMA ha FROM <role>. For PUBLIC, revoke only what was granted.",
+            "Such a role may get the nodes' passwords and the power of a superuser. Run: REVOKE ALL ON ALL TABLES IN \
+             SCHEMA ha FROM <role>; REVOKE ALL ON ALL FUNCTIONS IN SCHEMA ha FROM <role>. For PUBLIC, revoke \
+             only what was granted.",
         )
     }))
 }

@@ -7,7 +7,8 @@ use pg_ha_model::sql::quote_literal;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, AlterTableType as Command, Oid};
 
-use crate::logical::catalog::{residency, residency_labels};
+use crate::logical::catalog::residency;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table};
 use crate::pg::{restore, server, session};
@@ -59,7 +60,7 @@ unsafe fn restored_table(name: *const pg_sys::RangeVar) -> Option<Oid> {
     // SAFETY: the name is null or from a parse tree.
     let table = unsafe { find_table(name) }?;
     let (schema, name) = server::relation_name(table)?;
-    (schema == "ha" && TABLES.contains(&name.as_str()) && residency_labels::are_supported()).then_some(table)
+    (schema == "ha" && TABLES.contains(&name.as_str()) && has_catalog()).then_some(table)
 }
 
 fn load(copy: &pg_sys::CopyStmt, table: Oid) -> SqlResult<u64> {

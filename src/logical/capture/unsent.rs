@@ -1,6 +1,5 @@
 //! Changes of a replicated table that none of its sets sends: a warning for the session, and a row in
-//! `ha.unsent_changes` for `ha.doctor()`. In schema mode `automatic` on the 0.2.0 catalog, an error if the table has no
-//! key.
+//! `ha.unsent_changes` for `ha.doctor()`.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -8,11 +7,10 @@ use std::cell::RefCell;
 use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
 
 use crate::logical::catalog::membership::extension_relation;
-use crate::logical::catalog::schema_mode;
 use crate::logical::conflict::tombstones;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::Report;
 use crate::pg::systable::scan;
-use crate::pg::{relation, search_path, spi};
+use crate::pg::{relation, spi};
 
 /// A table and an SQL command.
 type Change = (pg_sys::Oid, &'static str);
@@ -40,9 +38,6 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
     if !first {
         return;
     }
-    if operation != "TRUNCATE" && schema_mode::is_automatic() && !schema_mode::covers_keyless_tables() {
-        or_raise(search_path::with_fixed(|| require_key(table, operation)));
-    }
     WARNED.with_borrow_mut(|(_, changes)| changes.push((table, operation)));
     Report::new(
         PgSqlErrorCode::ERRCODE_WARNING,
@@ -62,28 +57,9 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
     record(table, operation);
 }
 
-/// In schema mode `automatic` nobody chose to send only the inserts of a table without a key, so other changes fail.
-fn require_key(table: pg_sys::Oid, operation: &str) -> SqlResult<()> {
-    let mut tables: Vec<_> = relation::by_oid(table)?.into_iter().collect();
-    tables.extend(relation::leaf_partitions(table)?);
-    let Some(keyless) = tables.iter().find(|table| !table.has_identity) else {
-        return Ok(());
-    };
-    let name = keyless.quoted();
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot replicate {operation} on table {name} because it has no primary key"),
-    )
-    .detail("Other nodes could not identify the rows.")
-    .hint(format!(
-        "Run ALTER EXTENSION pg_ha UPDATE, add a primary key that is not deferrable, or run: \
-         ALTER TABLE {name} REPLICA IDENTITY FULL"
-    )))
-}
-
 /// Adds a row unless there is one. Concurrent sessions may each add their own, so that none waits for another.
 fn record(table: pg_sys::Oid, operation: &str) {
-    // The 0.1.0 catalog has no such table.
+    // The trigger fires on an outdated catalog too.
     let Some(entries) = extension_relation(c"unsent_changes") else {
         return;
     };

@@ -124,14 +124,7 @@ const TRIGGER_ARGS_MATCH: &str = "ARRAY(SELECT n.column_number FROM ha.column_me
 
 /// Creates the triggers that pg_upgrade left out, and re-creates those with outdated column numbers.
 pub(crate) fn fix_triggers() -> Result<(), Error> {
-    let is_updated = read_one(
-        "SELECT pg_catalog.to_regproc('ha.create_missing_triggers') IS NOT NULL",
-        &[],
-        |row| row.get::<bool>(1),
-    )?;
-    if is_updated == Some(true) {
-        execute("SELECT ha.create_missing_triggers()", &[])?;
-    }
+    execute("SELECT ha.create_missing_triggers()", &[])?;
     let tables: Vec<(Oid, String)> = read(
         &format!(
             "SELECT g.tgrelid, pg_catalog.format('%I.%I', s.nspname, c.relname) FROM pg_catalog.pg_trigger g \

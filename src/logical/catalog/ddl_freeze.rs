@@ -10,11 +10,6 @@ use crate::pg::spi::{Error, execute};
 use crate::pg::systable::{self, CatalogRow};
 use crate::pg::{bgworker, server};
 
-/// Whether the catalog has the table, which that of 0.2.0 has not.
-pub(crate) fn exists() -> bool {
-    extension_relation(c"ddl_freeze").is_some()
-}
-
 /// Reads the rows as last committed, whatever the session's role and snapshot are.
 fn rows<T>(read: impl Fn(&CatalogRow) -> T) -> Vec<T> {
     let table = extension_relation(c"ddl_freeze").filter(|_| server::has_extension());

@@ -1,11 +1,10 @@
 //! The stored state of dormant multi-master: whether DDL is captured, and which tables are due to join the set `default`.
 
-use pg_ha_model::Release;
 use pgrx::pg_sys::Oid;
 
-use super::membership::{extension_has_column, extension_relation};
+use super::membership::extension_relation;
 use super::repset_tables::{self, DEFAULT, Member};
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::lock::NamedLock;
 use crate::pg::spi::{Error, execute, look_up};
 use crate::pg::{server, systable, xact};
@@ -23,7 +22,7 @@ pub(crate) enum State {
     Dormant,
     /// DDL is captured, and some tables or sequences may not be converted yet.
     Waking,
-    /// Also the state in schema mode `manual`, without the extension, and on a catalog before 0.4.0.
+    /// Also the state in schema mode `manual`, and without the extension.
     Awake,
 }
 
@@ -47,47 +46,25 @@ pub(crate) fn set(state: State) -> Result<(), Error> {
     execute("UPDATE ha.schema_state SET dormant = $1, waking = $2", &flags).map(drop)
 }
 
-/// Whether the catalog is that of 0.4.0 or later.
-pub(crate) fn is_supported() -> bool {
-    extension_has_column(c"schema_state", c"dormant")
-}
-
-/// The relation that lists the members of the sets, with the tables that are due.
-pub(crate) fn members_relation() -> &'static str {
-    match is_supported() {
-        true => "ha.set_members",
-        false => "ha.replication_set_tables",
-    }
-}
-
 /// Records whether nothing but joins has asked for multi-master. A major upgrade then dissolves it at its end.
 pub(crate) fn set_woken_by_join(by_join: bool) -> Result<(), Error> {
-    if is_supported() {
-        execute(
-            "UPDATE ha.schema_state SET woken_by_join = $1 WHERE woken_by_join <> $1",
-            &[by_join.into()],
-        )?;
-    }
-    Ok(())
+    let sql = "UPDATE ha.schema_state SET woken_by_join = $1 WHERE woken_by_join <> $1";
+    execute(sql, &[by_join.into()]).map(drop)
 }
 
 /// Whether multi-master was woken for a join that has not finished, or is being made dormant again after one. As last
-/// committed; false on a catalog before 0.5.0.
+/// committed.
 pub(crate) fn is_provisional() -> bool {
     let mut is_provisional = false;
-    if let Some(table) = extension_relation(c"schema_state").filter(|_| can_be_provisional()) {
+    if let Some(table) = extension_relation(c"schema_state").filter(|_| has_catalog()) {
         systable::each(table, |row| is_provisional = row.boolean(c"provisional"));
     }
     is_provisional
 }
 
-fn can_be_provisional() -> bool {
-    catalog_has(Release::V0_5)
-}
-
 pub(crate) fn set_provisional(is_provisional: bool) -> Result<(), Error> {
     let sql = "UPDATE ha.schema_state SET provisional = $1 WHERE provisional <> $1";
-    if can_be_provisional() && execute(sql, &[is_provisional.into()])? > 0 {
+    if execute(sql, &[is_provisional.into()])? > 0 {
         xact::after_commit(shmem::catalog_changed);
     }
     Ok(())

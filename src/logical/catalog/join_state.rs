@@ -4,6 +4,7 @@ use pg_ha_join::step::Step;
 use pgrx::JsonB;
 
 use crate::node::catalog::Node;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, code_of_sqlstate, sqlstate_text};
 use crate::pg::spi::{Error, Row, execute, read_one};
 use crate::pg::xact;
@@ -66,10 +67,9 @@ fn from_row(row: &Row<'_>) -> Result<JoinState, Error> {
     })
 }
 
-/// `None` if the group has never joined or parted, and on the 0.1.0 catalog.
+/// `None` if the group has never joined or parted, and on an outdated catalog.
 pub(crate) fn read() -> Result<Option<JoinState>, Error> {
-    let exists = "SELECT pg_catalog.to_regclass('ha.join_state') IS NOT NULL";
-    if read_one(exists, &[], |row| row.get(1))? != Some(true) {
+    if !has_catalog() {
         return Ok(None);
     }
     read_one(

@@ -2,11 +2,9 @@
 //!
 //! Whatever a group keeps for a joining node lasts only as long as its row. Writers hold the lock of `ha.node_catalog`.
 
-use pg_ha_model::Release;
-
 use super::{ddl_log, dormancy};
 use crate::node::passwords::{self, Place};
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::{Error, execute, read};
 use crate::pg::{bgworker, xact};
@@ -22,15 +20,14 @@ pub(crate) struct Reservation {
     pub(crate) dsn: Option<String>,
 }
 
-/// The rows as last committed. Empty on the 0.1.0 catalog.
+/// The rows as last committed. Empty on an outdated catalog.
 pub(crate) fn all() -> Result<Vec<Reservation>, Error> {
-    if !catalog_has(Release::V0_2) {
+    if !has_catalog() {
         return Ok(Vec::new());
     }
-    let dsn = if can_be_watched() { "dsn" } else { "NULL::text" };
-    let query = format!("SELECT node_name::text, node_id, system_identifier, has_turn, {dsn} FROM ha.joins");
+    let query = "SELECT node_name::text, node_id, system_identifier, has_turn, dsn FROM ha.joins";
     bgworker::with_latest_snapshot(|| {
-        read(&query, &[], |row| {
+        read(query, &[], |row| {
             Ok(Reservation {
                 name: row.get(1)?,
                 id: row.get(2)?,
@@ -46,11 +43,6 @@ pub(crate) fn all() -> Result<Vec<Reservation>, Error> {
 
 pub(crate) fn find(name: &str) -> Result<Option<Reservation>, Error> {
     Ok(all()?.into_iter().find(|join| join.name == name))
-}
-
-/// Whether the table has the column `dsn`.
-pub(crate) fn can_be_watched() -> bool {
-    catalog_has(Release::V0_5)
 }
 
 /// Whether a join may leave something to clean up, or has.
@@ -81,7 +73,7 @@ pub(crate) fn reserve(name: &str, id: i32, system_identifier: &str) -> Result<()
 pub(crate) fn set_dsn(name: &str, dsn: Option<&str>) -> SqlResult<()> {
     let dsn = dsn.map(|dsn| passwords::conceal(Place::Node, dsn)).transpose()?;
     let sql = "UPDATE ha.joins SET dsn = $2 WHERE node_name = $1::name AND dsn IS DISTINCT FROM $2";
-    if can_be_watched() && execute(sql, &[name.into(), dsn.into()])? > 0 {
+    if execute(sql, &[name.into(), dsn.into()])? > 0 {
         xact::after_commit(shmem::catalog_changed);
     }
     Ok(())

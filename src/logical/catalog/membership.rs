@@ -40,18 +40,13 @@ pub(crate) fn of(table: pg_sys::Oid) -> Option<Membership> {
     found
 }
 
-/// A table or index in schema `ha`; None if the installed version of the extension lacks it. In a transaction.
+/// A table or index in schema `ha`; None if it is absent, as it may be from the past catalog that decoding sees. In a
+/// transaction.
 pub(crate) fn extension_relation(name: &CStr) -> Option<pg_sys::Oid> {
     // SAFETY: lookups by nul-terminated names.
     let oid =
         unsafe { pg_sys::get_relname_relid(name.as_ptr(), pg_sys::get_namespace_oid(c"ha".as_ptr(), true)) };
     (oid != pg_sys::InvalidOid).then_some(oid)
-}
-
-/// Whether a table in schema `ha` has this column in the installed version of the extension. In a transaction.
-pub(crate) fn extension_has_column(table: &CStr, column: &CStr) -> bool {
-    // SAFETY: a lookup by a nul-terminated name.
-    extension_relation(table).is_some_and(|table| unsafe { pg_sys::get_attnum(table, column.as_ptr()) } != 0)
 }
 
 fn read(table: pg_sys::Oid) -> Option<Membership> {

@@ -39,11 +39,6 @@ pub(crate) struct Part {
 /// Which restrictions count: [`by_rule`], [`declared`] or [`effective`].
 pub(crate) type Basis = fn(Oid) -> Share;
 
-/// Whether the catalog is that of 0.4.0 or later.
-pub(crate) fn is_supported() -> bool {
-    extension_relation(c"residency_rules").is_some()
-}
-
 fn all<T>(table: &CStr, read: impl Fn(&CatalogRow) -> T) -> Vec<T> {
     extension_relation(table).map_or_else(Vec::new, |table| systable::all(table, read))
 }

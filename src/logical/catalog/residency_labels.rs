@@ -5,23 +5,15 @@
 
 use std::ffi::CStr;
 
-use pg_ha_model::Release;
 use pg_ha_replication::residency_label::Label;
 use pgrx::pg_sys::Oid;
 
 use super::residency;
-use crate::node::release;
 use crate::pg::error::SqlResult;
 use crate::pg::security_label::{self, Labeled};
 use crate::pg::{relation, server, spi};
 
 pub(crate) const PROVIDER: &CStr = c"pg_ha";
-
-/// Whether the catalog is that of 0.5.0 or later. Until then the library of 0.4.0 may return, which knows no labels.
-pub(crate) fn are_supported() -> bool {
-    // The script of 0.5.0 writes the first labels.
-    server::runs_own_script() || release::catalog_has(Release::V0_5)
-}
 
 fn label_of(table: Oid) -> Option<Label> {
     let (own, share) = (residency::own_rule(table), residency::by_rule(table));
@@ -34,9 +26,6 @@ fn label_of(table: Oid) -> Option<Label> {
 
 /// Brings the labels of a relation and its partitions up to date.
 pub(crate) fn update(table: Oid) {
-    if !are_supported() {
-        return;
-    }
     for member in residency::family(table) {
         if matches!(relation::kind(member), 'r' | 'p' | 'm') {
             let label = label_of(member).map(|label| label.to_string());
@@ -47,7 +36,7 @@ pub(crate) fn update(table: Oid) {
 
 /// Brings the labels of a schema and its relations up to date.
 pub(crate) fn update_schema(name: &str) -> SqlResult<()> {
-    let Some(schema @ Labeled::Schema(oid)) = Labeled::schema(name).filter(|_| are_supported()) else {
+    let Some(schema @ Labeled::Schema(oid)) = Labeled::schema(name) else {
         return Ok(());
     };
     let is_local = residency::local_schemas().iter().any(|local| local == name);

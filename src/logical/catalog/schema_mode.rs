@@ -9,8 +9,8 @@ use crate::pg::systable::scan;
 use crate::pg::{server, xact};
 use crate::shmem;
 
-/// Whether the mode is `automatic`, as last committed. False without the extension and on the 0.1.0 catalog. In a
-/// transaction; needs no privilege and no snapshot.
+/// Whether the mode is `automatic`, as last committed. False without the extension. In a transaction; needs no
+/// privilege and no snapshot.
 pub(crate) fn is_automatic() -> bool {
     let mut automatic = false;
     if let Some(table) = extension_relation(c"schema_state").filter(|_| server::has_extension()) {
@@ -24,8 +24,9 @@ pub(crate) fn is_automatic() -> bool {
     automatic
 }
 
-/// Whether tables without a key replicate their updates and deletes: in mode `automatic`, from the 0.3.0 catalog on.
-/// Only there is the mode in a user catalog table, so that decoding can read it too. In a database with the extension.
+/// Whether tables without a key replicate their updates and deletes: in mode `automatic`. Decoding can ask too.
+/// It may see the catalog of a release before 0.3.0, where the mode is in no user catalog table and covers none. In a
+/// database with the extension.
 pub(crate) fn covers_keyless_tables() -> bool {
     let Some(table) = extension_relation(c"schema_state") else {
         return false;
@@ -55,8 +56,5 @@ pub(crate) fn set(automatic: bool) -> Result<(), Error> {
 
 /// Returns to the state of a database that is no node.
 pub(crate) fn reset() -> Result<(), Error> {
-    if extension_relation(c"schema_state").is_some() {
-        execute("SELECT ha.ddl_start_at(0, 'manual')", &[])?;
-    }
-    Ok(())
+    execute("SELECT ha.ddl_start_at(0, 'manual')", &[]).map(drop)
 }

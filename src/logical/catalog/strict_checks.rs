@@ -28,11 +28,6 @@ pub(crate) fn can_lose_commits() -> SqlResult<bool> {
 /// Fails unless this group can have strict tables.
 pub(crate) fn require_group() -> SqlResult<()> {
     let refusal = |code| Report::new(code, "cannot have strict tables");
-    if !write_sets::are_supported() {
-        return Err(refusal(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE)
-            .detail("The extension is older than 0.3.0.")
-            .hint("Run ALTER EXTENSION pg_ha UPDATE there."));
-    }
     if can_lose_commits()? {
         return Err(refusal(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE)
             .detail("The sync policy is async, so a failover could bring back a token that was handed over.")

@@ -1,10 +1,8 @@
 //! `ha.subscription_tables`: the tables that subscriptions copy from their providers.
 
-use pg_ha_model::Release;
 use pg_ha_model::redaction;
 use pgrx::pg_sys::Oid;
 
-use crate::node::release::catalog_has;
 use crate::pg::relation::with_partitions;
 use crate::pg::spi::{Error, Row, execute, read, read_one, write};
 use crate::pg::{origin, server};
@@ -186,7 +184,7 @@ pub(crate) fn set_error(table_id: i32, error: &str, failed: bool) -> Result<bool
         &[table_id.into(), (&*redacted).into(), failed.into()],
         |row| row.get::<bool>(1),
     )?;
-    if !changed.is_empty() && catalog_has(Release::V0_5) {
+    if !changed.is_empty() {
         changed.extend(write(
             "INSERT INTO ha.copy_errors AS e VALUES ($1, $2) \
                  ON CONFLICT (table_id) DO UPDATE SET error = $2 WHERE e.error <> $2 RETURNING true",

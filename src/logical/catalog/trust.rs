@@ -1,10 +1,9 @@
 //! Whether an administrator lets the calling node change this one. Membership in `ha_replication` does not say so: updating
 //! the extension must not give the role of an existing cluster's links the power of a superuser.
 
-use pg_ha_model::Release;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{scope, session, spi, subxact};
@@ -22,8 +21,7 @@ pub(crate) fn untrusted_caller() -> SqlResult<Option<String>> {
 /// Whether the session's role is a superuser, or is trusted. Keeps no lock.
 pub(crate) fn is_session_trusted() -> bool {
     let read = || or_raise(untrusted_caller()).is_none();
-    session::current_user().1
-        || catalog_has(Release::V0_2) && subxact::run_and_unlock(|| as_extension_owner(read))
+    session::current_user().1 || has_catalog() && subxact::run_and_unlock(|| as_extension_owner(read))
 }
 
 /// Fails unless the caller is trusted. In a `SECURITY DEFINER` function.

@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use pg_ha_model::Release;
 use pg_ha_replication::consistency::token::{GroupId, Token};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -13,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::ddl_log::TableName;
 use super::membership::{self, extension_relation};
 use super::residency;
-use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::lock::NamedLock;
 use crate::pg::process_cell::ProcessCell;
@@ -90,16 +88,6 @@ pub(crate) fn may_exist() -> bool {
     !tokens::are_absent() || CHANGED_FROM.get().is_some()
 }
 
-/// Whether the installed version of the extension has write sets.
-pub(crate) fn are_supported() -> bool {
-    extension_relation(c"write_sets").is_some() && server::has_extension()
-}
-
-/// Whether it has the level synchronous.
-pub(crate) fn can_be_synchronous() -> bool {
-    catalog_has(Release::V0_4)
-}
-
 /// What to do about a group that has a token, or the last writes under one, and does not come back.
 pub(crate) fn part_hint(group: &str) -> String {
     let group = group.replace('\'', "''");
@@ -165,10 +153,8 @@ pub(crate) fn database_level() -> &'static str {
 }
 
 fn set_synchronous(is_synchronous: bool) -> SqlResult<()> {
-    if is_synchronous || can_be_synchronous() {
-        let sql = "UPDATE ha.write_sets SET is_synchronous = NOT is_synchronous WHERE is_synchronous <> (covers_database AND $1)";
-        execute(sql, &[is_synchronous.into()])?;
-    }
+    let sql = "UPDATE ha.write_sets SET is_synchronous = NOT is_synchronous WHERE is_synchronous <> (covers_database AND $1)";
+    execute(sql, &[is_synchronous.into()])?;
     Ok(())
 }
 

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use pg_ha_join::step::is_transient;
-use pg_ha_model::Release;
 use pg_ha_model::redaction;
 use pg_ha_model::text::count;
 use pg_ha_replication::compare::BACKGROUND_READS;
@@ -18,7 +17,6 @@ use super::progress::Purpose;
 use super::results::{self, Outcome};
 use super::{foreign_keys, small_tables};
 use crate::node::events::{self, Severity};
-use crate::node::release::catalog_has;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::{bgworker, spi};
 use crate::{guc, shmem};
@@ -83,9 +81,6 @@ pub(crate) fn run_scheduled() {
 }
 
 fn scheduled() -> SqlResult<()> {
-    if bgworker::in_transaction(|| !catalog_has(Release::V0_2))? {
-        return Ok(());
-    }
     // The results need not wait for a standby.
     bgworker::set(c"synchronous_commit", c"off");
     let providers = providers()?;

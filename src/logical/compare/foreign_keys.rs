@@ -163,8 +163,7 @@ pub(super) fn find_orphans() -> SqlResult<()> {
 /// The check, on a node that receives changes and has foreign keys.
 pub(crate) fn check() -> SqlResult<Option<Check>> {
     let applies = read_one(
-        "SELECT to_regprocedure('ha.foreign_keys()') IS NOT NULL \
-            AND NOT EXISTS (SELECT FROM ha.subscription_tables WHERE state <> 'ready')",
+        "SELECT NOT EXISTS (SELECT FROM ha.subscription_tables WHERE state <> 'ready')",
         &[],
         |row| row.get::<bool>(1),
     )?;

@@ -1,12 +1,11 @@
 //! The last result for each table and other group: `ha.comparisons`, and its summaries for people.
 
 use pg_ha_join::checks::some_of;
-use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::text::count;
 
 use super::cluster::{Cluster, LOCAL};
-use crate::node::release::catalog_has;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
 
@@ -56,7 +55,7 @@ pub(crate) const ADVICE: &str = "See ha.comparisons. List the rows with ha.table
 
 /// One summary for each group that has results.
 pub(crate) fn summaries() -> SqlResult<Vec<Summary>> {
-    if !catalog_has(Release::V0_2) {
+    if !has_catalog() {
         return Ok(Vec::new());
     }
     const QUERY: &str = "\

@@ -208,9 +208,6 @@ fn require_synchronous_on_all_groups() -> SqlResult<()> {
             .detail("It would acknowledge commits that other groups cannot read yet.")
             .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")
     };
-    if !write_sets::can_be_synchronous() {
-        return Err(outdated("this group"));
-    }
     links::with(|links| {
         links
             .iter_mut()

@@ -9,6 +9,7 @@ use super::advisory::{self, Function};
 use super::{is_session, notify};
 use crate::guc;
 use crate::logical::catalog::write_sets;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{permissions, redirect, server};
 
@@ -77,12 +78,13 @@ pub(crate) fn function_called(function: Oid) {
     if would_stay_local {
         // The plan may be older than the setting.
         redirect::reset_plans();
-        let hint = match write_sets::are_supported() {
-            true => "Call it in a SELECT, or in a function.",
-            false => "Run ALTER EXTENSION pg_ha UPDATE.",
+        let hint = if has_catalog() {
+            "Call it in a SELECT, or in a function."
+        } else {
+            "Run ALTER EXTENSION pg_ha UPDATE."
         };
         Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot make this call of {}() reach other groups", redirect::name_of(function)))
-            .detail("That is not possible in a constraint, a trigger's WHEN, a parameter's default, an argument of CALL or EXECUTE, or before version 0.3.0 of the extension.")
+            .detail("That is not possible in a constraint, a trigger's WHEN, a parameter's default, or an argument of CALL or EXECUTE.")
             .hint(hint)
             .raise();
     }

@@ -74,19 +74,6 @@ pub(crate) fn keep(table: Oid, share: &Share) -> SqlResult<()> {
 /// [`keep`], with the reason for the user.
 pub(crate) fn keep_because(table: Oid, share: &Share, reason: &str) -> SqlResult<()> {
     let name = relation::label(table);
-    if !residency::is_supported() {
-        let detail = "It would share rows that the replication sets keep in this group.";
-        let error = refusal(
-            &format!("the statement on \"{name}\""),
-            detail,
-            "Run ALTER EXTENSION pg_ha UPDATE.",
-        );
-        return if is_committed() || relation::kind(table) == 'm' {
-            Ok(())
-        } else {
-            Err(error)
-        };
-    }
     Report::new(
         Code::ERRCODE_SUCCESSFUL_COMPLETION,
         format!("relation \"{name}\" is {share}"),

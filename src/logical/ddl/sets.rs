@@ -1,5 +1,5 @@
-//! The replication set of each table in schema mode `automatic`: `default`. On the 0.2.0 catalog, and after a switch to
-//! mode `manual`, a table without a key is in `default_insert_only`.
+//! The replication set of each table in schema mode `automatic`: `default`. After a switch to mode `manual`, a table
+//! without a key is in `default_insert_only`.
 //!
 //! A table that the user has given a column list or a row filter, or has taken out of both sets, is left alone.
 

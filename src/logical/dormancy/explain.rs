@@ -57,14 +57,11 @@ pub(crate) fn require_joinable() -> SqlResult<()> {
 
 /// Those of tables that are replicated, or will be. Only DDL that was not captured can have made them.
 fn unlogged_partitions() -> SqlResult<Vec<String>> {
-    let query = format!(
-        "SELECT c.oid::regclass::text FROM pg_class c \
+    let query = "SELECT c.oid::regclass::text FROM pg_class c \
           WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' \
-            AND EXISTS (SELECT FROM pg_partition_ancestors(c.oid) a JOIN {} m ON m.relation = a.relid \
-                         WHERE m.include_partitions) ORDER BY 1",
-        dormancy::members_relation()
-    );
-    Ok(spi::read(&query, &[], |row| row.get(1))?)
+            AND EXISTS (SELECT FROM pg_partition_ancestors(c.oid) a JOIN ha.set_members m ON m.relation = a.relid \
+                         WHERE m.include_partitions) ORDER BY 1";
+    Ok(spi::read(query, &[], |row| row.get(1))?)
 }
 
 /// What the checks of a join would find on this group, apart from its sequences.

@@ -11,10 +11,10 @@ use pgrx::{JsonB, pg_sys};
 use serde::de::DeserializeOwned;
 
 use super::member::{GroupConnection, invalid};
+use crate::logical::catalog::join_state;
 use crate::logical::catalog::repsets::{self, Actions};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
-use crate::logical::catalog::{dormancy, join_state};
 use crate::logical::large_object::{chunks, storage};
 use crate::logical::repset;
 use crate::logical::repset::tables::{self, NewSetTable};
@@ -39,7 +39,7 @@ pub(crate) fn inventory() -> SqlResult<Inventory> {
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
         locale: Some(locale()?),
-        ..query(&include_str!("inventory.sql").replace(":members", dormancy::members_relation()))?
+        ..query(include_str!("inventory.sql"))?
     };
     for tables in [
         &mut inventory.unreplicated,

@@ -9,7 +9,7 @@ WITH relations AS (
                AS of_extension,
            ARRAY(SELECT DISTINCT s.set_name
                    FROM (SELECT c.oid UNION ALL SELECT pg_partition_ancestors(c.oid) WHERE c.relispartition) a (holder),
-                        LATERAL (SELECT * FROM :members WHERE relation = a.holder OFFSET 0) m
+                        LATERAL (SELECT * FROM ha.set_members WHERE relation = a.holder OFFSET 0) m
                    JOIN ha.replication_sets s USING (set_id)
                   WHERE s.replicate_insert
                     AND (m.include_partitions OR m.relation = c.oid)) AS sets

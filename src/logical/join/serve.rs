@@ -138,7 +138,7 @@ fn describe(local: &Node) -> SqlResult<Description> {
         dumps_schema: server::encoding() == "UTF8",
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
-        watches_joins: joins::can_be_watched(),
+        watches_joins: true,
         is_stalled: join.is_some_and(|join| join.is_stalled()),
         is_dormant: state() == State::Dormant,
         is_awake: state() == State::Awake,

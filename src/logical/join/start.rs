@@ -234,8 +234,8 @@ fn try_reserve(
         name: name.to_owned(),
         id,
         system_identifier: server::system_identifier().to_string(),
-        knows_write_sets: crate::logical::catalog::write_sets::are_supported(),
-        knows_synchronous: crate::logical::catalog::write_sets::can_be_synchronous(),
+        knows_write_sets: true,
+        knows_synchronous: true,
         dsn: Some(dsn.to_owned()),
     };
     let request = Request::Reserve {

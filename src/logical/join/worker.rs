@@ -54,10 +54,8 @@ impl Attempt {
             name: self.local.node_name.clone(),
             id: self.local.node_id,
             system_identifier: self.local.system_identifier.clone(),
-            knows_write_sets: transaction(|| Ok(crate::logical::catalog::write_sets::are_supported()))
-                .unwrap_or(false),
-            knows_synchronous: transaction(|| Ok(crate::logical::catalog::write_sets::can_be_synchronous()))
-                .unwrap_or(false),
+            knows_write_sets: true,
+            knows_synchronous: true,
             dsn: Some(self.local.dsn.clone()),
         }
     }

@@ -23,7 +23,7 @@ thread_local! {
     static IS_SYNCING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// None without the extension, and on the 0.1.0 catalog.
+/// None without the extension.
 pub(crate) fn table() -> Option<Oid> {
     extension_relation(c"large_object_chunks").filter(|_| server::has_extension())
 }

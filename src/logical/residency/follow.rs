@@ -17,6 +17,7 @@ use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::row_filter;
 use crate::logical::ddl::{context, expressions, private, privileged};
 use crate::logical::repset::tables;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{datum, held_locks, permissions, relation, server, session, spi};
@@ -73,7 +74,7 @@ pub(super) fn applies() -> bool {
         && !session::is_read_only()
         && server::is_ordinary()
         && !server::runs_extension_script()
-        && server::has_extension()
+        && has_catalog()
 }
 
 /// pg_repack copies rows into tables that only this group has, and drops those. They are local, in case a join meets them.
@@ -142,10 +143,10 @@ fn check_domains() -> SqlResult<()> {
 
 /// The tables whose rule or membership in a set meets a condition.
 fn restricted(condition: &str) -> SqlResult<Vec<Oid>> {
-    let mut sql = format!("SELECT relation::oid FROM ha.replication_set_tables WHERE {condition}");
-    if residency::is_supported() {
-        sql = format!("{sql} UNION SELECT relation::oid FROM ha.residency_rules WHERE {condition}");
-    }
+    let sql = format!(
+        "SELECT relation::oid FROM ha.replication_set_tables WHERE {condition} \
+          UNION SELECT relation::oid FROM ha.residency_rules WHERE {condition}"
+    );
     Ok(spi::read(&sql, &[], |row| row.get(1))?)
 }
 

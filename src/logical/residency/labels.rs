@@ -110,7 +110,7 @@ fn parse(object: Labeled, text: &str) -> SqlResult<Label> {
     })
 }
 
-/// Makes rules of the labels that were restored before the extension was created, and labels of the rules of 0.4.0.
+/// Makes rules of the labels that were restored before the extension was created, and labels of the rules that have none.
 pub(crate) fn synchronize() -> SqlResult<()> {
     privileged(|| {
         let mut labels = security_label::all(PROVIDER);

@@ -14,6 +14,7 @@ use crate::logical::catalog::membership;
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::ddl::{self, private, privileged};
 use crate::logical::repset::private_columns;
+use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, or_raise, sentence};
 use crate::pg::permissions::Access;
 use crate::pg::utility::{AfterStep, Statement};
@@ -59,10 +60,7 @@ pub(super) fn note_dropped(name: &str, label: &Label) {
 
 /// Gives a table that the restore has just created the rules that its schema and the table of its name had before.
 fn keep_former_rules(table: Oid) -> SqlResult<()> {
-    if !follow::applies()
-        || !residency::is_supported()
-        || !PROGRESS.with_borrow(|progress| progress.created.contains(&table))
-    {
+    if !follow::applies() || !PROGRESS.with_borrow(|progress| progress.created.contains(&table)) {
         return Ok(());
     }
     if let Some((schema, _)) = server::relation_name(table)
@@ -191,7 +189,7 @@ pub(super) fn label(table: Oid, label: SqlResult<Label>) -> SqlResult<()> {
     }
 }
 
-/// Sets the rule of a row of `ha.residency_rules`. It is the only one in a dump of 0.4.0, or in one without labels.
+/// Sets the rule of a row of `ha.residency_rules`. It is the only one in a dump without labels.
 pub(crate) fn row(table: Oid, share: Share) -> SqlResult<()> {
     let is_whole = share.is_whole();
     let set = || match residency::own_rule(table) {
@@ -239,7 +237,7 @@ fn narrow(table: Oid, present: Share, dumped: Share) -> SqlResult<()> {
 
 /// Makes a table local in this group alone, which needs no other group.
 fn keep_local(table: Oid, error: Report) -> SqlResult<()> {
-    if error.code() == Code::ERRCODE_QUERY_CANCELED || !residency::is_supported() {
+    if error.code() == Code::ERRCODE_QUERY_CANCELED {
         return Err(error);
     }
     privileged(|| {
@@ -278,11 +276,7 @@ pub(crate) fn note_access(access: &Access) {
     if let Some(reason) = PROGRESS.with_borrow(|progress| progress.refused.get(&table).cloned()) {
         reason.raise();
     }
-    if server::is_ordinary()
-        && server::has_extension()
-        && residency::is_supported()
-        && relation::is_users(table)
-    {
+    if server::is_ordinary() && has_catalog() && relation::is_users(table) {
         or_raise(privileged(|| require_loadable(table)));
     }
     PROGRESS.with_borrow_mut(|progress| progress.loading = Some(table));

@@ -8,14 +8,15 @@ use super::comment;
 use crate::logical::catalog::extensions;
 use crate::logical::catalog::membership::extension_relation;
 use crate::node::identity;
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::run_as;
 use crate::pg::spi::{Error, execute, look_up, read, read_one};
 use crate::pg::{held_locks, sequence, server, systable};
 
-/// False without the extension, and on the 0.1.0 catalog.
+/// False without a catalog, and while pg_upgrade has created the extension but not yet its tables.
 pub(crate) fn is_installed() -> bool {
-    server::has_extension() && extension_relation(c"sequence_kinds").is_some()
+    has_catalog() && extension_relation(c"sequence_kinds").is_some()
 }
 
 /// A sequence's name, which is the same on all nodes.

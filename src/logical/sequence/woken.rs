@@ -1,12 +1,10 @@
-//! `ha.woken_sequences`: how waking found each sequence. A catalog before 0.5.0 records nothing.
+//! `ha.woken_sequences`: how waking found each sequence.
 
-use pg_ha_model::Release;
 use pg_ha_replication::interleave::Position;
 use pgrx::JsonB;
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
-use crate::node::release::catalog_has;
 use crate::pg::spi::{Error, execute, look_up};
 
 /// A stored format.
@@ -22,10 +20,6 @@ pub(super) struct Original {
     pub(super) placeholders: Vec<i64>,
 }
 
-fn is_supported() -> bool {
-    catalog_has(Release::V0_5)
-}
-
 fn content(error: &serde_json::Error) -> Error {
     Error::Content {
         table: "ha.woken_sequences",
@@ -34,24 +28,19 @@ fn content(error: &serde_json::Error) -> Error {
 }
 
 pub(super) fn read(sequence: Oid) -> Result<Option<Original>, Error> {
-    if !is_supported() {
-        return Ok(None);
-    }
     let query = "SELECT original FROM ha.woken_sequences WHERE relation = $1::oid::regclass";
     let parse = |JsonB(value)| serde_json::from_value(value).map_err(|error| content(&error));
     Ok(look_up(query, &[sequence.into()], |row| parse(row.get(1)?))?.pop())
 }
 
 pub(super) fn store(sequence: Oid, original: &Original) -> Result<(), Error> {
-    if is_supported() {
-        let value = serde_json::to_value(original).map_err(|error| content(&error))?;
-        execute(
-            "INSERT INTO ha.woken_sequences VALUES ($1::oid::regclass, $2) \
+    let value = serde_json::to_value(original).map_err(|error| content(&error))?;
+    execute(
+        "INSERT INTO ha.woken_sequences VALUES ($1::oid::regclass, $2) \
              ON CONFLICT (relation) DO UPDATE SET original = $2",
-            &[sequence.into(), JsonB(value).into()],
-        )?;
-    }
-    Ok(())
+        &[sequence.into(), JsonB(value).into()],
+    )
+    .map(drop)
 }
 
 /// A `setval` puts a sequence at this position, which must not be mistaken for the work of waking.
@@ -69,8 +58,5 @@ pub(super) fn note_setval(sequence: Oid, position: Position) -> Result<(), Error
 }
 
 pub(super) fn clear() -> Result<(), Error> {
-    if is_supported() {
-        execute("DELETE FROM ha.woken_sequences", &[])?;
-    }
-    Ok(())
+    execute("DELETE FROM ha.woken_sequences", &[]).map(drop)
 }

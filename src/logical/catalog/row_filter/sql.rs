@@ -15,7 +15,7 @@ use crate::pg::bgworker::Caught;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{compat, datum, subxact};
 
-/// The OID of `ha.filter_accepts()`; None before the 0.5.0 catalog. In a transaction.
+/// The OID of `ha.filter_accepts()`, if the database has it. In a transaction.
 pub(crate) fn function() -> Option<Oid> {
     let types = [pg_sys::OIDOID, pg_sys::TEXTOID, pg_sys::RECORDOID];
     // SAFETY: catalog lookups by a name, a vector of argument types and a schema, which need no privilege.
@@ -35,9 +35,6 @@ pub(crate) fn function() -> Option<Oid> {
 /// A stored filter as a condition that raises no error, for the table or any other with its columns. A filter that is not
 /// valid is returned as it is, so that the statement fails.
 pub(crate) fn condition(table: Oid, filter: &str) -> String {
-    if function().is_none() {
-        return filter.to_owned();
-    }
     // The rollback releases the table's lock.
     let examined = subxact::run_and_roll_back(|| columns_if_it_may_raise(table, filter));
     let Some(columns) = examined.ok().flatten() else {

@@ -9,7 +9,8 @@ use pg_ha_replication::consistency::lease::HONOURED_FOR;
 use pg_ha_replication::consistency::policy::{Facts, REQUEST_INTERVAL};
 use pg_ha_replication::consistency::token::{GroupId, Token};
 
-use crate::logical::catalog::{strict_checks, tokens as catalog, write_sets};
+use crate::logical::catalog::{strict_checks, tokens as catalog};
+use crate::node::release::has_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::{boottime, spi};
 use crate::shmem::layout::Subscription;
@@ -101,7 +102,7 @@ impl Group {
 
 impl Catalog {
     pub(super) fn read(here: GroupId) -> SqlResult<Catalog> {
-        if !write_sets::are_supported() {
+        if !has_catalog() {
             return Ok(Catalog {
                 rows: Vec::new(),
                 name: String::new(),

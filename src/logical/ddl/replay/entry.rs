@@ -408,11 +408,7 @@ fn finish_statement(run: &Run, role: Oid, automatic: bool) -> SqlResult<()> {
             Scope::of_role(role).run(|| session::set_missing_value(table, column, value))
         });
     }
-    if let Some(rule) = run
-        .residency
-        .as_ref()
-        .filter(|_| automatic && residency::is_supported())
-    {
+    if let Some(rule) = run.residency.as_ref().filter(|_| automatic) {
         rule.store()?;
     }
     bookkeeping::record_late_columns(run)?;

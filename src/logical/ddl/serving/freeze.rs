@@ -137,7 +137,7 @@ fn resolve(table: &FrozenTable) -> SqlResult<TableLock> {
 pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms>) -> SqlResult<Reply> {
     let frozen = || Reply::Frozen {
         marker: position::write_marker(),
-        durable: ddl_freeze::exists(),
+        durable: true,
     };
     if tables.is_empty() {
         return Ok(frozen());

@@ -7,7 +7,7 @@ use pg_ha_replication::ddl::ballot::VoteRequest;
 use super::freeze::{self, POLL_WAIT};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
-use crate::logical::catalog::{ddl_jobs, residency, strict_checks, write_sets};
+use crate::logical::catalog::{ddl_jobs, strict_checks};
 use crate::logical::ddl::protocol::{Reply, Request, Requirement};
 use crate::logical::ddl::replay::jobs;
 use crate::logical::ddl::requirements::holds;
@@ -43,18 +43,14 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         Request::Check(requirements) => check(requirements),
         Request::Roles(changed) => Ok(roles::serve(changed)),
         Request::AwaitOthers(dependencies) => Ok(await_others(&dependencies)),
-        Request::Consistency(None) if write_sets::are_supported() => Ok(Reply::Done),
-        Request::Consistency(tables) => {
+        Request::Consistency(None) | Request::Synchronous | Request::Residency => Ok(Reply::Done),
+        Request::Consistency(Some(tables)) => {
             strict_checks::require_group()?;
             let known = tables
                 .iter()
-                .flatten()
                 .filter_map(|(schema, name)| session::find_relation(schema, name));
             strict_checks::require_tables(known.collect()).map(|()| Reply::Done)
         }
-        Request::Synchronous if write_sets::can_be_synchronous() => Ok(Reply::Done),
-        Request::Residency if residency::is_supported() => Ok(Reply::Done),
-        Request::Synchronous | Request::Residency => Ok(Reply::Busy),
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),
         Request::Batch(requests) => batch(requests),
