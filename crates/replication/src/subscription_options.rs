@@ -15,6 +15,9 @@ pub const KEYS: [&str; 8] = [
     "stream_compression",
 ];
 
+/// The key under which the catalog stores `apply_workers`.
+const STORED_APPLY_WORKERS: &str = "workers";
+
 /// The most writers or tablesync workers of one subscription.
 pub const MAX_WORKERS: u16 = 64;
 
@@ -114,8 +117,14 @@ impl SubscriptionOptions {
 
     /// Reads what [`Self::to_json`] wrote.
     pub fn from_json(value: &Value) -> Result<SubscriptionOptions, SubscriptionOptionError> {
+        let mut stored = value.clone();
+        if let Some(object) = stored.as_object_mut()
+            && let Some(workers) = object.remove(STORED_APPLY_WORKERS)
+        {
+            object.insert("apply_workers".to_owned(), workers);
+        }
         SubscriptionOptions::default()
-            .alter(value)
+            .alter(&stored)
             .map(|altered| altered.options)
     }
 
@@ -130,7 +139,7 @@ impl SubscriptionOptions {
         put("streaming", self.streaming.map(Value::from));
         put("two_phase", self.two_phase.map(Value::from));
         put("run_as", self.run_as.map(|role| role.as_str().into()));
-        put("workers", self.workers.map(Value::from));
+        put(STORED_APPLY_WORKERS, self.workers.map(Value::from));
         put("copy_workers", self.copy_workers.map(Value::from));
         put(
             "stream_compression",
@@ -157,9 +166,7 @@ impl SubscriptionOptions {
                 "streaming" => options.streaming = boolean("streaming", value)?,
                 "two_phase" => options.two_phase = boolean("two_phase", value)?,
                 "run_as" => options.run_as = role(value)?,
-                // Both are stored under the second name, which members with an earlier release can read.
                 "apply_workers" => options.workers = count("apply_workers", value)?,
-                "workers" => options.workers = count("workers", value)?,
                 "copy_workers" => options.copy_workers = count("copy_workers", value)?,
                 "stream_compression" => options.compression = compression(value)?,
                 _ => return Err(SubscriptionOptionError::Unknown(key.clone())),
@@ -281,8 +288,22 @@ mod tests {
     }
 
     #[test]
+    fn workers_is_read_from_the_catalog_but_is_no_option() {
+        let stored = json!({"workers": 4});
+        let options = SubscriptionOptions::from_json(&stored).unwrap();
+        assert_eq!(options.apply_workers(), Some(4));
+        assert_eq!(options.to_json(), stored);
+        assert_eq!(
+            alter(stored).unwrap_err(),
+            "unrecognized subscription option \"workers\""
+        );
+    }
+
+    #[test]
     fn null_resets_only_that_option() {
-        let first = alter(json!({"streaming": false, "workers": 4})).unwrap().options;
+        let first = alter(json!({"streaming": false, "apply_workers": 4}))
+            .unwrap()
+            .options;
         let second = first.alter(&json!({"apply_workers": null})).unwrap().options;
         assert_eq!(second.to_json(), json!({"streaming": false}));
     }
@@ -312,8 +333,8 @@ mod tests {
             (json!({"streaming": "on"}), "true or false"),
             (json!({"run_as": "me"}), "table_owner"),
             (json!({"stream_compression": "lz4"}), "auto"),
-            (json!({"workers": 0}), "from 1 to 64"),
-            (json!({"workers": 65}), "from 1 to 64"),
+            (json!({"apply_workers": 0}), "from 1 to 64"),
+            (json!({"apply_workers": 65}), "from 1 to 64"),
             (json!({"copy_workers": 1.5}), "from 1 to 64"),
             (json!({"apply_delay": 5}), "an interval"),
             (json!({"apply_delay": ""}), "an interval"),

@@ -10,13 +10,14 @@ INSERT INTO ha.subscription_catalog (subscription_name, provider_node_id, provid
 SELECT ha.sub_alter_options('s', NULL);
 SELECT ha.sub_alter_options('s', '[]');
 SELECT ha.sub_alter_options('s', '{"speed": 1}');
-SELECT ha.sub_alter_options('s', '{"workers": 0}');
+SELECT ha.sub_alter_options('s', '{"apply_workers": 0}');
+SELECT ha.sub_alter_options('s', '{"workers": 2}');
 SELECT ha.sub_alter_options('s', '{"run_as": "me"}');
 SELECT ha.sub_alter_options('s', '{"apply_delay": 5}');
 SELECT ha.sub_alter_options('s', '{"forward_origins": ["a", "a"]}');
 -- Setting back what was never set changes nothing.
 SELECT ha.sub_alter_options('s', '{}');
-SELECT ha.sub_alter_options('s', '{"workers": null, "apply_delay": null, "copy_workers": null}');
+SELECT ha.sub_alter_options('s', '{"apply_workers": null, "apply_delay": null, "copy_workers": null}');
 SELECT ha.sub_alter_options('s', '{"streaming": 1}');
 SELECT ha.sub_alter_options('s', '{"streaming": false}');
 SELECT ha.sub_alter_options('s', '{"streaming": false}');

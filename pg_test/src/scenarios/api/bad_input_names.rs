@@ -313,8 +313,8 @@ fn half_valid_options(stage: &Stage) -> Result<()> {
     // Its applier makes an origin when it begins.
     cluster.wait_replicating()?;
     let statement =
-        format!("SELECT ha.sub_alter_options('{name}', '{{\"workers\": 65, \"copy_workers\": 3}}')");
-    refused_cleanly(two, &statement, &["22023"], &["workers"])?;
+        format!("SELECT ha.sub_alter_options('{name}', '{{\"apply_workers\": 65, \"copy_workers\": 3}}')");
+    refused_cleanly(two, &statement, &["22023"], &["apply_workers", "from 1 to 64"])?;
     let options = two.text("SELECT options::text FROM ha.subscriptions")?;
     ensure!(
         !options.contains("copy_workers"),
