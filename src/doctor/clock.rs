@@ -18,9 +18,8 @@ pub(super) fn own() -> Check {
     let limit = guc::max_clock_skew();
     let behind = lead(PgTimestamp(clock::built_floor()), PgTimestamp(pg::now()));
     let effect = match guc::clock_skew_action() {
-        ClockSkewAction::refuse => format!("Until it catches up, commits are rejected. {WAY_OUT}"),
-        ClockSkewAction::warn => {
-            format!("Until it catches up, commits succeed with a warning, and nodes can diverge. {WAY_OUT}")
+        ClockSkewAction::refuse | ClockSkewAction::warn => {
+            format!("Until it catches up, commits are rejected. {WAY_OUT}")
         }
         ClockSkewAction::advance => {
             "Until it catches up, commits take turns and get timestamps in the future. Reset \

@@ -1,11 +1,15 @@
 //! Settings of conflict resolution, tombstones and the clock floor.
+#![allow(unsafe_code)]
 
+use std::ffi::{c_int, c_void};
 use std::time::Duration;
 
 use pg_ha_replication::conflict::Resolver;
-use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
+use pgrx::guc::{GucContext, GucEnum, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
+use pgrx::{pg_guard, pg_sys};
 
 use super::milliseconds;
+use crate::pg::parameter;
 
 static CONFLICT_HORIZON: GucSetting<i32> = GucSetting::<i32>::new(3600);
 static MAX_ROW_VERSIONS: GucSetting<i32> = GucSetting::<i32>::new(500_000);
@@ -27,8 +31,43 @@ static CLOCK_SKEW_ACTION: GucSetting<ClockSkewAction> =
 #[allow(non_camel_case_types, reason = "as users write them")]
 pub(crate) enum ClockSkewAction {
     refuse,
-    warn,
     advance,
+    /// Stored configurations may have it. [`check_skew_action`] turns it into `refuse`.
+    #[hidden = true]
+    warn,
+}
+
+/// Whether a user is choosing the value. Otherwise it comes from a file, a role's settings or their dump, where an error
+/// would keep other settings from being applied.
+fn is_being_chosen(source: pg_sys::GucSource::Type) -> bool {
+    // SAFETY: null, or the portal of the running statement.
+    let statement = unsafe { pg_sys::ActivePortal.as_ref() }.map(|portal| portal.commandTag);
+    source == pg_sys::GucSource::PGC_S_SESSION
+        || statement == Some(pg_sys::CommandTag::CMDTAG_ALTER_SYSTEM)
+        || parameter::is_validating()
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn check_skew_action(
+    value: *mut c_int,
+    _extra: *mut *mut c_void,
+    source: pg_sys::GucSource::Type,
+) -> bool {
+    // SAFETY: the server passes a pointer to the new value, which the hook may change, and only reads the two texts.
+    unsafe {
+        if *value != ClockSkewAction::warn.to_ordinal() {
+            return true;
+        }
+        if is_being_chosen(source) {
+            pg_sys::GUC_check_errdetail_string = c"That value has let nodes diverge, and is gone."
+                .as_ptr()
+                .cast_mut();
+            pg_sys::GUC_check_errhint_string = c"Available values: refuse, advance.".as_ptr().cast_mut();
+            return false;
+        }
+        *value = ClockSkewAction::refuse.to_ordinal();
+    }
+    true
 }
 
 /// The values of `ha.conflict_resolution`.
@@ -160,14 +199,20 @@ pub(super) fn define() {
         GucContext::Suset,
         GucFlags::UNIT_MS,
     );
-    GucRegistry::define_enum_guc(
-        c"ha.clock_skew_action",
-        c"Sets the action for a commit that would wait longer than ha.max_clock_skew.",
-        c"With refuse, the commit fails. With warn, it proceeds with a warning, and nodes may diverge. With advance, it gets a timestamp just after the newest one.",
-        &CLOCK_SKEW_ACTION,
-        GucContext::Suset,
-        GucFlags::default(),
-    );
+    // SAFETY: the hook has the signature of a check hook.
+    unsafe {
+        GucRegistry::define_enum_guc_with_hooks(
+            c"ha.clock_skew_action",
+            c"Sets the action for a commit that would wait longer than ha.max_clock_skew.",
+            c"With refuse, the commit fails. With advance, it gets a timestamp just after the newest one.",
+            &CLOCK_SKEW_ACTION,
+            GucContext::Suset,
+            GucFlags::default(),
+            Some(check_skew_action),
+            None,
+            None,
+        );
+    }
 }
 
 /// `ha.conflict_resolution`.

@@ -204,14 +204,7 @@ fn wait_for_floor() -> SqlResult<()> {
                 advance::request();
                 return Ok(());
             }
-            FloorCheck::TooFarBehind(behind) => {
-                let report = clock_behind_error(floor, behind, max_wait);
-                if guc::clock_skew_action() != ClockSkewAction::warn {
-                    return Err(report);
-                }
-                report.warn();
-                return Ok(());
-            }
+            FloorCheck::TooFarBehind(behind) => return Err(clock_behind_error(floor, behind, max_wait)),
         }
     }
 }

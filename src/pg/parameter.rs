@@ -1,6 +1,8 @@
 //! Any of the server's parameters by name: validation as by `ALTER SYSTEM`, and pending restarts.
 
 use std::ffi::{CStr, CString};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, GucAction, GucContext, GucSource};
@@ -12,6 +14,29 @@ use super::error::{Report, SqlResult};
 fn record(name: &str) -> Option<&'static pg_sys::config_generic> {
     // SAFETY: null or a record that lives as long as the process. Callers read it before they call the server again.
     unsafe { guc::find(&CString::new(name).ok()?).as_ref() }
+}
+
+static IS_VALIDATING: AtomicBool = AtomicBool::new(false);
+
+/// Whether a check hook is called by [`validate`], and not for a file that is being read.
+pub(crate) fn is_validating() -> bool {
+    IS_VALIDATING.load(Relaxed)
+}
+
+/// Lasts for the call of a check hook, which may raise an error.
+struct Validation;
+
+impl Validation {
+    fn begin() -> Validation {
+        IS_VALIDATING.store(true, Relaxed);
+        Validation
+    }
+}
+
+impl Drop for Validation {
+    fn drop(&mut self) {
+        IS_VALIDATING.store(false, Relaxed);
+    }
 }
 
 /// Checks a name and a value as a configuration file would give them. The server raises the error for a bad value.
@@ -57,6 +82,7 @@ pub(crate) fn validate(name: &str, value: Option<&str>) -> SqlResult<()> {
             "a parameter's value must not contain a line break",
         ));
     };
+    let _validation = Validation::begin();
     // SAFETY: zero-terminated texts. Without `changeVal` the server only parses and checks the value.
     unsafe {
         pg_sys::set_config_option(

@@ -37,6 +37,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         at_start,
     )
     .full_only(),
+    Scenario::new(
+        "clock_stored_warn",
+        "a stored ha.clock_skew_action = warn is an error in the configuration, or can still be chosen",
+        stored_warn,
+    ),
 ];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
@@ -59,7 +64,7 @@ fn refuses(node: &Node, statement: &str) -> Result<()> {
 /// Has a node apply changes from the future, which would otherwise wait for its clock.
 fn admit(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     let node = cluster.node(to)?;
-    node.exec("ALTER SYSTEM SET ha.clock_skew_action = 'warn'")?;
+    node.exec("ALTER SYSTEM SET ha.clock_skew_action = 'advance'")?;
     node.exec("SELECT pg_reload_conf()")?;
     cluster.sync(from, to)?;
     node.exec("ALTER SYSTEM RESET ha.clock_skew_action")?;
@@ -119,22 +124,41 @@ fn behind(stage: &Stage) -> Result<()> {
     ensure!(won == "n1 again", "{won} won");
     // The prepared one can commit again, and is newer, too.
     one.exec("COMMIT PREPARED 'p'")?;
-    // With `warn` a commit may go below the floor, and gets a warning.
-    two.exec("UPDATE t SET v = 'n2' WHERE id = 2")?;
-    admit(&cluster, 2, 3)?;
-    three.exec(
-        "SET ha.clock_skew_action = 'warn'; SET client_min_messages = 'warning'; INSERT INTO t VALUES (70, 'below')",
-    )?;
-    let log = three.log_since(0)?;
-    ensure!(
-        log.lines()
-            .any(|line| line.contains("WARNING") && line.contains("system clock is behind")),
-        "a commit below the floor went through without a word"
-    );
-    let same = "SELECT (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 70) < (SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 2)";
-    ensure!(three.text(same)? == "t", "nothing was below the floor");
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])
+}
+
+/// The value is gone, but earlier releases have stored it.
+fn stored_warn(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(1).with("ha.clock_skew_action", "warn"))?;
+    cluster.create_nodes()?;
+    let node = cluster.node(1)?;
+    node.expect(
+        "SELECT setting, source, enumvals FROM pg_settings WHERE name = 'ha.clock_skew_action'",
+        "refuse | configuration file | {refuse,advance}",
+    )?;
+    // An error in a file would keep the member from taking part in a failover.
+    node.expect(
+        "SELECT count(*) FROM pg_file_settings WHERE error IS NOT NULL",
+        "0",
+    )?;
+    for statement in [
+        "SET ha.clock_skew_action = warn",
+        "ALTER SYSTEM SET ha.clock_skew_action = warn",
+        "SELECT ha.parameter_set('ha.clock_skew_action', 'warn')",
+    ] {
+        node.rejects(statement, &["22023"], &["refuse, advance"])?;
+    }
+    // As in the restore of a dump.
+    node.exec("ALTER ROLE CURRENT_USER SET ha.clock_skew_action = warn")?;
+    let found = node
+        .session()?
+        .rows("SELECT setting, source FROM pg_settings WHERE name = 'ha.clock_skew_action'")?;
+    ensure!(
+        sql::show(&found) == "refuse | user",
+        "a role's value is {found:?}"
+    );
+    Ok(())
 }
 
 fn at_start(stage: &Stage) -> Result<()> {

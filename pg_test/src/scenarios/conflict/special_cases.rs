@@ -155,7 +155,7 @@ fn equal_times(stage: &Stage) -> Result<()> {
     // The clock is stopped, so all commits get exactly this time.
     let still = "SELECT extract(epoch FROM now())::bigint + 30";
     clock.stop_at(cluster.node(1)?.number(still)?)?;
-    let below = "SET ha.max_clock_skew = 0; SET ha.clock_skew_action = 'warn';";
+    let below = "SET ha.max_clock_skew = 0; SET ha.clock_skew_action = 'advance';";
     for node in &cluster.nodes {
         let name = &node.name;
         let changes = match node.number {
