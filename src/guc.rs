@@ -1,6 +1,7 @@
 //! The settings (GUCs) of the extension, one file for each subject. Other code calls the readers, never the statics.
 
 mod backup;
+mod client_version;
 mod compare;
 mod conflict;
 mod consistency;
@@ -36,6 +37,7 @@ pub(crate) use subscription::*;
 /// Defines all settings. Called while the server preloads the library.
 pub(crate) fn register() {
     backup::define();
+    client_version::define();
     compare::define();
     conflict::define();
     consistency::define();

@@ -327,17 +327,11 @@ fn member(node: &Node) -> Check {
     let state = row.as_ref().map_or("unknown", |row| row.state);
     let name = format!("member \"{}\"", node.node_name);
     let error = row.as_ref().and_then(|row| row.last_error.as_deref());
-    // Its state may look normal: a witness is "running" without the log too.
-    if let Some(error) = error.filter(|error| error.contains(crate::node::entries::UNREADABLE)) {
-        let hint = "It is not sent the group's log, so it cannot vote or follow a primary. Install this server's release \
-                    on it, and restart its server. Or remove it with \"pg_ha part\".";
-        return Check::new(
-            name,
-            false,
-            error,
-            "a release that can read the group's log",
-            hint,
-        );
+    if let Some(error) = error.filter(|error| error.contains(pg_ha_model::marker::TOO_OLD)) {
+        let wanted = format!("pg_ha {} or later", pg_ha_model::Release::PREVIOUS);
+        let hint = "It neither votes nor is promoted, and keeps its data. Install this server's release on it, and \
+                    restart its server. Or remove it with \"pg_ha part\".";
+        return Check::new(name, false, error, wanted, hint);
     }
     if let Some(check) = row.as_ref().and_then(|row| progress::of_member(&name, row)) {
         return check;

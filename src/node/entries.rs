@@ -16,9 +16,6 @@ use crate::pg::error::{Report, SqlResult};
 use crate::pg::{latch, server, xact};
 use crate::shmem::mailbox::request::{self, Request};
 
-/// Part of the error about a member whose release is too old for the group's entries or settings.
-pub(crate) const UNREADABLE: &str = "cannot read this group's state";
-
 /// How long a writer waits for the group's quorum.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);

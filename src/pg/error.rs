@@ -4,6 +4,7 @@ use std::ffi::{CStr, CString, c_char, c_int};
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 
+use pg_ha_model::TooOld;
 use pgrx::PgTryBuilder;
 use pgrx::pg_sys::elog::PgLogLevel;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
@@ -188,6 +189,17 @@ impl fmt::Display for Report {
             write!(f, " HINT: {}", one_line(hint))?;
         }
         Ok(())
+    }
+}
+
+impl From<TooOld> for Report {
+    fn from(error: TooOld) -> Report {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            error.to_string(),
+        )
+        .detail(TooOld::DETAIL)
+        .hint(TooOld::hint())
     }
 }
 

@@ -483,6 +483,7 @@ extern "C-unwind" fn report() {
         channels: channels.as_deref(),
         bookmark: tags::end_request(is_idle),
         server_run: reported.lasting.is_none().then(tags::server_run).flatten(),
+        version: reported.lasting.is_none().then_some(env!("CARGO_PKG_VERSION")),
         ..lasting
     };
     if commit > reported.commit {

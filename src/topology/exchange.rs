@@ -30,6 +30,7 @@ pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
         .detail(format!("This node supports format {FORMAT}."))
         .hint("Install the same version of pg_ha on both nodes."));
     }
+    pg_ha_model::require_release("the calling node", &request.version)?;
     let further_database = shmem::databases::own_registration().map(|further| further.name);
     if further_database.is_some() && !request.knows_databases {
         return Err(one_database_error("The calling node", "0.2.0 or older"));

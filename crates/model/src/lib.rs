@@ -25,6 +25,7 @@ pub mod slot_name;
 pub mod sql;
 pub mod text;
 pub mod time;
+pub mod too_old;
 pub mod uid;
 pub mod wal;
 pub mod wire;
@@ -35,3 +36,4 @@ pub use node::{NodeId, NodeIdError, NodeNameError, trailing_number, validate_nod
 pub use position::{Epoch, Lsn, ParseLsnError, Timeline};
 pub use release::{CatalogState, Release};
 pub use time::{Millis, PgTimestamp};
+pub use too_old::{TooOld, require_node_release, require_release};

@@ -26,3 +26,6 @@ pub const SCHEMA_OMITTED: &str = "roles could put their own objects there.";
 
 /// Ends the name of the role as which the nodes log in during `pg_ha rotate-password`.
 pub const ROTATING: &str = "_rotating";
+
+/// Follows the name of a program that is refused as [`crate::TooOld`].
+pub const TOO_OLD: &str = " runs pg_ha ";

@@ -5,6 +5,8 @@
 
 use std::fmt::{self, Write};
 
+use pg_ha_model::{TooOld, require_release};
+
 use crate::outcome::{Bookmark, ServerRun};
 
 /// The startup parameter that marks a backend as the router's.
@@ -257,9 +259,19 @@ pub struct BackendReport<'a> {
     pub counts_statements: bool,
     /// Its server, if that is a primary. Sent once.
     pub server_run: Option<ServerRun>,
+    /// The version of its library. Sent once; [`pg_ha_model::Release::PREVIOUS`] sends none.
+    pub version: Option<&'a str>,
 }
 
 impl<'a> BackendReport<'a> {
+    /// Refuses the server of a first report if it is too old.
+    pub fn require_release(&self) -> Result<(), TooOld> {
+        if !self.reports_pins_at_once {
+            return Err(TooOld::without_version("the server"));
+        }
+        require_release("the server", self.version.unwrap_or_default())
+    }
+
     /// The value of the ParameterStatus message.
     pub fn encode(&self) -> String {
         let flags = [
@@ -303,6 +315,9 @@ impl<'a> BackendReport<'a> {
                 // Writing to a string cannot fail.
                 if let Some(channels) = self.channels {
                     _ = write!(text, " :{channels}");
+                }
+                if let Some(version) = self.version {
+                    _ = write!(text, " ={version}");
                 }
                 if let Some(run) = self.server_run {
                     _ = write!(text, " @{run}");
@@ -359,6 +374,7 @@ impl<'a> BackendReport<'a> {
             reports_pins_at_once: flags & 4096 != 0,
             counts_statements: flags & 8192 != 0,
             server_run: marked('@').and_then(ServerRun::decode),
+            version: marked('='),
         })
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::ServerRole;
 use pg_ha_failover::request::plan::check_entries_known;
 use pg_ha_failover::retirement::is_retired;
-use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, DELAYED, Entries};
 
 use super::Controller;
@@ -20,24 +19,6 @@ use crate::shmem;
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(400);
 
 impl Controller {
-    /// Why a member must not receive the Raft log.
-    pub(super) fn version_error(&self, node: NodeId) -> Option<String> {
-        let state = self.view.state()?;
-        let status = self.view.local.as_ref()?.core.peer_report(node)?;
-        (!status.can_read(state)).then(|| {
-            let setting = state.settings.region_setting();
-            format!(
-                "node {} runs pg_ha {}, which {}; upgrade that member{}",
-                self.names.of(node),
-                status.version,
-                entries::UNREADABLE,
-                setting.map_or_else(String::new, |setting| format!(
-                    ", since {setting} needs 0.5.0 or later"
-                ))
-            )
-        })
-    }
-
     /// Writes the entries to the state directory if they have changed.
     pub(super) fn mirror_entries(&mut self) {
         let Some(state) = self.view.state() else {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use pg_ha_failover::Probe;
 use pg_ha_failover::member::{Identity, MemberLoop, Options, Output, Stale};
-use pg_ha_failover::packet::{self, Response};
+use pg_ha_failover::packet::{self, Rejection, Response};
 use pg_ha_model::group::{GroupState, MemberId, MemberKind};
-use pg_ha_model::{Millis, NodeId};
+use pg_ha_model::{Millis, NodeId, TooOld};
 
 use super::applied_events::MemberNames;
 use super::dsn::Repairs;
@@ -31,6 +31,8 @@ pub(super) struct LocalMember {
     pub(super) core: MemberLoop,
     /// Its log file has records.
     pub(super) has_records: bool,
+    /// The members whose last packet was of a release that is too old. They count as silent, and get no messages.
+    pub(super) too_old: BTreeMap<MemberId, TooOld>,
 }
 
 impl LocalMember {
@@ -65,6 +67,7 @@ impl LocalMember {
             group_name,
             node_uid,
             has_records: !records.is_empty(),
+            too_old: BTreeMap::new(),
             core: MemberLoop::start(now(), identity, options, records)?,
         };
         local.flush()?;
@@ -78,6 +81,24 @@ impl LocalMember {
     /// Whether the group has other members. True while its state is unknown.
     pub(super) fn has_others(&self) -> bool {
         self.state().is_none_or(|state| state.members.len() > 1)
+    }
+
+    /// Refuses a request or a response of a release that is too old, and notes that of its member.
+    pub(super) fn check_release(&mut self, packet: &Packet) -> Result<(), Rejection> {
+        let sender = MemberId::from_u64(packet.from).filter(|_| packet.group == self.membership.group);
+        let member = sender.and_then(|id| {
+            self.state()?
+                .members
+                .get(&id.node)
+                .filter(|member| member.id == id)
+        });
+        if let Some(id) = member.map(|member| member.id) {
+            match packet.require_release() {
+                Ok(()) => self.too_old.remove(&id),
+                Err(error) => self.too_old.insert(id, error),
+            };
+        }
+        reject_too_old(packet)
     }
 
     /// Whether this server votes only.
@@ -173,6 +194,7 @@ impl LocalMember {
                 ))
             })
             .ok()?;
+        self.check_release(&packet).ok()?;
         let response = match packet.contents() {
             Ok((contents, report)) => Response::Accepted(Box::new(contents), report),
             Err(rejection) => Response::Rejected(rejection),
@@ -183,8 +205,13 @@ impl LocalMember {
     }
 
     /// The control packet for what the loop sends, without reports on slots and the archive.
-    pub(super) fn wrap(&self, contents: packet::Packet, status: MemberStatus) -> Packet {
+    pub(super) fn wrap(&self, mut contents: packet::Packet, status: MemberStatus) -> Packet {
         let to = contents.to;
+        if self.too_old.contains_key(&to) {
+            // It might misread them. The empty packet finds out when it is upgraded.
+            contents.consensus.clear();
+            contents.failover.clear();
+        }
         let receiver = self.state().and_then(|state| state.members.get(&to.node));
         Packet {
             version: VERSION,
@@ -207,6 +234,15 @@ impl LocalMember {
             ..Packet::default()
         }
     }
+}
+
+/// Refuses a packet of a release that is too old. Its sender has only the rejection's text to show, so that has the cure.
+pub(super) fn reject_too_old(packet: &Packet) -> Result<(), Rejection> {
+    packet.require_release().map_err(|error| {
+        let why = format!("{error}. {}", TooOld::hint());
+        log_once(why.clone());
+        why.into()
+    })
 }
 
 fn invitation(node: NodeId) -> Option<Invitation> {

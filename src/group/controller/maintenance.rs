@@ -210,11 +210,14 @@ impl Controller {
         let Some(state) = local.state() else { return };
         let errors = state
             .members
-            .keys()
-            .filter_map(|node| {
+            .iter()
+            .filter_map(|(node, member)| {
                 let peer = self.peers.get(node);
-                let error =
-                    peer.and_then(|peer| peer.last_error.clone().or_else(|| self.version_error(*node)));
+                let is_up = peer.is_some_and(|peer| peer.health == PeerHealth::Accepting);
+                let refusal = local.too_old.get(&member.id).filter(|_| is_up);
+                let error = refusal
+                    .map(ToString::to_string)
+                    .or_else(|| peer?.last_error.clone());
                 Some((
                     *node,
                     error.or_else(|| self.slots.status_error(&self.view, *node))?,
@@ -224,6 +227,7 @@ impl Controller {
         status::publish(&StatusInput {
             state,
             errors: &errors,
+            too_old: &local.too_old,
             not_archiving: &self.maintenance.archive.not_archiving(local.me.node),
             me: local.me,
             local: &local_status,

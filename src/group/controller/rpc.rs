@@ -6,6 +6,7 @@ use pg_ha_failover::packet::{self, Rejection};
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{NodeId, PgTimestamp};
 
+use super::exchange::reject_too_old;
 use super::log_throttle::log_once;
 use super::status::ReceivedStatus;
 use super::transport::packet::Packet;
@@ -37,9 +38,6 @@ impl Controller {
     /// A packet with this member's reports. One for another region is compressed if the group has a setting about regions.
     fn encode(&mut self, contents: packet::Packet) -> Option<Vec<u8>> {
         let (me, to) = (contents.from.node, contents.to.node);
-        if let Some(error) = self.version_error(to) {
-            log_once(error);
-        }
         let taken: usize = contents
             .consensus
             .iter()
@@ -100,6 +98,10 @@ impl Controller {
     fn handle_request(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Rejection> {
         let packet =
             Packet::decode(bytes).map_err(|error| format!("could not decode the packet: {error}"))?;
+        match &mut self.view.local {
+            Some(local) => local.check_release(&packet)?,
+            None => reject_too_old(&packet)?,
+        }
         let (contents, report) = packet.contents()?;
         self.admit(&packet, &contents)
             .inspect_err(|Rejection { why, .. }| {

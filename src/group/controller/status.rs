@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::progress::describe_stall;
 use pg_ha_failover::replay::HELD_BY_QUERY;
 use pg_ha_failover::{BLOCKED_PORT, RegionStatus, readiness};
-use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule};
+use pg_ha_model::{NodeId, TooOld};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 
 use super::application_name;
@@ -45,6 +45,8 @@ pub(super) struct StatusInput<'a> {
     pub(super) leader: Option<MemberId>,
     /// The last error of each peer connection.
     pub(super) errors: &'a BTreeMap<NodeId, String>,
+    /// The members that are refused for their release.
+    pub(super) too_old: &'a BTreeMap<MemberId, TooOld>,
     /// The members that would not archive as a primary, although another would.
     pub(super) not_archiving: &'a [NodeId],
     /// What the failover rules know.
@@ -194,6 +196,9 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         view.pending_restart = member_status.pending_restart == Some(true);
         view.server_version_num = member_status.server_version_num;
         view.extension_version.set(&member_status.extension_version);
+    }
+    if let Some(refusal) = input.too_old.get(&member.id) {
+        view.extension_version.set(refusal.version());
     }
     view.last_seen = if is_local {
         pg::now()

@@ -122,6 +122,7 @@ impl Session {
                          Create one with ha.sub_create().",
                     )
                 })?;
+        pg_ha_model::require_node_release(&options.node_name, &options.extension_version)?;
         if options.provider_uid != local.origin_uid.as_str() {
             return Err(invalid(format!(
                 "node \"{}\" expects a different provider",

@@ -44,6 +44,9 @@ pub(crate) struct Request {
     /// The caller runs release 0.3.0 or later, and so names the slots of a further database apart.
     #[serde(default)]
     pub(crate) knows_databases: bool,
+    /// The version of the caller's library. [`Release::PREVIOUS`] sends none.
+    #[serde(default)]
+    pub(crate) version: String,
 }
 
 /// Whether a server is the current source of its group's changes.
@@ -87,6 +90,7 @@ pub(crate) struct Response {
     pub(crate) format: u32,
     pub(crate) protocol_min: u16,
     pub(crate) protocol_max: u16,
+    /// The version of its catalog. Its library is at least as new.
     pub(crate) extension_version: String,
     pub(crate) server_version_num: u32,
     pub(crate) encoding: String,
@@ -166,9 +170,31 @@ pub(crate) fn probe_sql() -> String {
     format!("SELECT ha.node_exchange({}::jsonb)::text", quote_literal(&text))
 }
 
-/// Parses the function's result.
+/// Parses the function's result. Refuses another group that is too old.
 pub(crate) fn parse_response(text: &str) -> SqlResult<Response> {
-    serde_json::from_str(text).map_err(|error| invalid("response", &error))
+    let response: Response = serde_json::from_str(text).map_err(|error| invalid("response", &error))?;
+    require_catalog(&response)?;
+    Ok(response)
+}
+
+/// Another group needs the catalog of the previous release, whatever its library is. A member of this group has this
+/// server's catalog, and the controller checks its library.
+fn require_catalog(response: &Response) -> SqlResult<()> {
+    let Some(node) = &response.node else {
+        return Ok(());
+    };
+    let Err(error) = pg_ha_model::require_node_release(&node.node_name, &response.extension_version) else {
+        return Ok(());
+    };
+    if matches!(identity::on_disk(), Ok(Some(own)) if own.group_name == node.group_name) {
+        return Ok(());
+    }
+    Err(Report::from(error)
+        .more_detail("That is the version of its catalog.")
+        .more_hint(&format!(
+            "If its library is of {} already, run ALTER EXTENSION pg_ha UPDATE there instead.",
+            Release::PREVIOUS
+        )))
 }
 
 fn serialize_request(request: &Request) -> SqlResult<String> {
@@ -178,6 +204,7 @@ fn serialize_request(request: &Request) -> SqlResult<String> {
         nodes: request.nodes.clone(),
         forget: request.forget.clone(),
         knows_databases: true,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
     })
     .map_err(|error| invalid("request", &error))
 }

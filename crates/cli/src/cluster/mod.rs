@@ -13,6 +13,7 @@ pub(crate) mod node;
 pub(crate) mod operations;
 pub(crate) mod planned_stop;
 pub(crate) mod primary;
+pub(crate) mod release;
 pub(crate) mod residency;
 pub(crate) mod roles;
 pub(crate) mod session;

@@ -8,7 +8,7 @@ use pg_ha_model::conninfo::{Conninfo, Protection, WAIVER};
 
 use super::connection::{self, Connection};
 use super::node::{self, Node};
-use super::shard_directory;
+use super::{release, shard_directory};
 use crate::host::{machine, password};
 use crate::terminal::error::{Cause, Error, Result};
 use crate::terminal::poll::Poll;
@@ -92,7 +92,8 @@ impl Session {
 
     /// A session on a connection that was made with these parameters.
     pub(crate) fn on(connection: Connection, parameters: Conninfo) -> Result<Session> {
-        let local = connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
+        let sql = "SELECT node_name, group_name, extension_version FROM ha.status WHERE is_local";
+        let local = connection.query(sql, &[])?;
         let Some(local) = local.iter().next() else {
             return Err(Error::new("the server is not a member of a cluster")
                 .detail(format!(
@@ -105,6 +106,7 @@ impl Session {
             local.text("node_name").to_owned(),
             local.text("group_name").to_owned(),
         );
+        release::exchange_versions(&connection, &name, local.text("extension_version"))?;
         let (nodes, is_sharded) = read_cluster(&connection)?;
         let user = connection.user();
         // A login through the Unix socket has no password, but the password file may have one for this member.

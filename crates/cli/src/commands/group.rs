@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cluster::operations::Change;
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, SiteMode};
 use crate::cluster::{operations, shard_addresses, watch};
@@ -118,6 +119,7 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
 pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>, queue: bool) -> Result<()> {
     if !session.is_sharded || node.is_some() || group.is_some() {
         let session = session.into_named_group(group)?.into_group_of(node)?;
+        release::require_no_split(&session, node)?;
         return operations::run_plan(session, "SELECT ha.restart($1)", node, queue);
     }
     // One group after the other, so that each switch pauses the clients only briefly. All must answer before any begins.
@@ -126,7 +128,12 @@ pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>,
         let member = session.move_to_group(group);
         member.map_err(|error| error.within(&format!("group \"{group}\"")))
     });
-    for member in others.collect::<Result<Vec<_>>>()?.into_iter().chain([session]) {
+    let mut members = others.collect::<Result<Vec<_>>>()?;
+    members.push(session);
+    for member in &members {
+        release::require_no_split(member, None)?;
+    }
+    for member in members {
         output::step(&format!("- restart group \"{}\"", member.group));
         operations::run_plan(member, "SELECT ha.restart($1)", None, queue)?;
     }

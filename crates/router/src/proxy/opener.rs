@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pg_ha_model::TooOld;
+use pg_ha_model::too_old::VERSION_SETTING;
 use pg_ha_router_api::backend::MARKER;
 use pg_ha_router_api::config::Config;
 use pg_ha_router_api::login::LocalRoute;
@@ -100,6 +102,7 @@ fn startup_message(purpose: Purpose, pool: &PoolData, is_standalone: bool) -> Ve
         ("user", &pool.user[..]),
         ("database", &pool.database),
         (MARKER, &marker),
+        (VERSION_SETTING, env!("CARGO_PKG_VERSION").as_bytes()),
     ];
     if purpose == Purpose::Check {
         parameters.push(("application_name", b"pg_ha router"));
@@ -166,9 +169,10 @@ fn log_in(
             b'N' => {}
             _ if !is_accepted => return Err(SqlError::protocol("the server skipped authentication")),
             b'S' => {
-                has_reported |= link
-                    .note_parameter(body)?
-                    .is_some_and(|it| it.reports_pins_at_once)
+                if let Some(report) = link.note_parameter(body)? {
+                    report.require_release().map_err(|error| too_old(&error))?;
+                    has_reported = true;
+                }
             }
             b'K' => {
                 (target.pid, target.key) = wire::number(body)
@@ -410,8 +414,12 @@ fn send_away(shared: &Shared, subpool: SubpoolKey) {
     }
 }
 
-/// The error for a backend that has not reported its session's state, or has done so as a release before 0.7.0.
+/// The error for a backend that has not reported its session's state.
 pub(super) fn no_extension() -> SqlError {
-    SqlError::new("55000", "the server has not loaded pg_ha 0.7.0 or later")
-        .hint("A rolling upgrade starts from the previous release. Upgrade that server, or connect to its own port.")
+    SqlError::new("55000", "the server has not loaded pg_ha")
+        .hint("Add pg_ha to its \"shared_preload_libraries\", and restart it.")
+}
+
+pub(super) fn too_old(error: &TooOld) -> SqlError {
+    SqlError::new("55000", error.to_string()).hint(TooOld::hint())
 }

@@ -11,6 +11,7 @@ pub(crate) mod provider_gone;
 pub(crate) mod slots;
 pub(crate) mod slots_readable;
 pub(crate) mod slow_and_full;
+mod too_old;
 pub(crate) mod upgrade;
 
 use crate::runner::scenario::Scenario;
@@ -19,6 +20,7 @@ use crate::runner::scenario::Scenario;
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     all_features::SCENARIOS,
     upgrade::SCENARIOS,
+    too_old::SCENARIOS,
     pg_upgrade::SCENARIOS,
     crash_anything::SCENARIOS,
     backlog::SCENARIOS,

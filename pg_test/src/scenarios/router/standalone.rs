@@ -66,7 +66,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a wrong address of a standalone router gives no clear message, or its clients do not wait for a member",
         addresses::scenario,
     )
-    .needs(&[Need::Release("0.6.0")])
     .full_only(),
     Scenario::new(
         "router_standalone_shutdown",

@@ -9,7 +9,7 @@ use pg_ha_failover::packet::{self, GenerationReport, PeerReport, RejectReason, R
 use pg_ha_failover::slots::SlotPosition;
 use pg_ha_failover::stop::protocol::StopStage;
 use pg_ha_model::group::MemberId;
-use pg_ha_model::{Lsn, NodeId, Timeline};
+use pg_ha_model::{Lsn, NodeId, Timeline, TooOld, require_node_release};
 use serde::{Deserialize, Serialize};
 
 use crate::group::rejoin::report::RejoinReport;
@@ -351,6 +351,11 @@ impl Packet {
             generation: rejection.generation,
             ..Packet::default()
         }
+    }
+
+    /// Refuses a sender that is too old. A rejection has no version, and passes.
+    pub(crate) fn require_release(&self) -> Result<(), TooOld> {
+        require_node_release(&self.from_name, &self.vitals.extension_version)
     }
 
     /// What the member loop reads of this packet.

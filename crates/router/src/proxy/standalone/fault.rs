@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pg_ha_model::TooOld;
+use pg_ha_model::marker::TOO_OLD;
 use pg_ha_router_api::backend::MARKER;
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication;
@@ -35,14 +37,15 @@ pub(super) fn no_view() -> (Fault, SqlError) {
 pub(super) fn classify(member: &Member, is_primary: bool, error: SqlError) -> (Fault, SqlError) {
     let says = |words: &str| error.message.contains(words);
     match &*error.code {
-        // The value is out of range, or release 0.1.0 has no such setting.
-        "22023" | "42602" | "42704" if says(MARKER) => unfit(
-            "the server runs a release of pg_ha before 0.7.0",
-            "Upgrade pg_ha there, or connect the application to the members' routers.",
+        // The value is out of range, or the library has no such setting.
+        "22023" | "42602" | "42704" if says(MARKER) => (
+            Fault::Unfit,
+            opener::too_old(&TooOld::without_version("the server")),
         ),
+        "55000" if says(TOO_OLD) => (Fault::Unfit, error),
         "55P02" | "08P01" if says(MARKER) => unfit("that is a router or pooler, not a server", OWN_PORT_HINT),
         "55000" if error == opener::no_extension() => unfit(
-            "the server is a PostgreSQL without pg_ha, or with a release before 0.7.0",
+            "the server is a PostgreSQL without pg_ha",
             "Give --from the members of a group. Their \"shared_preload_libraries\" has pg_ha.",
         ),
         // It may be an impostor, so the other addresses are tried. A known primary just has another method for this role.

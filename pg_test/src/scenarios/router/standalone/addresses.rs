@@ -5,7 +5,6 @@ use nix::sys::signal::Signal;
 
 use super::{PASSWORD, ROLE, connect, says, with_passwords};
 use crate::harness::cluster::Plan;
-use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{DATABASE, Stop, free_port};
 use crate::harness::standalone_router::{StandaloneRouter, addresses};
 use crate::harness::wire::query;
@@ -17,15 +16,8 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
             .push(("shared_preload_libraries".to_owned(), String::new()));
     });
     let cluster = stage.cluster(with_passwords(plan, 3))?;
-    let release = Plan::nodes(1).private_copies(Some(release_files("0.6.0")?));
-    let older = stage.cluster(with_passwords(release, 1))?;
-    let (own, other, plain, old) = (
-        cluster.node(1)?,
-        cluster.node(2)?,
-        cluster.node(3)?,
-        older.node(1)?,
-    );
-    for node in [own, other, plain, old] {
+    let (own, other, plain) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    for node in [own, other, plain] {
         node.on("postgres").exec(&format!("CREATE DATABASE {DATABASE}"))?;
         node.exec(ROLE)?;
     }
@@ -44,7 +36,6 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     super::super::await_router(own)?;
     for (from, words) in [
         (addresses([plain]), "a PostgreSQL without pg_ha"),
-        (addresses([old]), "a release before 0.7.0"),
         (local(own.router_port()), "a router or pooler, not a server"),
         (local(bystander.port), "a router or pooler, not a server"),
     ] {
