@@ -11,12 +11,11 @@ use pg_ha_model::wire::{Reader, WireError, Writer};
 
 /// The version of commands and snapshots.
 const VERSION: u8 = 1;
-const STATE: u8 = 0x53;
-/// The tag of a state that is followed by its entries. A group that has never had any stays readable for release 0.1.0.
-const STATE_WITH_ENTRIES: u8 = 0x54;
-/// The tag of a state that is followed by the settings about regions, and by its entries if it has any. A group that
-/// uses neither setting stays readable for releases before 0.5.0.
-const STATE_WITH_REGIONS: u8 = 0x55;
+/// The tag of a state that is followed by the settings about regions, and by its entries.
+const STATE: u8 = 0x55;
+/// The tags of stored states that are followed by nothing, and by their entries alone.
+const BARE_STATE: u8 = 0x53;
+const STATE_WITHOUT_REGIONS: u8 = 0x54;
 
 type Read<'a, T> = Result<T, WireError>;
 
@@ -353,13 +352,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
 
 /// Encodes the state for a snapshot.
 pub fn encode_state(state: &GroupState) -> Vec<u8> {
-    let has_entries = state.entries.in_use();
-    let tag = match state.settings.region_setting() {
-        Some(_) => STATE_WITH_REGIONS,
-        None if has_entries => STATE_WITH_ENTRIES,
-        None => STATE,
-    };
-    let mut writer = Writer::new(VERSION, tag);
+    let mut writer = Writer::new(VERSION, STATE);
     let w = &mut writer;
     w.u64(state.group).member(state.founder);
     let members: Vec<&Member> = state.members.values().collect();
@@ -426,16 +419,13 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
             .u64(row.started_at.0 as u64)
             .text(&row.reason);
     });
-    if tag == STATE_WITH_REGIONS {
-        w.bool(state.failover_scope() == FailoverScope::Region)
-            .bool(state.sync_region() == SyncRegion::Other)
-            .bool(has_entries);
-    }
-    if has_entries {
-        w.list(&state.entries.iter().collect::<Vec<_>>(), |w, (key, value)| {
+    w.bool(state.failover_scope() == FailoverScope::Region)
+        .bool(state.sync_region() == SyncRegion::Other);
+    // The format lets the list be absent.
+    w.bool(true)
+        .list(&state.entries.iter().collect::<Vec<_>>(), |w, (key, value)| {
             w.text(key).text(value);
         });
-    }
     writer.finish()
 }
 
@@ -443,7 +433,7 @@ pub fn encode_state(state: &GroupState) -> Vec<u8> {
 #[expect(clippy::too_many_lines, reason = "the fields in the order of the format")]
 pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
     let (mut reader, tag) = Reader::new(bytes, VERSION)?;
-    if ![STATE, STATE_WITH_ENTRIES, STATE_WITH_REGIONS].contains(&tag) {
+    if ![STATE, BARE_STATE, STATE_WITHOUT_REGIONS].contains(&tag) {
         return unknown("snapshot tag", tag);
     }
     let r = &mut reader;
@@ -517,8 +507,8 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
             reason: r.text()?,
         })
     })?;
-    let mut has_entries = tag == STATE_WITH_ENTRIES;
-    if tag == STATE_WITH_REGIONS {
+    let mut has_entries = tag == STATE_WITHOUT_REGIONS;
+    if tag == STATE {
         if r.bool()? {
             settings.failover_scope = FailoverScope::Region;
         }

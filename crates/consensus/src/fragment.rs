@@ -5,11 +5,10 @@ use std::hash::{DefaultHasher, Hasher};
 
 use pg_ha_model::wire::{MAX_LENGTH, Reader, WireError, Writer};
 
-use crate::encoding::{decode_state, encode_state};
-use crate::message::{self, Body, FRAGMENT, VERSION};
+use crate::message::{FRAGMENT, VERSION};
 
-/// The most bytes of Raft messages in one packet. Release 0.1.0 accepts packets of 64 KiB, in which messages are
-/// hexadecimal and are not the only content.
+/// The most bytes of Raft messages in one packet. They are hexadecimal there and not the only content, and a packet
+/// stays within 64 KiB.
 pub const MESSAGE_MAX_BYTES: usize = 24 * 1024;
 /// The most bytes of log entries in one message, and of a message in one fragment.
 pub(crate) const PAYLOAD_MAX_BYTES: usize = 20 * 1024;
@@ -31,25 +30,6 @@ pub fn split(message: &[u8]) -> Vec<Vec<u8>> {
             writer.finish()
         })
         .collect()
-}
-
-/// Shortens a snapshot to [`MESSAGE_MAX_BYTES`] for a member of release 0.1.0, which cannot reassemble fragments.
-///
-/// The oldest rows of the history are left out; no command depends on them. Returns `None` if that is not enough.
-pub fn shrink(bytes: &[u8]) -> Option<Vec<u8>> {
-    let (header, Body::Raft(mut raft)) = message::decode(bytes).ok()? else {
-        return None;
-    };
-    let mut state = decode_state(&raft.get_snapshot().data).ok()?;
-    while state.history.len() > 1 {
-        state.history.remove(0);
-        raft.mut_snapshot().data = encode_state(&state).into();
-        let shorter = message::encode_raft(&header, &raft)?;
-        if shorter.len() <= MESSAGE_MAX_BYTES {
-            return Some(shorter);
-        }
-    }
-    None
 }
 
 /// The fragments received from one peer. They may be lost, repeated or reordered.

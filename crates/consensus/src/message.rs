@@ -11,7 +11,7 @@ use crate::record::{Entry, read_entry, write_entry};
 pub(crate) const VERSION: u8 = 1;
 const RAFT: u8 = 1;
 const PROPOSAL: u8 = 2;
-/// See [`crate::fragment`]. Release 0.1.0 does not know it.
+/// See [`crate::fragment`].
 pub(crate) const FRAGMENT: u8 = 3;
 /// raft's mark of an election that the leader itself asked for.
 const TRANSFER: &[u8] = raft::CAMPAIGN_TRANSFER;

@@ -137,6 +137,28 @@ fn states() -> Vec<GroupState> {
 }
 
 #[test]
+fn the_shorter_forms_of_a_stored_state_are_read() {
+    let mut state = states().remove(0);
+    assert_eq!(state.entries.iter().count(), 0);
+    let bare = {
+        let bytes = encode_state(&state);
+        // Two settings, the flag of the entries, and their count.
+        assert!(bytes.ends_with(&[0, 0, 1, 0, 0, 0, 0]));
+        bytes[2..bytes.len() - 7].to_vec()
+    };
+    assert_eq!(
+        decode_state(&[&[1, 0x53], &bare[..]].concat()).as_ref(),
+        Ok(&state)
+    );
+    state.entries.replace("key", None, Some("value")).unwrap();
+    let entries = encode_state(&state).split_off(2 + bare.len() + 3);
+    assert_eq!(
+        decode_state(&[&[1, 0x54], &bare[..], &entries].concat()),
+        Ok(state)
+    );
+}
+
+#[test]
 fn commands_and_states_round_trip() {
     for command in commands() {
         assert_eq!(decode_command(&encode_command(&command)), Ok(command));

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pg_ha_consensus::fragment::{self, MESSAGE_MAX_BYTES};
+use pg_ha_consensus::fragment::MESSAGE_MAX_BYTES;
 use pg_ha_consensus::{
     Applied, Bootstrap, Consensus, ConsensusError, Options, Output, Record, bootstrap, bootstrap_records,
     force,
@@ -505,45 +505,6 @@ fn missed_entries_are_sent_in_messages_that_fit_a_packet() {
         assert!(messages.iter().map(Vec::len).sum::<usize>() > entries * length);
         assert!(messages.iter().all(|bytes| bytes.len() <= MESSAGE_MAX_BYTES));
     }
-}
-
-#[test]
-fn a_large_snapshot_is_shortened_for_a_member_that_cannot_reassemble() {
-    let snapshot = |dsn_length| {
-        let mut state = bootstrapped();
-        let mut row = state.history[0].clone();
-        row.reason = "r".repeat(200);
-        state.history = vec![row; 150];
-        state.history[149].reason = "the newest".to_owned();
-        let mut group = Group::new(Options {
-            compact_after: 8,
-            ..Options::default()
-        });
-        let mut disk = Disk::default();
-        disk.append(&bootstrap_records(&state));
-        group.disks.insert(member(1, 1).id, disk);
-        group.boot(member(1, 1).id);
-        group.join(2, 1);
-        let three = group.join(3, 1);
-        let messages = messages_after_absence(&mut group, three, 30, dsn_length);
-        let snapshot = messages.into_iter().max_by_key(Vec::len).unwrap();
-        assert!(snapshot.len() > MESSAGE_MAX_BYTES);
-        (group, three, snapshot)
-    };
-    let (mut group, three, whole) = snapshot(800);
-    let shorter = fragment::shrink(&whole).unwrap();
-    assert!(shorter.len() <= MESSAGE_MAX_BYTES);
-    let mut expected = group.state(three).clone();
-    group.disks.remove(&three);
-    group.boot(three);
-    let output = group.members.get_mut(&three).unwrap().receive(&shorter).unwrap();
-    group.perform(three, output);
-    let kept = group.state(three).history.len();
-    assert!(kept > 50, "{kept} rows of the history are left");
-    expected.history.drain(..150 - kept);
-    assert_eq!(*group.state(three), expected);
-
-    assert_eq!(fragment::shrink(&snapshot(8192).2), None);
 }
 
 #[test]

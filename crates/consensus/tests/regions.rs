@@ -71,7 +71,7 @@ fn two_sites() -> GroupState {
 }
 
 #[test]
-fn a_group_without_the_settings_keeps_its_snapshot_format() {
+fn settings_that_are_turned_off_leave_no_trace() {
     let mut state = two_sites();
     let plain = encode_state(&state);
     for (name, on, off) in [

@@ -119,11 +119,7 @@ impl Controller {
             }
             Input::Message { from, message } => self.message(from, message),
             Input::Probed { node, probe } => note_probe(view, node, probe),
-            Input::Stops {
-                request,
-                others,
-                all_know_turns,
-            } => {
+            Input::Stops { request, others } => {
                 self.stop = request.map(|request| {
                     let mut stop = self
                         .stop
@@ -135,7 +131,6 @@ impl Controller {
                 view.stops = others;
                 view.stops
                     .extend(self.stop.as_ref().map(|stop| (view.me, stop.stage())));
-                view.all_know_turns = all_know_turns;
             }
             Input::Impaired(impairments) => {
                 view.impairments = impairments;

@@ -51,8 +51,6 @@ pub enum Input {
         request: Option<StopRequest>,
         /// The other members that report one.
         others: BTreeMap<NodeId, StopStage>,
-        /// Whether every member's release takes turns.
-        all_know_turns: bool,
     },
     /// The members that report an impairment, this one included.
     Impaired(Impairments),

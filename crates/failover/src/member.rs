@@ -21,7 +21,6 @@ use pg_ha_model::group::{Command, Generation, GroupState, MemberId, RaftRole};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp};
 
 use crate::blocked_port::PortProbe;
-use crate::candidate::member_names;
 use crate::clone_detection::CloneDetector;
 use crate::controller::Controller;
 use crate::event::{Action, FenceReason, Input, Order};
@@ -33,7 +32,6 @@ use crate::packet::{GenerationReport, Packet, PeerReport};
 use crate::queues::{FailoverQueues, RaftQueues};
 use crate::rejoin::source::better_leader;
 use crate::stop::protocol::StopRequest;
-use crate::turn::is_known_to_all;
 use crate::view::MemberView;
 use admission::Return;
 pub use admission::{AWAITS_REJOIN, Admission, LostCommits, Stale};
@@ -265,7 +263,7 @@ impl MemberLoop {
     }
 
     /// What another member has last said of itself.
-    pub fn peer_report(&self, node: NodeId) -> Option<&PeerReport> {
+    fn peer_report(&self, node: NodeId) -> Option<&PeerReport> {
         self.peers.get(&node)?.report.as_ref().map(|(_, report)| report)
     }
 
@@ -442,18 +440,7 @@ impl MemberLoop {
             self.write.is_none(),
             "a packet would rely on records that are not durable"
         );
-        let (state, report) = (self.consensus.state(), self.peer_report(to.node));
-        let reassembles = report.is_some_and(|report| report.reassembles);
-        let can_read = report
-            .zip(state)
-            .is_none_or(|(report, state)| report.can_read(state));
-        let consensus = self.raft_queues.take(to, reassembles);
-        if let (None, Some(state)) = (&consensus, state) {
-            self.outputs.push_back(Output::Warning(format!(
-                "node {} cannot catch up: the group's state is too large for pg_ha 0.1.0; upgrade that member",
-                member_names(state, &[to.node])
-            )));
-        }
+        let state = self.consensus.state();
         let receiver = state.and_then(|state| state.members.get(&to.node));
         Packet {
             from: self.id,
@@ -461,7 +448,7 @@ impl MemberLoop {
             to,
             to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
             boot_id: self.boot_id,
-            consensus: consensus.filter(|_| can_read).unwrap_or_default(),
+            consensus: self.raft_queues.take(to),
             failover: self.failover_queues.take(to.node),
             generation: state
                 .and_then(|state| GenerationReport::new(state, self.rules.view(), Some(to.node))),
@@ -613,14 +600,9 @@ impl MemberLoop {
             .peers
             .keys()
             .filter_map(|node| Some((*node, self.peer_report(*node)?.stop?)));
-        let version = |node| Some(self.peer_report(node)?.version.as_str());
-        let all_know_turns = self
-            .state()
-            .is_some_and(|state| is_known_to_all(state, self.id.node, version));
         Input::Stops {
             request: self.stop_request,
             others: others.collect(),
-            all_know_turns,
         }
     }
 

@@ -40,27 +40,12 @@ pub struct Packet {
 /// What a member says of itself with every packet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerReport {
-    /// Its release of pg_ha.
-    pub version: String,
-    /// It reassembles fragmented Raft messages. Release 0.1.0 does not.
-    pub reassembles: bool,
-    /// It can read a Raft log with entries. Release 0.1.0 cannot.
-    pub keeps_entries: bool,
-    /// It can read a Raft log with the settings and commands about regions. Releases before 0.5.0 cannot.
-    pub knows_regions: bool,
     /// The fault that it has found in itself.
     pub impairment: Option<Impairment>,
     /// Whether it could connect to each other member's port.
     pub port_probes: BTreeMap<NodeId, bool>,
     /// How far its planned stop has come.
     pub stop: Option<StopStage>,
-}
-
-impl PeerReport {
-    /// Whether the member's release can read the log and the snapshots of a group in this state.
-    pub fn can_read(&self, state: &GroupState) -> bool {
-        (self.keeps_entries || !state.entries.in_use()) && (self.knows_regions || !state.uses_regions())
-    }
 }
 
 /// The answer to a request.

@@ -103,18 +103,13 @@ impl RaftQueues {
         self.urgent.contains(&peer) && self.has_messages(peer)
     }
 
-    /// Takes the messages for a peer that fit into one packet. `reassembles`: the peer accepts fragments.
-    ///
-    /// Returns None, and drops the message, if the next one cannot be made to fit.
-    pub(crate) fn take(&mut self, peer: MemberId, reassembles: bool) -> Option<Vec<Vec<u8>>> {
+    /// Takes the messages for a peer that fit into one packet.
+    pub(crate) fn take(&mut self, peer: MemberId) -> Vec<Vec<u8>> {
         let Some(waiting) = self.outbox.get_mut(&peer) else {
-            return Some(Vec::new());
+            return Vec::new();
         };
         if let Some(large) = waiting.pop_front_if(|next| next.len() > MESSAGE_MAX_BYTES) {
-            let parts = match reassembles {
-                true => fragment::split(&large),
-                false => vec![fragment::shrink(&large)?],
-            };
+            let parts = fragment::split(&large);
             parts.into_iter().rev().for_each(|part| waiting.push_front(part));
         }
         let mut taken = Vec::new();
@@ -129,7 +124,7 @@ impl RaftQueues {
         if waiting.is_empty() {
             self.urgent.remove(&peer);
         }
-        Some(taken)
+        taken
     }
 
     pub(crate) fn clear(&mut self, peer: MemberId) {

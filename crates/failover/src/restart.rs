@@ -254,14 +254,14 @@ pub(crate) fn wants_turn(view: &MemberView, state: &GroupState) -> Option<PgTime
         .restart
         .filter(|seen| seen.node == view.me && seen.key.2 == StepState::Waiting)?;
     let plan = state.restart_plan()?;
-    let is_free = turn::has_turns(view, state) && turn::obstacle(view, state).is_none();
+    let is_free = turn::prepares_stops(view, state) && turn::obstacle(view, state).is_none();
     (is_free && can_stop(view, state, &plan, seen).is_ok()).then_some(plan.requested_at)
 }
 
 /// Checks that this member has the group's turn, or needs none. It does not lose its place once it drains.
 fn has_turn(view: &MemberView, state: &GroupState, step: StepState) -> Result<(), String> {
     let is_own = turn::current(view, state).is_some_and(|turn| turn.node == view.me);
-    if is_own || step != StepState::Waiting || !turn::has_turns(view, state) {
+    if is_own || step != StepState::Waiting || !turn::prepares_stops(view, state) {
         return Ok(());
     }
     Err(turn::obstacle(view, state).unwrap_or_else(|| "taking the group's turn".to_owned()))

@@ -166,7 +166,7 @@ impl PlannedStop {
         }
         if self.request.wait_ms == 0 {
             // Only a turn makes the group wait for its primary, so that one takes a free turn for the sake of its slots.
-            let is_free = view.all_know_turns && turn::current(view, state).is_none();
+            let is_free = turn::current(view, state).is_none();
             let has_time = view.now.since(self.since) < DECISION_TIMEOUT && turn::majority_stays(view, state);
             if !(is_free && has_time && would_lose_slots(view, state)) {
                 return Outcome::Done;
@@ -175,9 +175,6 @@ impl PlannedStop {
             return Outcome::Pending(
                 "taking the group's turn, since no standby has all logical slots".to_owned(),
             );
-        }
-        if !view.all_know_turns {
-            return skipped("not every member is known to run pg_ha 0.7.0 or later");
         }
         if view.now.since(self.since).0 >= self.request.wait_ms {
             return skipped("the wait for it has taken too long");
@@ -274,7 +271,7 @@ fn leave_sync_set(view: &MemberView, state: &GroupState, waited: Millis) -> Outc
     let primary = state
         .confirmed()
         .filter(|node| *node != view.me && view.is_up(*node));
-    let Some(primary) = primary.filter(|_| view.all_know_turns && state.is_in_sync_rule(view.me)) else {
+    let Some(primary) = primary.filter(|_| state.is_in_sync_rule(view.me)) else {
         return Outcome::Done;
     };
     let leaving = turn::leaving_sync_set(view, state);
@@ -342,7 +339,7 @@ fn has_caught_up(view: &MemberView, state: &GroupState) -> bool {
 pub fn why_needed(view: &MemberView) -> Option<String> {
     let state = view.state.as_ref()?;
     let other_turn =
-        turn::current(view, state).filter(|turn| turn.node != view.me && turn::has_turns(view, state));
+        turn::current(view, state).filter(|turn| turn.node != view.me && turn::prepares_stops(view, state));
     if let Some(turn) = other_turn {
         // That member may never return, as after a bad upgrade.
         let voters = state.voters().map(|member| member.id.node);

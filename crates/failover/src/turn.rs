@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{Command, GroupState, RaftRole, Turn};
-use pg_ha_model::{NodeId, Release};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Command, GroupState, Turn};
 
 use crate::candidate::member_names;
 use crate::retirement::is_retired;
@@ -12,28 +12,9 @@ use crate::state_table::Condition;
 use crate::stop::protocol::StopStage;
 use crate::view::MemberView;
 
-/// Whether the group changes its primary and its sync set for a stop. Who pauses failover wants to keep both.
+/// Whether the members take turns, and change the primary and the sync set for a stop. Who pauses failover wants to keep both.
 pub(crate) fn prepares_stops(view: &MemberView, state: &GroupState) -> bool {
     !state.paused && !is_retired(state) && !view.removed && state.members.len() > 1
-}
-
-/// Whether every other member's release takes turns. `version` returns the one that a member has reported.
-pub(crate) fn is_known_to_all<'a>(
-    state: &GroupState,
-    me: NodeId,
-    version: impl Fn(NodeId) -> Option<&'a str>,
-) -> bool {
-    let mut others = state.members.values().filter(|member| member.id.node != me);
-    others.all(|member| match version(member.id.node) {
-        Some(version) => !Release::V0_7.is_newer_than(version),
-        // A silent voter may run 0.1.0, which cannot read a log with entries.
-        None => state.entries.in_use() || member.raft_role == RaftRole::Learner,
-    })
-}
-
-/// Whether the members take turns.
-pub(crate) fn has_turns(view: &MemberView, state: &GroupState) -> bool {
-    view.all_know_turns && prepares_stops(view, state)
 }
 
 /// The turn in the log, unless it has expired by this member's clock or its member was removed.

@@ -101,8 +101,6 @@ pub struct MemberView {
     pub(crate) impairments: Impairments,
     /// The members that stop as planned, this one included. Another's stays until it reports again.
     pub(crate) stops: BTreeMap<NodeId, StopStage>,
-    /// No member is known to run a release before 0.7.0, and all can read the turn's entry.
-    pub(crate) all_know_turns: bool,
     /// The members' probes of each other's ports, and what follows from them.
     pub(crate) ports: Ports,
     /// The members that have reported lost state, and when. A status from the member removes it.
@@ -160,7 +158,6 @@ impl MemberView {
             turn: None,
             last_turn: None,
             stops: BTreeMap::new(),
-            all_know_turns: false,
             started: now,
             later_generation_at: None,
             route: Route::Primary,

@@ -1,10 +1,8 @@
-//! The controller's part in the group's entries: changing them, mirroring them, and keeping them from members of
-//! release 0.1.0, which cannot read a log that has entries.
+//! The controller's part in the group's entries: changing them, and mirroring them.
 
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::ServerRole;
-use pg_ha_failover::request::plan::check_entries_known;
 use pg_ha_failover::retirement::is_retired;
 use pg_ha_model::group::{Command, DELAYED, Entries};
 
@@ -64,9 +62,7 @@ impl Controller {
             _ => return,
         };
         let me = local.me.node;
-        if local.state().is_some_and(|state| state.is_delayed(me) != delayed)
-            && check_entries_known(&local.core).is_ok()
-        {
+        if local.state().is_some_and(|state| state.is_delayed(me) != delayed) {
             self.propose_entry(&Entries::member_key(me, DELAYED), delayed.then(String::new));
         }
     }

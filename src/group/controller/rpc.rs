@@ -64,17 +64,11 @@ impl Controller {
         let is_far = local
             .state()
             .is_some_and(|state| state.uses_regions() && state.region_of(me) != state.region_of(to));
-        Some(
-            match is_far
-                && local
-                    .core
-                    .peer_report(to)
-                    .is_some_and(|report| report.knows_regions)
-            {
-                true => packet.encode_compressed(),
-                false => packet.encode(),
-            },
-        )
+        Some(if is_far {
+            packet.encode_compressed()
+        } else {
+            packet.encode()
+        })
     }
 
     /// Handles the mailbox: requests from other controllers and from users' sessions.

@@ -279,14 +279,10 @@ impl Voter {
         report.idle = report.idle.map(|idle| idle.saturating_add(age));
         MemberStatus {
             in_recovery: true,
-            // For releases that do not know the report.
             state: "starting".to_owned(),
             rejoin: Some(report),
             server_version_num: server::running_version(),
             extension_version: env!("CARGO_PKG_VERSION").to_owned(),
-            reassembles: true,
-            keeps_entries: true,
-            knows_regions: true,
             ..MemberStatus::default()
         }
     }

@@ -6,7 +6,7 @@ use pg_ha_model::group::{
     Command, EntryError, GroupState, Member, MemberChange, MemberId, MemberKind, Readmission, RestartPlan,
     Schedule, SettingError,
 };
-use pg_ha_model::{NodeId, PgTimestamp, Release};
+use pg_ha_model::{NodeId, PgTimestamp};
 
 use super::goal::{Goal, Plan, reached};
 use super::reply::{Reply, RequestError, no_member, quoted_list, refused, sentence};
@@ -17,9 +17,6 @@ use crate::rejoin::nearby::nearby_source;
 use crate::restart::{self, Limits, can_spare};
 use crate::returning::readmit_command;
 use crate::start_delay;
-
-const INSTALL_HINT: &str = "Install the new version on that member, and restart its server.";
-const START_HINT: &str = "Start that member, or remove it with ha.node_drop().";
 
 fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
     let found = state.members.values().find(|member| member.name == name);
@@ -104,12 +101,11 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
         }
     };
     if name == start_delay::SETTING.name {
-        return set_start_delay(member, state, start_delay::parse(&value).map_err(invalid)?);
+        let value = start_delay::parse(&value).map_err(invalid)?;
+        let expected = state.entries.get(start_delay::KEY).map(str::to_owned);
+        return set_entry(member, start_delay::KEY.to_owned(), expected, value);
     }
     let settings = state.settings.with(&name, &value).map_err(invalid)?;
-    if let (None, Some(setting)) = (state.settings.region_setting(), settings.region_setting()) {
-        check_regions_known(member, state, setting)?;
-    }
     if settings == state.settings {
         return Ok(Plan::Done(Reply::Flag(true)));
     }
@@ -118,76 +114,6 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
         value: value.clone(),
     };
     Ok(Plan::Propose(Command::SetSetting { name, value }, goal))
-}
-
-/// A member of an earlier release would go on with the default.
-fn set_start_delay(
-    member: &MemberLoop,
-    state: &GroupState,
-    value: Option<String>,
-) -> Result<Plan, RequestError> {
-    for other in state.members.values().filter(|_| value.is_some()) {
-        let report = member.peer_report(other.id.node);
-        if let Some(report) = report.filter(|report| Release::V0_6.is_newer_than(&report.version)) {
-            let detail =
-                "The setting isolated_start_delay needs 0.6.0 or later on every member of the group.";
-            return Err(old_version(other, &report.version).detail(detail));
-        }
-    }
-    let expected = state.entries.get(start_delay::KEY).map(str::to_owned);
-    set_entry(member, start_delay::KEY.to_owned(), expected, value)
-}
-
-fn unknown_version(other: &Member) -> RequestError {
-    refused(format!(
-        "could not determine the pg_ha version of member \"{}\"",
-        other.name
-    ))
-    .hint(START_HINT)
-}
-
-fn old_version(other: &Member, version: &str) -> RequestError {
-    RequestError::new("0A000", format!("member \"{}\" runs pg_ha {version}", other.name)).hint(INSTALL_HINT)
-}
-
-/// Checks that every member runs a release that can read a log with this setting about regions.
-fn check_regions_known(member: &MemberLoop, state: &GroupState, setting: &str) -> Result<(), RequestError> {
-    for other in state.members.values().filter(|other| other.id != member.id()) {
-        let Some(report) = member.peer_report(other.id.node) else {
-            return Err(unknown_version(other).detail(format!(
-                "The member has not responded since this server started, and {setting} needs 0.5.0 or later on every \
-                 member."
-            )));
-        };
-        if !report.knows_regions {
-            let detail = format!("The setting {setting} needs 0.5.0 or later on every member of the group.");
-            return Err(old_version(other, &report.version).detail(detail));
-        }
-    }
-    Ok(())
-}
-
-/// Checks that every member can read entries. Until the first entry is set, a voter that has not been heard from may
-/// still run release 0.1.0.
-pub fn check_entries_known(member: &MemberLoop) -> Result<(), RequestError> {
-    let state = member.state().ok_or_else(no_member)?;
-    if state.entries.in_use() {
-        return Ok(());
-    }
-    for other in state.members.values().filter(|other| other.id != member.id()) {
-        match member.peer_report(other.id.node) {
-            Some(report) if !report.keeps_entries => {
-                let detail = "This change needs a later version on every member of the group.";
-                return Err(old_version(other, &report.version).detail(detail));
-            }
-            None if state.voters().any(|voter| voter.id == other.id) => {
-                let detail = "The member has not responded since this server started, and may run 0.1.0.";
-                return Err(unknown_version(other).detail(detail));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 /// Changes an entry if it has the expected value. The reply says whether it has the new one.
@@ -201,7 +127,6 @@ pub fn set_entry(
     if state.entries.get(&key) == value.as_deref() {
         return Ok(Plan::Done(Reply::Flag(true)));
     }
-    check_entries_known(member)?;
     match state
         .entries
         .clone()
@@ -365,7 +290,6 @@ pub fn restart(
     });
     require_returned(member, state, &action, request.name)?;
     let only = request.name.map(|name| find(name, state)).transpose()?;
-    check_entries_known(member)?;
     let refuse = |detail: &str, hint: &str| {
         Err(refused(format!("cannot {action}"))
             .detail(sentence(detail))

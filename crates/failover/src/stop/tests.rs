@@ -24,7 +24,6 @@ fn view_of(me: u32, change: impl Fn(&mut GroupState)) -> MemberView {
     with_view(&group, confirmed, &[], |view| {
         let mut own = MemberView::new(node(me), Millis(0));
         own.now = Millis(5000);
-        own.all_know_turns = true;
         own.peers = view.peers.clone();
         let mut primary = own.peers[&node(2)].clone();
         primary.status.condition = Condition::Primary;
@@ -167,35 +166,17 @@ fn a_paused_group_only_drains() {
 }
 
 #[test]
-fn a_group_with_an_older_member_has_no_turns() {
-    let has_turns = |has_entries: bool, third: Option<&'static str>| {
-        let mut state = view_of(1, |_| {}).state.unwrap();
-        if has_entries {
-            give_turn(&mut state, 2);
-        }
-        let version = |other| if other == node(3) { third } else { Some("0.7.0") };
-        turn::is_known_to_all(&state, node(1), version)
-    };
-    assert!(has_turns(false, Some("0.7.1")));
-    assert!(!has_turns(true, Some("0.6.0")));
-    assert!(has_turns(true, None), "it is dead");
-    assert!(!has_turns(false, None), "it may run 0.1.0");
-}
-
-#[test]
-fn without_turns_the_primary_still_switches_over() {
-    let switches_over = |all_know_turns, wait_ms| {
+fn without_a_wait_for_its_turn_the_primary_still_switches_over() {
+    let switches_over = |wait_ms| {
         let mut view = view_of(1, |state| give_turn(state, 3));
-        view.all_know_turns = all_know_turns;
         let (_, proposed) = begin(&mut view, StopRequest { wait_ms, ..REQUEST });
         matches!(
             proposed.as_slice(),
             [Command::BeginSwitchover { target: None, .. }]
         )
     };
-    assert!(!switches_over(true, 1000));
-    assert!(switches_over(true, 0));
-    assert!(switches_over(false, 1000));
+    assert!(!switches_over(1000));
+    assert!(switches_over(0));
 }
 
 #[test]

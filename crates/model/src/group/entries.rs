@@ -35,16 +35,13 @@ pub enum EntryError {
 /// The entries of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Entries {
-    /// `None` until the first change. From then on release 0.1.0 cannot read the group's log.
-    values: Option<BTreeMap<String, String>>,
+    values: BTreeMap<String, String>,
 }
 
 impl Entries {
-    /// Entries that are in use, with these values.
+    /// Entries with these values.
     pub fn of(values: impl IntoIterator<Item = (String, String)>) -> Result<Entries, EntryError> {
-        let mut entries = Entries {
-            values: Some(BTreeMap::new()),
-        };
+        let mut entries = Entries::default();
         for (key, value) in values {
             entries.replace(&key, None, Some(&value))?;
         }
@@ -56,19 +53,14 @@ impl Entries {
         format!("member.{node}.{option}")
     }
 
-    /// Whether an entry was ever set.
-    pub fn in_use(&self) -> bool {
-        self.values.is_some()
-    }
-
     /// The value of an entry.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.values.as_ref()?.get(key).map(String::as_str)
+        self.values.get(key).map(String::as_str)
     }
 
     /// All keys and values, ordered by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        let all = self.values.iter().flatten();
+        let all = self.values.iter();
         all.map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
@@ -90,7 +82,7 @@ impl Entries {
             return Err(EntryError::Changed);
         }
         let Some(value) = value else {
-            self.values.get_or_insert_default().remove(key);
+            self.values.remove(key);
             return Ok(());
         };
         let others = || self.iter().filter(|(other, _)| *other != key);
@@ -98,25 +90,19 @@ impl Entries {
         if others().count() >= ENTRIES_MAX || bytes + key.len() + value.len() > TOTAL_MAX_BYTES {
             return Err(EntryError::Full);
         }
-        self.values
-            .get_or_insert_default()
-            .insert(key.to_owned(), value.to_owned());
+        self.values.insert(key.to_owned(), value.to_owned());
         Ok(())
     }
 
-    /// Removes an entry, if it exists. Entries that are not in use stay so.
+    /// Removes an entry, if it exists.
     pub fn remove(&mut self, key: &str) {
-        if let Some(values) = &mut self.values {
-            values.remove(key);
-        }
+        self.values.remove(key);
     }
 
     /// Removes the options of a member.
     pub fn remove_member(&mut self, node: NodeId) {
         let prefix = Entries::member_key(node, "");
-        if let Some(values) = &mut self.values {
-            values.retain(|key, _| !key.starts_with(&prefix));
-        }
+        self.values.retain(|key, _| !key.starts_with(&prefix));
     }
 }
 
@@ -128,13 +114,12 @@ mod tests {
     fn a_late_change_has_no_effect() {
         let mut entries = Entries::default();
         assert_eq!(entries.replace("a", Some("0"), None), Err(EntryError::Changed));
-        assert!(!entries.in_use());
         entries.replace("a", None, Some("1")).unwrap();
         entries.replace("a", Some("1"), Some("2")).unwrap();
         assert_eq!(entries.replace("a", None, Some("1")), Err(EntryError::Changed));
         assert_eq!(entries.get("a"), Some("2"));
         entries.replace("a", Some("2"), None).unwrap();
-        assert!(entries.in_use() && entries.get("a").is_none());
+        assert_eq!(entries, Entries::default());
     }
 
     #[test]

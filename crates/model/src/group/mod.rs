@@ -280,7 +280,7 @@ impl GroupState {
 
     /// Whether a member is a standby with `recovery_min_apply_delay`.
     pub fn is_delayed(&self, node: NodeId) -> bool {
-        self.entries.in_use() && self.entries.get(&Entries::member_key(node, DELAYED)).is_some()
+        self.entries.get(&Entries::member_key(node, DELAYED)).is_some()
     }
 
     /// The node that is, or is to become, primary in the current epoch.

@@ -482,10 +482,6 @@ impl Node {
     pub(super) fn peer_report(&self) -> PeerReport {
         let is_voter = self.phase == Phase::Rejoining;
         PeerReport {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            reassembles: true,
-            keeps_entries: true,
-            knows_regions: true,
             impairment: self.impairment.clone().filter(|_| !is_voter),
             port_probes: if is_voter {
                 BTreeMap::new()

@@ -3,10 +3,9 @@
 use anyhow::{Result, ensure};
 
 use crate::harness::group;
-use crate::harness::install::private_copy::release_files;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, literal};
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
 Scenario::new(
@@ -14,11 +13,6 @@ Scenario::new(
     "a parameter of the group is missing on a member that was down or new, or a bad value keeps members from starting",
     parameters,
 ).full_only(),
-Scenario::new(
-    "group_old_member_entries",
-    "a member that runs 0.1.0 is sent a log that it cannot read, or never gets the parameters after its upgrade",
-    beside_release,
-).needs(&[Need::Release("0.1.0")]).full_only(),
 ];
 
 pub(super) fn set(node: &Node, name: &str, value: &str) -> Result<()> {
@@ -101,47 +95,4 @@ fn parameters(stage: &Stage) -> Result<()> {
     next.exec("SELECT ha.parameter_set('max_files_per_process', NULL)")?;
     next.eventually(listed, "app.secret ******** f")?;
     next.eventually("SELECT pending_restart FROM ha.status WHERE is_local", "f")
-}
-
-fn beside_release(stage: &Stage) -> Result<()> {
-    let cluster = group::bootstrap(
-        stage,
-        group::plan(3).private_copies(Some(release_files("0.1.0")?)),
-    )?;
-    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let files = stage.install.extension_files()?;
-    let upgrade = |node: &Node| {
-        node.install
-            .replace_extension(&files)
-            .and_then(|()| node.restart())
-    };
-    let streaming = "SELECT string_agg(extension_version, ' ') FROM ha.status WHERE sync_state = 'quorum' AND state = 'streaming'";
-    upgrade(one)?;
-    one.eventually("SHOW transaction_read_only", "off")?;
-    one.exec("ALTER EXTENSION pg_ha UPDATE")?;
-    one.eventually(
-        "SELECT count(*) FROM ha.is_restart_pending('n1') p WHERE NOT p",
-        "1",
-    )?;
-    group::join(&cluster, two)?;
-    one.eventually(streaming, "0.1.0")?;
-    for call in [
-        "SELECT ha.parameter_set('work_mem', '9MB')",
-        "SELECT ha.restart()",
-    ] {
-        one.rejects(call, &["0A000"], &["\"n2\" runs pg_ha 0.1.0"])?;
-    }
-    upgrade(two)?;
-    one.eventually(streaming, env!("CARGO_PKG_VERSION"))?;
-    set(one, "work_mem", "9MB")?;
-    two.eventually("SHOW work_mem", "9MB")?;
-
-    group::join(&cluster, three)?;
-    let finding =
-        "SELECT found LIKE '%upgrade that member' FROM ha.doctor() WHERE check_name = 'member \"n3\"'";
-    one.eventually(finding, "t")?;
-    set(one, "work_mem", "7MB")?;
-    upgrade(three)?;
-    three.eventually("SHOW work_mem", "7MB")?;
-    group::wait_complete(&cluster)
 }

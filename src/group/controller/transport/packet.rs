@@ -71,16 +71,9 @@ pub(crate) struct MemberStatus {
     /// Release 0.1.0 neither sends nor reads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) router: Option<RouterReport>,
-    /// The member reassembles fragmented Raft messages. Release 0.1.0 does not.
-    #[serde(default)]
-    pub(crate) reassembles: bool,
-    /// The member can read a Raft log with entries. Release 0.1.0 cannot.
-    #[serde(default)]
-    pub(crate) keeps_entries: bool,
-    /// The member can read a Raft log with the settings and commands about regions. Releases before 0.5.0 cannot.
-    #[serde(default)]
-    pub(crate) knows_regions: bool,
-    /// A changed parameter waits for a restart. Release 0.1.0 does not say.
+    #[serde(flatten)]
+    pub(crate) abilities: Abilities,
+    /// A changed parameter waits for a restart. None from a member that is being rewound or re-cloned.
     #[serde(default)]
     pub(crate) pending_restart: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -107,6 +100,25 @@ pub(crate) struct MemberStatus {
     /// read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_segment: Option<u64>,
+}
+
+/// Flags that are always true. A leader of [`pg_ha_model::Release::PREVIOUS`] sends no Raft log to a member without them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Abilities {
+    reassembles: bool,
+    keeps_entries: bool,
+    knows_regions: bool,
+}
+
+impl Default for Abilities {
+    fn default() -> Abilities {
+        Abilities {
+            reassembles: true,
+            keeps_entries: true,
+            knows_regions: true,
+        }
+    }
 }
 
 /// How far a member's planned stop has come.
@@ -410,10 +422,6 @@ impl MemberStatus {
     fn report(&self) -> PeerReport {
         let probes = self.port_probes.iter();
         PeerReport {
-            version: self.extension_version.clone(),
-            reassembles: self.reassembles,
-            keeps_entries: self.keeps_entries,
-            knows_regions: self.knows_regions,
             stop: self.stop.as_ref().map(StopReport::stage),
             impairment: self.fault.clone().map(Into::into),
             port_probes: probes

@@ -7,10 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::{EAST, Layout, Sites, WEST};
-use crate::harness::install::private_copy::release_files;
+use crate::harness::group;
 use crate::harness::node::{Node, Stop};
 use crate::harness::sql::literal;
-use crate::harness::{group, wait};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::workload::client::Writer;
 
@@ -28,13 +27,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         lasting_learners,
     )
     .needs(&[Need::Root])
-    .full_only(),
-    Scenario::new(
-        "sites_beside_release",
-        "a member that runs 0.4.0 is sent a log about regions, or never joins after its upgrade",
-        beside_release,
-    )
-    .needs(&[Need::Release("0.4.0")])
     .full_only(),
 ];
 
@@ -148,59 +140,4 @@ fn lasting_learners(stage: &Stage) -> Result<()> {
         "e1 | streaming",
     )?;
     first.expect("SELECT count(*) FROM ha.history", "1")
-}
-
-fn beside_release(stage: &Stage) -> Result<()> {
-    let cluster = group::bootstrap(
-        stage,
-        group::plan(3).private_copies(Some(release_files("0.4.0")?)),
-    )?;
-    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
-    let files = stage.install.extension_files()?;
-    let upgrade = |node: &Node| {
-        node.install
-            .replace_extension(&files)
-            .and_then(|()| node.restart())
-    };
-    let join = |node: &Node| {
-        one.exec(&format!(
-            "SELECT ha.standby_create('{}', {}, region => 'east')",
-            node.name,
-            literal(&node.dsn())
-        ))?;
-        node.copy_from(one)?;
-        node.start()
-    };
-    upgrade(one)?;
-    one.eventually("SHOW transaction_read_only", "off")?;
-    one.exec("ALTER EXTENSION pg_ha UPDATE")?;
-    one.exec("SELECT ha.node_set('n1', 'region', 'east')")?;
-    join(two)?;
-    one.eventually(VOTERS, "n1 n2")?;
-    for setting in ["'failover_scope', 'region'", "'sync_region', 'other'"] {
-        one.rejects(
-            &format!("SELECT ha.config_set({setting})"),
-            &["0A000"],
-            &["\"n2\" runs pg_ha 0.4.0"],
-        )?;
-    }
-    upgrade(two)?;
-    let version = "SELECT extension_version FROM ha.status WHERE node_name = 'n2' AND state = 'streaming'";
-    one.eventually(version, env!("CARGO_PKG_VERSION"))?;
-    one.eventually("SHOW transaction_read_only", "off")?;
-    one.exec("SELECT ha.config_set('failover_scope', 'region')")?;
-
-    join(three)?;
-    let error = "SELECT last_error ~ '0.4.0.*upgrade that member.*failover_scope = region needs 0.5.0' \
-                   FROM ha.status WHERE node_name = 'n3'";
-    let finding = "SELECT ok, found ~ 'upgrade that member', hint ~ 'Install' FROM ha.doctor() \
-                    WHERE check_name = 'member \"n3\"'";
-    one.eventually(error, "t")?;
-    two.eventually(error, "t")?;
-    wait::holds("no other error hides the cause", Duration::from_secs(4), || {
-        one.expect(finding, "f | t | t")
-    })?;
-    one.expect(VOTERS, "n1 n2")?;
-    upgrade(three)?;
-    one.eventually(VOTERS, "n1 n2 n3")
 }
