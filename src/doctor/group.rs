@@ -38,13 +38,6 @@ struct FindingsRequest {
     periodic: bool,
 }
 
-/// A member's failed checks.
-struct Findings {
-    checks: Vec<Check>,
-    /// False for a member of release 0.1.0 whose `ha.doctor()` could not be called.
-    complete: bool,
-}
-
 /// Answers [`Topic::Findings`].
 pub(crate) fn respond(asked: &Value) -> SqlResult<Value> {
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
@@ -109,16 +102,11 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
                 continue;
             }
         };
-        faults.extend(fault(&findings.checks).map(|fault| (member.node_id, fault)));
-        if findings.checks.is_empty() {
-            let found = match findings.complete {
-                true => "none",
-                false => "not reported by pg_ha 0.1.0: run ha.doctor() on that member",
-            };
-            checks.push(Check::new(name("findings"), true, found, WANTED, ""));
+        faults.extend(fault(&findings).map(|fault| (member.node_id, fault)));
+        if findings.is_empty() {
+            checks.push(Check::new(name("findings"), true, "none", WANTED, ""));
         }
         let news = findings
-            .checks
             .into_iter()
             .filter(|check| !is_repetition(check, own) && check.name != progress::STATE);
         checks.extend(news.map(|check| Check {
@@ -232,7 +220,7 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     let findings: Vec<(&MemberInfo, Vec<Check>)> = members
         .iter()
         .filter(|member| member.responds)
-        .filter_map(|member| Some((member, fetch(member, request, EXPLAIN_TIMEOUT).ok()?.checks)))
+        .filter_map(|member| Some((member, fetch(member, request, EXPLAIN_TIMEOUT).ok()?)))
         .collect();
     let faults = findings
         .iter()
@@ -273,61 +261,18 @@ fn fault(findings: &[Check]) -> Option<MemberFault> {
     }
 }
 
-fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> SqlResult<Findings> {
+/// A member's failed checks.
+fn fetch(member: &MemberInfo, request: FindingsRequest, timeout: Duration) -> SqlResult<Vec<Check>> {
     let mut peer = Peer::connect_within(&member.dsn, Purpose::Sql, InterruptMode::Interruptible, timeout)?;
-    match ask(&mut peer, request)? {
-        Some(checks) => Ok(Findings {
-            checks,
-            complete: true,
-        }),
-        None => fetch_from_0_1_0(&mut peer, member),
-    }
+    Topic::Findings.ask(&mut peer, request)
 }
 
 /// The findings of another database of this server.
 pub(super) fn fetch_from_database(peer: &mut Peer, other_groups: bool) -> SqlResult<Vec<Check>> {
-    Ok(ask(
-        peer,
-        FindingsRequest {
-            other_groups,
-            database: true,
-            periodic: bgworker::is_own(),
-        },
-    )?
-    .unwrap_or_default())
-}
-
-fn ask(peer: &mut Peer, request: FindingsRequest) -> SqlResult<Option<Vec<Check>>> {
-    Topic::Findings.ask(peer, request)
-}
-
-/// Release 0.1.0 ignores the request. Its `ha.doctor()` needs the privileges of `pg_monitor` and overlooks paused replay.
-fn fetch_from_0_1_0(peer: &mut Peer, member: &MemberInfo) -> SqlResult<Findings> {
-    let rows = peer.query(
-        "SELECT (CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() END)::text, \
-                pg_catalog.has_function_privilege('ha.doctor()', 'EXECUTE')::text",
-        &[],
-    )?;
-    let mut columns = rows
-        .into_iter()
-        .flatten()
-        .map(|value| value.as_deref() == Some("true"));
-    let (paused, permitted) = (columns.next() == Some(true), columns.next() == Some(true));
-    // It also checks what does not apply: tombstones on a standby, and a data node's settings on a witness.
-    let applies = |name: &str| match member.is_witness {
-        true => name == prerequisites::STATE_DIRECTORY,
-        false => !name.starts_with("deletes:") && !name.ends_with(": settings"),
+    let request = FindingsRequest {
+        other_groups,
+        database: true,
+        periodic: bgworker::is_own(),
     };
-    let doctor = "SELECT check_name, found, wanted, coalesce(hint, '') FROM ha.doctor() WHERE NOT ok";
-    let rows = permitted.then(|| peer.query(doctor, &[]).ok()).flatten();
-    let complete = rows.is_some();
-    let mut checks: Vec<Check> = paused.then(|| runtime::replay(true, &[])).into_iter().collect();
-    for row in rows.into_iter().flatten() {
-        if let [Some(name), Some(found), Some(wanted), Some(hint)] = row.as_slice()
-            && applies(name)
-        {
-            checks.push(Check::new(name, false, found, wanted, hint));
-        }
-    }
-    Ok(Findings { checks, complete })
+    Topic::Findings.ask(peer, request)
 }

@@ -145,17 +145,15 @@ fn profile() -> SqlResult<Profile> {
     Ok(profile)
 }
 
-/// None if the member's release has no profile.
-fn fetch_profile(member: &MemberInfo) -> SqlResult<Option<Profile>> {
+fn fetch_profile(member: &MemberInfo) -> SqlResult<Profile> {
     let mut peer = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
-    Ok(Topic::Profile
-        .ask(&mut peer, true)?
-        .map(|Exchanged(profile)| profile))
+    let Exchanged(profile) = Topic::Profile.ask(&mut peer, true)?;
+    Ok(profile)
 }
 
 /// Compares each standby's profile with that of this primary. A member that cannot be asked has another finding.
 pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
-    let profile_of = |member: &MemberInfo| fetch_profile(member).ok().flatten();
+    let profile_of = |member: &MemberInfo| fetch_profile(member).ok();
     // Through its DSN, so that the caller's session does not colour the result.
     let Some(own) = members.iter().find(|member| member.is_local).and_then(profile_of) else {
         return Vec::new();

@@ -117,14 +117,11 @@ pub(crate) fn require_on_members(location: &[u8]) -> SqlResult<()> {
                 .more_hint("Try again when it is running.")
         })?;
         match answer {
-            Some(Some(Answer { obstacle })) => {
+            Some(Answer { obstacle }) => {
                 obstacles.extend(obstacle.map(|obstacle| format!("On member \"{name}\": {obstacle}.")));
             }
-            _ => Report::new(Code::ERRCODE_WARNING, unasked)
-                .detail(match member.responds {
-                    true => "The member runs a release of pg_ha before 0.4.0.",
-                    false => "The member does not respond.",
-                })
+            None => Report::new(Code::ERRCODE_WARNING, unasked)
+                .detail("The member does not respond.")
                 .hint("Create the directory there. Without it, the member shuts down when it replays this statement.")
                 .warn(),
         }
@@ -140,8 +137,7 @@ pub(crate) fn require_on_members(location: &[u8]) -> SqlResult<()> {
     .hint("Give each member an empty directory of its own at this path, owned by the server's user."))
 }
 
-/// None if the member's release does not know the question.
-fn ask(member: &MemberInfo, question: &Question) -> SqlResult<Option<Answer>> {
+fn ask(member: &MemberInfo, question: &Question) -> SqlResult<Answer> {
     let mut peer = Peer::connect(&member.dsn, Purpose::Sql, InterruptMode::Interruptible)?;
     Topic::Tablespace.ask(&mut peer, question)
 }

@@ -112,8 +112,7 @@ pub(crate) fn with_default<R>(path: impl FnOnce() -> String, work: impl FnOnce()
             set_default(PINNED_SETTING.1);
         }
     }
-    // The connections of releases before 0.5.0 have an empty path.
-    if ![PINNED, ""].contains(&default().as_str()) {
+    if default() != PINNED {
         return work();
     }
     let path = to_setting(&path());

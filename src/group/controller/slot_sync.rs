@@ -21,7 +21,7 @@ use pg_ha_failover::slots::{
     Holdback, SlotSyncInput, SlotSyncStep, WaitReason, follow, guard, holds, is_guarded, older,
 };
 use pg_ha_model::group::{GroupState, MemberKind};
-use pg_ha_model::{Epoch, Lsn, NodeId, Release};
+use pg_ha_model::{Epoch, Lsn, NodeId};
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
@@ -225,12 +225,8 @@ impl SlotSync {
 
     /// Whether a member could continue this slot of the primary.
     fn has_copy(&self, view: &View, node: NodeId, slot: &OfferedSlot) -> bool {
-        let lacks_wal = view.peer_status.get(&node).is_some_and(|peer| {
-            let status = &peer.member_status;
-            Release::V0_7.is_newer_than(&status.extension_version) && status.oldest_wal > slot.restart
-        });
         let report = self.current_report(view, node);
-        !lacks_wal && report.is_some_and(|report| report.names.contains(&slot.name))
+        report.is_some_and(|report| report.names.contains(&slot.name))
     }
 
     /// On a primary: the members that could not continue every slot.

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::progress::STALL_TIME;
-use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
-use pg_ha_model::Release;
+use pg_ha_failover::stream_owner::{self, MemberReply, Owner, Stream};
 use pg_ha_model::group::{GroupState, Member};
 use pg_ha_model::{Lsn, Millis, NodeId};
 
@@ -107,21 +106,9 @@ impl StreamWatch {
     }
 
     fn last_reply(view: &View, member: &Member) -> Option<MemberReply> {
-        let peer = view.peer_status.get(&member.id.node)?;
-        if !Release::V0_2.is_newer_than(&peer.member_status.extension_version) {
-            let (boot_id, at) = view.local.as_ref()?.core.last_answer(member.id)?;
-            let run = MemberRun::Id(run_id::of_boot_id(boot_id));
-            return Some(MemberReply { run, at });
-        }
-        let age = u64::try_from(peer.at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Some(MemberReply {
-            run: match peer.member_status.state.as_str() {
-                "streaming" => MemberRun::LegacyStreaming,
-                "detached" => MemberRun::LegacyDetached,
-                _ => MemberRun::LegacyOther,
-            },
-            at: Millis(now().0.saturating_sub(age)),
-        })
+        let (boot_id, at) = view.local.as_ref()?.core.last_answer(member.id)?;
+        let run_id = run_id::of_boot_id(boot_id);
+        Some(MemberReply { run_id, at })
     }
 
     fn report_foreign_stream(&mut self, node: NodeId, name: &str, pid: i32) {

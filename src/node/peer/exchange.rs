@@ -1,8 +1,7 @@
 //! The requests of `ha.node_exchange()`. Besides the [handshake](super::handshake) it carries questions to a member, because
 //! the role of a DSN may call it on every version of the catalog.
 //!
-//! A question and its answer are under the same key of a JSON object. A release that does not know the key takes the request
-//! for a handshake, whose answer lacks it.
+//! A question and its answer are under the same key of a JSON object.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -53,19 +52,15 @@ impl Topic {
         Value::from_iter([(self.key(), answer)])
     }
 
-    /// None if the peer's release does not know the topic.
     pub(crate) fn ask<Answer: DeserializeOwned>(
         self,
         peer: &mut Peer,
         question: impl Serialize,
-    ) -> SqlResult<Option<Answer>> {
+    ) -> SqlResult<Answer> {
         let key = self.key();
         let request = json!({ "format": FORMAT, key: question }).to_string();
         let sql = format!("SELECT (ha.node_exchange($1::jsonb) -> '{key}')::text");
-        let answer = peer
-            .query(&sql, &[&request])?
-            .value()
-            .map(|text| serde_json::from_str(&text));
-        answer.transpose().map_err(|error| invalid("answer", &error))
+        let answer = peer.query(&sql, &[&request])?.value().unwrap_or_default();
+        serde_json::from_str(&answer).map_err(|error| invalid("answer", &error))
     }
 }

@@ -1,7 +1,7 @@
 //! Faults that deceive PostgreSQL's own wait for standbys: an edited `synchronous_standby_names`, and a foreign standby
 //! that streams with a member's name and slot. Only the backend's verification of the commit stands against them.
 
-use pg_ha_failover::stream_owner::{self, MemberReply, MemberRun, Owner, Stream};
+use pg_ha_failover::stream_owner::{self, MemberReply, Owner, Stream};
 use pg_ha_model::{Millis, NodeId};
 
 use super::World;
@@ -125,7 +125,7 @@ impl World {
 
 fn reply_of(member: NodeId, now: u64) -> MemberReply {
     MemberReply {
-        run: MemberRun::Id(member.get().into()),
+        run_id: member.get().into(),
         at: Millis(now),
     }
 }

@@ -48,8 +48,8 @@ pub(super) struct ArchiveTask {
     stepped: Option<(ServerRole, Timeline, Instant)>,
     /// The result of the last step.
     report: Option<ArchiveReport>,
-    /// The last report of each member; None from one of release 0.1.0.
-    reports: BTreeMap<NodeId, Option<ArchiveReport>>,
+    /// The last report of each member.
+    reports: BTreeMap<NodeId, ArchiveReport>,
     probe: Option<JoinHandle<Vec<(WalFile, Presence)>>>,
     /// When the probe started whose result the tracker awaits.
     probe_started: Option<Instant>,
@@ -72,21 +72,20 @@ impl ArchiveTask {
     /// The members that would not archive as a primary, although another would. `me` is this member.
     pub(super) fn not_archiving(&self, me: NodeId) -> Vec<NodeId> {
         let others = self.reports.iter().map(|(node, report)| (*node, report));
-        let reports = others.chain([(me, &self.report)]);
+        let reports = others.chain(self.report.as_ref().map(|report| (me, report)));
         let (with, without): (Vec<_>, Vec<_>) = reports
-            .filter_map(|(node, report)| Some((node, report.as_ref()?.configured)))
+            .map(|(node, report)| (node, report.configured))
             .partition(|(_, configured)| *configured);
         let without = without.into_iter().map(|(node, _)| node);
         without.filter(|_| !with.is_empty()).collect()
     }
 
-    /// Takes what another member has sent. Release 0.1.0 sends nothing.
+    /// Takes what another member has sent.
     pub(super) fn receive(&mut self, from: NodeId, report: Option<&ArchiveReport>) {
-        if report.is_some_and(|report| report.pending) {
-            self.reports.remove(&from);
-        } else {
-            self.reports.insert(from, report.cloned());
-        }
+        match report.filter(|report| !report.pending) {
+            Some(report) => self.reports.insert(from, report.clone()),
+            None => self.reports.remove(&from),
+        };
     }
 
     /// Removes the slot and the state: this server does not archive, or is not a member any more.
@@ -366,12 +365,12 @@ impl ArchiveTask {
         view.peer_status
             .get(&primary)
             .filter(|peer| !peer.member_status.in_recovery)?;
-        Some(self.reports.get(&primary)?.clone().unwrap_or_default())
+        self.reports.get(&primary).cloned()
     }
 
     fn standbys_where(&self, view: &View, matches: impl Fn(&ArchiveReport) -> bool) -> Vec<String> {
         let members = view.state().map(|state| state.members.values());
-        let report = |node: NodeId| self.reports.get(&node).and_then(Option::as_ref);
+        let report = |node: NodeId| self.reports.get(&node);
         members
             .into_iter()
             .flatten()

@@ -106,9 +106,7 @@ impl SlotSync {
         };
         let shortfall = reported.unwrap_or_else(|| SlotShortfall {
             reason: "it has no copy yet".to_owned(),
-            hint: "A copy needs a standby that replays WAL. Before release 0.7.0 it also needs a consumer that has \
-                   advanced since the member's base backup."
-                .to_owned(),
+            hint: "A copy needs a standby that replays WAL.".to_owned(),
             is_lasting: false,
         });
         Some(SlotShortfall {
