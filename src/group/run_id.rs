@@ -11,7 +11,7 @@ use crate::pg::compat::wal::SEND_ALL_AT_SHUTDOWN;
 use crate::pg::{config, random};
 use crate::shmem::streams;
 
-/// Not in the prefix `ha`, which 0.1.0 reserves. To a 0.1.0 primary this name is a harmless placeholder.
+/// Standbys have this name in their stored `primary_conninfo`.
 const OPTION: &std::ffi::CStr = c"pg_ha.run_id";
 
 /// The most that [`add_to`] adds to a connection string.
@@ -39,7 +39,7 @@ pub(super) fn new_boot_id() -> u64 {
     u64::from(get()) << 32 | random::number() >> 32
 }
 
-/// The run id in a boot id. It means nothing if 0.1.0 made the boot id.
+/// The run id in a boot id.
 pub(super) fn of_boot_id(boot_id: u64) -> u32 {
     (boot_id >> 32) as u32
 }

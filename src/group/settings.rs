@@ -38,7 +38,7 @@ struct Stored {
     primary_conninfo: Option<String>,
     primary_slot_name: Option<String>,
     synchronous_standby_names: Option<String>,
-    /// The standby needs WAL that its upstream has removed. Releases before 0.4.0 neither write nor read it.
+    /// The standby needs WAL that its upstream has removed.
     uses_archive: bool,
 }
 

@@ -20,8 +20,7 @@ pub(crate) const MAX_COPIES: usize = 1024;
 pub(crate) const MAX_MEMBERS: usize = pg_ha_model::group::MEMBERS_MAX;
 /// Sessions that can wait for the controller at once.
 pub(crate) const MAILBOXES: usize = 32;
-/// Most bytes of a message to the controller, and of its answer. Packets stay within the 64 KiB that release 0.1.0 accepts,
-/// but that release sends up to 64 KiB of log entries in hexadecimal.
+/// Most bytes of a message to the controller, and of its answer. Packets stay within 64 KiB.
 pub(crate) const MAX_MAIL_BYTES: usize = 160 * 1024;
 /// Most bytes of a node's region.
 pub(crate) const MAX_REGION_BYTES: usize = 256;

@@ -1,4 +1,4 @@
-//! The group setting `isolated_start_delay`. It is stored as an entry, so members of 0.5.0 can still read the log.
+//! The group setting `isolated_start_delay`. Raft logs have it as an entry.
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{GroupState, SettingError, SettingInfo};

@@ -193,7 +193,7 @@ fn redact(text: &str, is_of_row_work: bool) -> Cow<'_, str> {
     let sqlstates: Vec<&str> = text.split(SQLSTATE).skip(1).filter_map(sqlstate_at).collect();
     let of_data = sqlstates.iter().copied().find(|sqlstate| !is_of_server(sqlstate));
     let had_no_row = match sqlstates[..] {
-        // pg_ha's own words. But release 0.4.0 records a failed index job without its SQLSTATE.
+        // pg_ha's own words. But a failed index job may be stored without its SQLSTATE.
         [] => !leads.ends_with(" of another group: "),
         _ if BEFORE_ROWS
             .iter()

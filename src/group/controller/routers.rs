@@ -375,8 +375,8 @@ impl Controller {
                 .unwrap_or(DEFAULT_WEIGHT);
             described.noloadbalance |=
                 state.is_delayed(member.id.node) || report.is_some_and(|report| report.isolated);
-            // Release 0.1.0 does not report its fence. Members apply a move at different moments, and until this one
-            // agrees with the primary, its router could send a write to a closed gate.
+            // Members apply a move at different moments, and until this one agrees with the primary, its
+            // router could send a write to a closed gate.
             let writable = report.is_none_or(|report| {
                 report.writable && usize::from(report.moved) + report.more_moved == moved
             });

@@ -16,7 +16,7 @@ use crate::pg::error::Report;
 use crate::pg::text::Text;
 use crate::pg::{server, wal};
 
-/// The target's [`OwnSegments`]. Not in the namespace `ha`, where releases before 0.5.0 would reject it.
+/// The target's [`OwnSegments`]. It is a placeholder, which the reserved prefix `ha` does not allow.
 pub(super) const SETTING: &str = "pg_ha_rewind.own_segments";
 /// How pg_rewind's query begins. Its first column is a path within the data directory.
 const LISTING: &CStr = c"WITH RECURSIVE files (path, filename, size, isdir) AS (";

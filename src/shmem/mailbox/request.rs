@@ -67,10 +67,8 @@ pub(crate) struct SlotShortfall {
 pub(crate) struct MemberFault {
     pub(crate) reason: String,
     cannot_vote: bool,
-    /// Releases before 0.3.0 neither send nor read it.
     #[serde(default)]
     pub(crate) cannot_serve: bool,
-    /// Releases before 0.5.0 neither send nor read it.
     #[serde(default)]
     pub(crate) stalled: bool,
 }

@@ -202,7 +202,7 @@ impl Tracker {
         &self.progress
     }
 
-    /// On a standby: takes the primary's report. Without a watermark the primary does not archive, or is of release 0.1.0.
+    /// On a standby: takes the primary's report. Without a watermark the primary does not archive.
     pub fn follow(&mut self, watermark: Option<Watermark>, gaps: &[Gap], history: &TimelineHistory) {
         // A watermark on a timeline that this standby has not reached says nothing about its WAL yet.
         if watermark.is_none_or(|watermark| history.locate(watermark).is_some()) {

@@ -1,4 +1,4 @@
-//! The messages of a takeover. Releases before 0.5.0 skip them.
+//! The messages of a takeover.
 
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::wire::{Reader, WireError, Writer};
@@ -45,7 +45,7 @@ pub enum TakeoverMessage {
         /// The answer.
         answer: Answer,
     },
-    /// An operator ends the wait of a site that has restarted. Releases before 0.6.0 skip it.
+    /// An operator ends the wait of a site that has restarted.
     Release,
 }
 

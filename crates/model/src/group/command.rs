@@ -28,7 +28,7 @@ pub enum Command {
     AddLearner(Member),
     /// A member gets its vote.
     PromoteLearner(MemberId),
-    /// A voter becomes a learner. Releases before 0.5.0 cannot read this command.
+    /// A voter becomes a learner.
     DemoteVoter(MemberId),
     /// Removes a member other than the primary.
     RemoveMember(MemberId),
@@ -106,8 +106,7 @@ pub enum Command {
         /// The rule that is in force.
         rule: SyncRule,
     },
-    /// Begins a switch of regions: the target's region gets votes, and a switchover follows. Releases before 0.5.0
-    /// cannot read this command.
+    /// Begins a switch of regions: the target's region gets votes, and a switchover follows.
     BeginRegionSwitch {
         /// The epoch.
         epoch: Epoch,
@@ -144,7 +143,7 @@ pub enum Command {
     },
     /// Whether automatic failover is off.
     SetPaused(bool),
-    /// Sets or removes an entry. Release 0.1.0 cannot read this command.
+    /// Sets or removes an entry.
     SetEntry {
         /// Its key.
         key: String,

@@ -64,8 +64,7 @@ impl GroupState {
         self.settings.sync_region
     }
 
-    /// Whether every member must run release 0.5.0 or later: a setting about regions is on, or votes are still being
-    /// restored.
+    /// Whether a setting about regions is on, or votes are still being restored.
     pub fn uses_regions(&self) -> bool {
         self.settings.region_setting().is_some() || self.entries.get(APPLIED_VOTERS).is_some()
     }

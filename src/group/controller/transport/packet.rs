@@ -68,7 +68,6 @@ pub(crate) struct MemberStatus {
     /// Why the member may fail to take over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fault: Option<MemberFault>,
-    /// Release 0.1.0 neither sends nor reads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) router: Option<RouterReport>,
     #[serde(flatten)]
@@ -78,26 +77,25 @@ pub(crate) struct MemberStatus {
     pub(crate) pending_restart: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) limits: Option<LimitsReport>,
-    /// The standby is short of space, and needs a checkpoint to remove WAL. Releases before 0.3.0 ignore it.
+    /// The standby is short of space, and needs a checkpoint to remove WAL.
     #[serde(default)]
     pub(crate) wants_checkpoint: bool,
-    /// The member's server is being rewound or re-cloned. Releases before 0.5.0 send nothing meanwhile.
+    /// The member's server is being rewound or re-cloned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rejoin: Option<RejoinReport>,
-    /// It runs as a primary, and refuses commits. Releases before 0.5.0 neither send nor read it.
+    /// It runs as a primary, and refuses commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) fenced: bool,
-    /// Whether it could connect to each other member's port, by node id. Releases before 0.5.0 neither send nor read it.
+    /// Whether it could connect to each other member's port, by node id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) port_probes: BTreeMap<u16, bool>,
-    /// Its WAL replay waits for a query. Releases before 0.6.0 neither send nor read it.
+    /// Its WAL replay waits for a query.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) held_by_query: bool,
-    /// It is being stopped as planned. Releases before 0.7.0 neither send nor read it.
+    /// It is being stopped as planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stop: Option<StopReport>,
-    /// The start of the segment that its replay waits for after a torn record. Releases before 0.7.0 neither send nor
-    /// read it.
+    /// The start of the segment that its replay waits for after a torn record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_segment: Option<u64>,
 }
@@ -178,7 +176,7 @@ pub(crate) struct RouterReport {
     /// It has sharded data and cannot reach the other groups, as a new standby at first.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) isolated: bool,
-    /// The routers' shared listeners on its server. Releases before 0.5.0 neither send nor read it.
+    /// The routers' shared listeners on its server.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) listeners: u32,
 }
@@ -211,7 +209,7 @@ pub(crate) struct OfferedSlot {
     pub(crate) failover: bool,
     /// The first snapshot that decoding from the slot reads, if there is one.
     pub(crate) snapshot: Option<u64>,
-    /// The first rewrite of a catalog whose mapping files the slot needs. Releases before 0.7.0 neither send nor read it.
+    /// The first rewrite of a catalog whose mapping files the slot needs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mapping: Option<u64>,
 }
@@ -258,7 +256,7 @@ pub(crate) struct SlotOffer {
     /// The catalog xmin retained for the receiver, according to its report; 0: none.
     pub(crate) guarded: u32,
     pub(crate) slots: Vec<OfferedSlot>,
-    /// Its invalidated slots, which stay so on the next primary. Releases before 0.7.0 neither send nor read it.
+    /// Its invalidated slots, which stay so on the next primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) lost: Vec<KnownSlot>,
 }
@@ -281,16 +279,16 @@ impl SlotOffer {
 pub(crate) struct SlotCopies {
     /// Their oldest catalog xmin; 0: there are no slots.
     pub(crate) needs: u32,
-    /// Those that it could continue. Releases before 0.7.0 do not look at their WAL.
+    /// Those that it could continue.
     pub(crate) names: Vec<String>,
     /// It would help if the primary's slots needed less WAL.
     pub(crate) lacks_wal: bool,
-    /// Why a copy is missing or incomplete. Releases before 0.7.0 neither send nor read it.
+    /// Why a copy is missing or incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shortfall: Option<SlotShortfall>,
     /// The snapshot that the member needs, and how many bytes of it were received.
     pub(crate) wants: Option<(u64, u64)>,
-    /// While the primary is absent: its slots as this standby knows them. Releases before 0.7.0 neither send nor read it.
+    /// While the primary is absent: its slots as this standby knows them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) known: Vec<KnownSlot>,
 }
@@ -338,12 +336,11 @@ pub(crate) struct Packet {
     pub(crate) copies: Option<SlotCopies>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) piece: Option<SnapshotChunk>,
-    /// Release 0.1.0 neither sends nor reads this field and the next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) physical_slots: Option<SlotReport>,
-    /// Absent in the first generation. Releases before 0.5.0 neither send nor read it.
+    /// Absent in the first generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) generation: Option<GenerationReport>,
     /// In a response: why the request was rejected.
@@ -400,7 +397,6 @@ impl Packet {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Releases before 0.5.0 cannot read this form.
     pub(crate) fn encode_compressed(&self) -> Vec<u8> {
         let plain = self.encode();
         with_codec(|codec| codec.compress(&plain)).unwrap_or(plain)

@@ -56,7 +56,7 @@ pub(super) fn run(workspace: &Workspace, journal: &Journal) -> Result<()> {
         superuser::require(&database)?;
         database.execute("SELECT ha.rejoin()", &[])?;
     }
-    // The settings about regions need to know every member's release, so they precede the members.
+    // The settings about regions decide who votes, so they precede the members.
     set_options(journal, &first)?;
     register_standbys(journal, &first)?;
     let is_strict = journal.description.is_strict();
