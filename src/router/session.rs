@@ -26,10 +26,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
 use pg_ha_router_api::backend::{
-    BEGIN_ALONE, BEGIN_WITH_REQUEST, BackendReport, COMMAND_PREFIX, EMPTY_STATE, Pin, Pins, REPORT,
-    STATEMENT_PREFIX,
+    BEGIN_ALONE, BEGIN_WITH_REQUEST, BackendReport, EMPTY_STATE, Pin, Pins, REPORT, STATEMENT_PREFIX,
 };
-use pg_ha_router_api::directive::TEXT_BETWEEN;
+use pg_ha_router_api::directive::{BETWEEN_PREFIX, TEXT_BETWEEN};
 use pg_ha_router_api::outcome::{is_completion, is_result};
 use pg_ha_router_api::standalone::STANDALONE;
 use pgrx::pg_catalog::pg_proc::PgProc;
@@ -59,8 +58,6 @@ static CHANGED: AtomicU8 = AtomicU8::new(START);
 /// The part of that which a transaction has committed since the backend was idle.
 static COMMITTED: AtomicU8 = AtomicU8::new(0);
 
-/// For a router of release 0.2.0, which then discards the sequences before the next client.
-static USED_SEQUENCES: AtomicBool = AtomicBool::new(false);
 static HAS_SHOWN_PID: AtomicBool = AtomicBool::new(false);
 static DROPPED_STATEMENTS: AtomicBool = AtomicBool::new(false);
 /// The process has state that nothing resets.
@@ -243,13 +240,13 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
                 statements::take_preparing();
                 directive::after_error();
                 liveness::resume();
-                let is_command = client_statement().starts_with(COMMAND_PREFIX.as_bytes());
-                if is_command || is_deferred_begin() {
+                let is_order = client_statement().starts_with(BETWEEN_PREFIX.as_bytes());
+                if is_order || is_deferred_begin() {
                     // The client's query follows, and must not run in another client's state, or outside its block.
                     pg_sys::ProcDiePending = 1;
                     pg_sys::InterruptPending = 1;
                 }
-                if !is_command && bytes().split(|byte| *byte == 0).any(|field| field == b"C57P01") {
+                if !is_order && bytes().split(|byte| *byte == 0).any(|field| field == b"C57P01") {
                     report_termination(&bytes());
                 }
             }
@@ -296,7 +293,7 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
     let next = PREVIOUS_HOOKS.get().and_then(|previous| previous.1);
     // SAFETY: the hook's own argument, which has a plan, passed on to the previous hook or to the server.
     unsafe {
-        if has_targets(&*(*query).plannedstmt) && directive::is_used() {
+        if has_targets(&*(*query).plannedstmt) {
             sequences::after_change(&*query);
         }
         tags::after_query(&*query);
@@ -442,7 +439,7 @@ extern "C-unwind" fn report() {
     // SAFETY: a setting of this process.
     let idle_timeout_ms = unsafe { pg_sys::IdleSessionTimeout }.unsigned_abs().into();
     // It is the client that idles, and the router that counts its time.
-    if idle_timeout_ms > 0 && directive::is_used() {
+    if idle_timeout_ms > 0 {
         compat::session::disable_idle_timeout();
     }
     sequences::take_changes(&mut reported.sequences);
@@ -452,16 +449,12 @@ extern "C-unwind" fn report() {
             .lasting
             .map_or_else(server::system_identifier, |report| report.catalog),
         idle_timeout_ms,
-        used_sequences: USED_SEQUENCES.load(Relaxed) && !directive::is_used(),
         split_reads: guc::router_split_reads(),
         read_your_writes: guc::router_read_your_writes(),
         // A session's own SET must not change the pool of the others.
         pool_limit: reported
             .lasting
-            .map_or_else(|| Some(guc::router_pool_limit()), |report| report.pool_limit),
-        answers_questions: true,
-        reports_pins_at_once: true,
-        counts_statements: true,
+            .map_or_else(guc::router_pool_limit, |report| report.pool_limit),
         retry: guc::router_retry() && !tags::acts_elsewhere(),
         acts_elsewhere: tags::acts_elsewhere(),
         ..BackendReport::default()
@@ -615,11 +608,8 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             }
             NodeTag::T_DiscardStmt => match (*node.cast::<pg_sys::DiscardStmt>()).target {
                 DiscardMode::DISCARD_SEQUENCES => {
-                    return Some(AfterStep::new(|| {
-                        USED_SEQUENCES.store(false, Relaxed);
-                        sequences::discard();
-                        directive::run_command();
-                    }));
+                    directive::refuse_old_order();
+                    return Some(AfterStep::new(sequences::discard));
                 }
                 DiscardMode::DISCARD_ALL => {
                     note(SETTINGS | LISTENS | LOCKS | TEMPORARY);
@@ -635,7 +625,6 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
                     sequences::before_copy((*copy).relation);
                 }
                 note(TEMPORARY | SETTINGS);
-                USED_SEQUENCES.store(true, Relaxed);
             }
         }
     }
@@ -705,7 +694,6 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
         Some(CallEffect::Notifies) => tags::note_notification(),
         Some(CallEffect::AltersProcess) => alter_process(),
         Some(CallEffect::UsesSequence) => {
-            USED_SEQUENCES.store(true, Relaxed);
             // Compiled expressions would bypass the wrapper.
             if IS_COMPILED.load(Relaxed) {
                 large_object::disable_jit();
@@ -751,8 +739,8 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
         // SAFETY: the caller's promise. Its frame and this one have nothing to drop.
         unsafe { second_attempt::check_plan(plan) };
     }
-    // SAFETY: it reads only the plan, and calls nothing that can raise.
-    if has_targets(plan) && unsafe { sequences::before_change(plan) } {
-        USED_SEQUENCES.store(true, Relaxed);
+    if has_targets(plan) {
+        // SAFETY: it reads only the plan, and calls nothing that can raise.
+        unsafe { sequences::before_change(plan) };
     }
 }

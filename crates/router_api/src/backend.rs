@@ -1,7 +1,7 @@
 //! The exchange between the router and a backend that it has opened.
 //!
 //! The backend reports its session state in a ParameterStatus message just before ReadyForQuery. The router sends
-//! [directives](crate::directive). Release 0.2.0 knows only commands, which are comments of a harmless statement.
+//! [directives](crate::directive).
 
 use std::fmt::{self, Write};
 
@@ -13,8 +13,6 @@ use crate::outcome::{Bookmark, ServerRun};
 pub const MARKER: &str = "ha.router_backend";
 /// The name of the ParameterStatus message that carries a [`BackendReport`].
 pub const REPORT: &str = "ha.router";
-/// How a command begins. The statement itself clears `currval` and `lastval`.
-pub const COMMAND_PREFIX: &str = "DISCARD SEQUENCES /*pg_ha ";
 /// The end of a `BEGIN` that the router has answered already. A request may be behind it, so the backend exits if it fails.
 pub const BEGIN_ALONE: &str = "; /*pg_ha deferred*/";
 /// The same, if a request is behind it. The backend sends both answers together.
@@ -103,37 +101,6 @@ pub fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// A command between a router and a backend of which one is of release 0.2.0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command<'a> {
-    /// Take on this encoded [`SessionState`]. The backend exits if it cannot.
-    Adopt(&'a str),
-    /// Wait briefly until this WAL position is replayed, and report the replay position.
-    Await(u64),
-}
-
-impl<'a> Command<'a> {
-    /// The statement that carries it.
-    pub fn encode(self) -> String {
-        match self {
-            Command::Adopt(state) => format!("{COMMAND_PREFIX}adopt {state}*/"),
-            Command::Await(position) => format!("{COMMAND_PREFIX}await {position}*/"),
-        }
-    }
-
-    /// The command in a statement, if there is one.
-    pub fn decode(statement: &'a [u8]) -> Option<Command<'a>> {
-        let text = statement
-            .strip_prefix(COMMAND_PREFIX.as_bytes())?
-            .strip_suffix(b"*/")?;
-        match str::from_utf8(text).ok()?.split_once(' ')? {
-            ("adopt", state) => Some(Command::Adopt(state)),
-            ("await", position) => position.parse().ok().map(Command::Await),
-            _ => None,
-        }
-    }
-}
-
 /// Session state that cannot move to another backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pin {
@@ -204,13 +171,15 @@ impl Pins {
     }
 }
 
+/// The flags by which a router of [`pg_ha_model::Release::PREVIOUS`] learns that a backend answers questions, reports pins at
+/// once, and counts the statements in its tags.
+pub const ABILITIES: u16 = 512 | 4096 | 8192;
+
 /// A backend's report. It is sent only when something has changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BackendReport<'a> {
     /// What ties the session to this backend.
     pub pins: Pins,
-    /// `currval` or `lastval` may have a value.
-    pub used_sequences: bool,
     /// The session's `ha.router_split_reads`.
     pub split_reads: bool,
     /// The session's `ha.router_read_your_writes`.
@@ -221,7 +190,7 @@ pub struct BackendReport<'a> {
     pub dropped_statements: bool,
     /// The running statement waits for a switchover, whose drain must therefore not wait for it.
     pub awaits_switchover: bool,
-    /// The end of the last commit, or after [`Command::Await`] the replay position; 0 if there is no new one.
+    /// The end of the last commit, or after [`crate::directive::Directive::Await`] the replay position; 0 if there is no new one.
     pub position: u64,
     /// The encoded [`SessionState`], if it may have changed.
     pub state: Option<&'a str>,
@@ -229,7 +198,7 @@ pub struct BackendReport<'a> {
     pub is_terminated: bool,
     /// The last request has called `pg_backend_pid()`.
     pub has_shown_pid: bool,
-    /// The server's system identifier, within which OIDs keep their meaning; 0 from release 0.2.0.
+    /// The server's system identifier, within which OIDs keep their meaning.
     pub catalog: u64,
     /// The session's `idle_session_timeout`.
     pub idle_timeout_ms: u64,
@@ -237,26 +206,22 @@ pub struct BackendReport<'a> {
     pub login: u64,
     /// Changes of the session's [`crate::sequences::SequenceValues`].
     pub sequences: &'a str,
-    /// The `ha.router_pool_limit` that the backend started with. None before release 0.5.0, which lacks the fields below.
-    pub pool_limit: Option<u32>,
+    /// The `ha.router_pool_limit` that the backend started with.
+    pub pool_limit: u32,
     /// A notification has arrived that the client gets from a shared listener.
     pub was_notified: bool,
     /// How many of them the session has sent itself.
     pub own_notifications: u32,
     /// The session's [list of channels](crate::listen), if it may have changed.
     pub channels: Option<&'a str>,
-    /// It answers a [`crate::outcome::Question`]. False before release 0.6.0, which lacks the fields below.
-    pub answers_questions: bool,
     /// The session's `ha.router_retry`.
     pub retry: bool,
     /// Its transactions may commit on other servers, where they leave no tag.
     pub acts_elsewhere: bool,
     /// It tags its commits from the next request on. Sent once, and again when the WAL has moved far.
     pub bookmark: Option<Bookmark>,
-    /// It reports a pin that a rollback would leave as that arises. False before release 0.7.0, which lacks the fields below.
-    pub reports_pins_at_once: bool,
-    /// Its tags count the statements of their requests, and it takes [`crate::directive::Directive::Repeat`].
-    pub counts_statements: bool,
+    /// It lacks one of the [`ABILITIES`].
+    pub is_too_old: bool,
     /// Its server, if that is a primary. Sent once.
     pub server_run: Option<ServerRun>,
     /// The version of its library. Sent once; [`pg_ha_model::Release::PREVIOUS`] sends none.
@@ -266,7 +231,7 @@ pub struct BackendReport<'a> {
 impl<'a> BackendReport<'a> {
     /// Refuses the server of a first report if it is too old.
     pub fn require_release(&self) -> Result<(), TooOld> {
-        if !self.reports_pins_at_once {
+        if self.is_too_old {
             return Err(TooOld::without_version("the server"));
         }
         require_release("the server", self.version.unwrap_or_default())
@@ -275,24 +240,21 @@ impl<'a> BackendReport<'a> {
     /// The value of the ParameterStatus message.
     pub fn encode(&self) -> String {
         let flags = [
-            self.used_sequences,
-            self.split_reads,
-            self.read_your_writes,
-            self.needs_primary,
-            self.dropped_statements,
-            self.awaits_switchover,
-            self.is_terminated,
-            self.has_shown_pid,
-            self.was_notified,
-            self.answers_questions,
-            self.retry,
-            self.acts_elsewhere,
-            self.reports_pins_at_once,
-            self.counts_statements,
+            (2, self.split_reads),
+            (4, self.read_your_writes),
+            (8, self.needs_primary),
+            (16, self.dropped_statements),
+            (32, self.awaits_switchover),
+            (64, self.is_terminated),
+            (128, self.has_shown_pid),
+            (256, self.was_notified),
+            (1024, self.retry),
+            (2048, self.acts_elsewhere),
+            (ABILITIES, !self.is_too_old),
         ];
         let flags = flags
             .iter()
-            .rfold(0u16, |bits, flag| bits << 1 | u16::from(*flag));
+            .fold(0, |all, (bits, is_set)| all | (bits * u16::from(*is_set)));
         let state = self.state.unwrap_or_default();
         let mut text = String::with_capacity(128 + state.len() + self.sequences.len());
         for number in [self.pins.0.into(), flags.into(), self.position] {
@@ -300,37 +262,34 @@ impl<'a> BackendReport<'a> {
             text.push(' ');
         }
         text.push_str(state);
-        if self.catalog != 0 {
+        for number in [self.catalog, self.idle_timeout_ms, self.login] {
             text.push(' ');
-            for number in [self.catalog, self.idle_timeout_ms, self.login] {
-                push_hex(&mut text, number);
-                text.push(' ');
-            }
-            text.push_str(self.sequences);
-            if let Some(limit) = self.pool_limit {
-                for number in [limit.into(), self.own_notifications.into()] {
-                    text.push(' ');
-                    push_hex(&mut text, number);
-                }
-                // Writing to a string cannot fail.
-                if let Some(channels) = self.channels {
-                    _ = write!(text, " :{channels}");
-                }
-                if let Some(version) = self.version {
-                    _ = write!(text, " ={version}");
-                }
-                if let Some(run) = self.server_run {
-                    _ = write!(text, " @{run}");
-                }
-                if let Some(bookmark) = self.bookmark {
-                    _ = write!(text, " !{bookmark}");
-                }
-            }
+            push_hex(&mut text, number);
+        }
+        text.push(' ');
+        text.push_str(self.sequences);
+        for number in [self.pool_limit, self.own_notifications] {
+            text.push(' ');
+            push_hex(&mut text, number.into());
+        }
+        // Writing to a string cannot fail.
+        if let Some(channels) = self.channels {
+            _ = write!(text, " :{channels}");
+        }
+        if let Some(version) = self.version {
+            _ = write!(text, " ={version}");
+        }
+        if let Some(run) = self.server_run {
+            _ = write!(text, " @{run}");
+        }
+        if let Some(bookmark) = self.bookmark {
+            _ = write!(text, " !{bookmark}");
         }
         text
     }
 
-    /// The reverse of [`BackendReport::encode`]. Later versions may add flags, and fields at the end.
+    /// The reverse of [`BackendReport::encode`]. Later versions may add flags, and fields at the end. The shorter
+    /// report of a backend that is too old is read too, so that it gets its refusal.
     pub fn decode(value: &'a [u8]) -> Option<BackendReport<'a>> {
         let mut fields = str::from_utf8(value).ok()?.split(' ');
         let mut number = || u64::from_str_radix(fields.next()?, 16).ok();
@@ -344,12 +303,11 @@ impl<'a> BackendReport<'a> {
         let (catalog, idle_timeout_ms, login) = (optional()?, optional()?, optional()?);
         let sequences = fields.next().unwrap_or_default();
         let mut count = || u32::from_str_radix(fields.next()?, 16).ok();
-        let (pool_limit, own_notifications) = (count(), count().unwrap_or(0));
+        let (pool_limit, own_notifications) = (count().unwrap_or(0), count().unwrap_or(0));
         // Each of the remaining fields is optional, and has its own first character.
         let marked = |mark: char| fields.clone().find_map(|field| field.strip_prefix(mark));
         Some(BackendReport {
             pins: Pins(pins.try_into().ok()?),
-            used_sequences: flags & 1 != 0,
             split_reads: flags & 2 != 0,
             read_your_writes: flags & 4 != 0,
             needs_primary: flags & 8 != 0,
@@ -367,12 +325,10 @@ impl<'a> BackendReport<'a> {
             was_notified: flags & 256 != 0,
             own_notifications,
             channels: marked(':'),
-            answers_questions: flags & 512 != 0,
             retry: flags & 1024 != 0,
             acts_elsewhere: flags & 2048 != 0,
             bookmark: marked('!').and_then(Bookmark::decode),
-            reports_pins_at_once: flags & 4096 != 0,
-            counts_statements: flags & 8192 != 0,
+            is_too_old: flags & u64::from(ABILITIES) != u64::from(ABILITIES),
             server_run: marked('@').and_then(ServerRun::decode),
             version: marked('='),
         })
@@ -402,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn any_value_stays_inside_the_comment() {
+    fn any_value_stays_one_word() {
         let state = SessionState {
             startup: vec![(b"a.b".to_vec(), (1..=255).collect())],
             session: vec![(b"c".to_vec(), b"*/; DROP".to_vec()), (b"d".to_vec(), Vec::new())],
@@ -410,10 +366,6 @@ mod tests {
         let text = state.encode();
         assert!(text.is_ascii() && !text.contains(['*', '/', ' ', '\'', '\\']));
         assert_eq!(SessionState::decode(&text), Some(state));
-        assert_eq!(
-            Command::decode(Command::Adopt(&text).encode().as_bytes()),
-            Some(Command::Adopt(&text))
-        );
         assert_eq!(SessionState::default().encode(), EMPTY_STATE);
         assert_eq!(SessionState::decode("a=%00;"), None);
     }
@@ -428,17 +380,30 @@ mod tests {
         };
         report.pins.set(Pin::Temporary, true);
         report.pins.set(Pin::Listen, true);
-        assert_eq!(report.encode(), "5 2 ff ;a=1");
-        assert_eq!(BackendReport::decode(b"5 2 ff ;a=1"), Some(report));
+        assert_eq!(report.encode(), "5 3202 ff ;a=1 0 0 0  0 0");
+        assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
         assert_eq!(report.pins.describe().unwrap(), "LISTEN, temporary object");
         (report.state, report.catalog, report.login, report.sequences) = (None, 10, 11, "-");
-        assert_eq!(report.encode(), "5 2 ff  a 0 b -");
-        assert_eq!(BackendReport::decode(b"5 2 ff  a 0 b -"), Some(report));
-        (report.pool_limit, report.was_notified, report.channels) = (Some(3), true, Some("n,"));
-        assert_eq!(report.encode(), "5 102 ff  a 0 b - 3 0 :n,");
+        (report.pool_limit, report.was_notified, report.channels) = (3, true, Some("n,"));
+        assert_eq!(report.encode(), "5 3302 ff  a 0 b - 3 0 :n,");
         assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
         (report.channels, report.retry, report.bookmark) = (None, true, Some(Bookmark::default()));
-        assert_eq!(report.encode(), "5 502 ff  a 0 b - 3 0 !0,0,0,0,0,0");
+        report.version = Some("9.1.0");
+        assert_eq!(report.encode(), "5 3702 ff  a 0 b - 3 0 =9.1.0 !0,0,0,0,0,0");
         assert_eq!(BackendReport::decode(report.encode().as_bytes()), Some(report));
+    }
+
+    #[test]
+    fn a_first_report_tells_whether_its_server_is_too_old() {
+        for (text, passes) in [
+            ("0 0 0 ", false),
+            ("0 600 0  a 0 b  0 0", false),
+            ("0 3600 0  a 0 b  0 0", true),
+            ("0 3600 0  a 0 b  0 0 =0.0.9", false),
+            ("0 3600 0  a 0 b  0 0 =99.0.0", true),
+        ] {
+            let report = BackendReport::decode(text.as_bytes()).unwrap();
+            assert_eq!(report.require_release().is_ok(), passes, "{text}");
+        }
     }
 }

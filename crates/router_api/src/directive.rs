@@ -1,4 +1,4 @@
-//! Directives: what a router tells a backend of release 0.3.0 or later.
+//! Directives: what a router tells a backend.
 //!
 //! A directive travels in the parameter types of a Parse message, whose statement never runs. So it takes no snapshot,
 //! and shows neither in the log nor in `pg_stat_activity` or `pg_stat_statements`.
@@ -10,8 +10,10 @@ use crate::outcome::{Bookmark, Question};
 
 /// The name of the statement that carries a directive. The backend drops it at once.
 pub const CARRIER: &str = "pg_ha_router_directive";
-/// Its text between two transactions. Any error there ends the backend, as after a [`crate::backend::Command`].
+/// Its text between two transactions. Any error there ends the backend.
 pub const TEXT_BETWEEN: &str = "DISCARD SEQUENCES /*pg_ha directive*/";
+/// How that text begins. A router that is too old runs such a statement, with its order in the comment.
+pub const BETWEEN_PREFIX: &str = "DISCARD SEQUENCES /*pg_ha ";
 /// Its text among a client's messages. An empty statement is accepted in a failed transaction too.
 pub const TEXT_WITHIN: &str = "/*pg_ha directive*/";
 /// The name of the ParameterStatus message that answers [`Directive::Prepare`] with the values of [`PARSE_SETTINGS`].
@@ -50,8 +52,8 @@ pub enum Directive<'a> {
     },
     /// Take on these sequence values. The answer is sent with that of the client's request, which follows.
     Handover(&'a str),
-    /// Wait briefly until this WAL position is replayed, and report the replay position. Among a client's messages, a
-    /// backend of release 0.6.0 or later waits longer, and then fails.
+    /// Wait briefly until this WAL position is replayed, and report the replay position. Among a client's messages, the
+    /// backend waits longer, and then fails.
     Await(u64),
     /// A Parse and a Describe of this statement follow.
     Prepare {
@@ -64,7 +66,6 @@ pub enum Directive<'a> {
     /// Show these in `pg_prepared_statements` until the transaction ends.
     List(Vec<ListedStatement>),
     /// Listen on this [list of channels](crate::listen) and no others, and send nothing: a shared listener has them too.
-    /// This and the directives below need release 0.5.0.
     Channels(&'a str),
     /// Send notifications, and put this [mark](crate::listen::mark_channel) among them.
     Mark(u64),
@@ -84,9 +85,9 @@ pub enum Directive<'a> {
     },
     /// To a shared listener: if the server is handing over, send its last notifications and report that.
     Drain,
-    /// Send the [answer](crate::outcome::Answer) to this question. It needs release 0.6.0.
+    /// Send the [answer](crate::outcome::Answer) to this question.
     Outcome(Question),
-    /// The request behind this directive's Sync is a second attempt, and must meet the same data. It needs release 0.7.0.
+    /// The request behind this directive's Sync is a second attempt, and must meet the same data.
     Repeat,
 }
 

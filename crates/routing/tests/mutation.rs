@@ -1,6 +1,6 @@
 //! Seeded mutations of valid input. No parser may panic, and no damaged password exchange may succeed.
 
-use pg_ha_router_api::backend::{BackendReport, Command, SessionState};
+use pg_ha_router_api::backend::{BackendReport, SessionState};
 use pg_ha_router_api::directive::{self, Directive};
 use pg_ha_router_api::login::{LocalRoute, LoginVerdict, Method, Secret};
 use pg_ha_router_api::sequences::SequenceValues;
@@ -47,7 +47,7 @@ fn parsers_consume_no_more_than_they_get() {
         b"list s;select%201;5;17,19,;17, t;;0;;".to_vec(),
         b"-0000400000000000000000010000400000000000000000ff".to_vec(),
         b"5 2 ff a=%20;b=1 a 0 b -".to_vec(),
-        Command::Adopt("a=%20;b=1").encode().into_bytes(),
+        b"a=%20;b=1".to_vec(),
     ];
     for seed in 0..30_000 {
         let input = mutate(seed, &samples[seed as usize % samples.len()]);
@@ -57,7 +57,7 @@ fn parsers_consume_no_more_than_they_get() {
         if let Ok(Some((_, length))) = proxy_header::parse(&input) {
             assert!(length <= input.len(), "seed {seed}");
         }
-        if let Some(Command::Adopt(text)) = Command::decode(&input)
+        if let Ok(text) = str::from_utf8(&input)
             && let Some(state) = SessionState::decode(text)
         {
             assert_eq!(SessionState::decode(&state.encode()), Some(state), "seed {seed}");

@@ -32,11 +32,7 @@ fn messages(all: &[(u8, &str)]) -> Vec<u8> {
 fn report(bookmark: Option<Bookmark>, position: u64) -> String {
     let report = BackendReport {
         catalog: 1,
-        pool_limit: Some(0),
         retry: true,
-        reports_pins_at_once: true,
-        answers_questions: true,
-        counts_statements: true,
         server_run: Some(RUN),
         position,
         bookmark,
@@ -785,8 +781,6 @@ fn a_request_that_may_have_crashed_its_server_does_not_run_again() {
         assert_eq!(client.lose(), Ok(Recovery::Resend(request.clone())));
         let report = BackendReport {
             catalog: 1,
-            pool_limit: Some(0),
-            counts_statements: true,
             server_run: Some(ServerRun { timeline, instance }),
             ..BackendReport::default()
         };

@@ -1,4 +1,4 @@
-//! Directives and commands: the router's orders to a backend.
+//! Directives: the router's orders to a backend.
 //!
 //! Whoever opens a backend can send them. So each does no more than a login could, and leaves nothing that the next
 //! report lacks.
@@ -11,8 +11,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use pg_ha_router_api::backend::Command;
-use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
+use pg_ha_model::TooOld;
+use pg_ha_router_api::directive::{BETWEEN_PREFIX, CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
@@ -28,18 +28,12 @@ const AWAIT_LIMIT: Duration = Duration::from_millis(100);
 /// The same within a transaction, which cannot go elsewhere. Its own locks may be what replay waits for.
 const AWAIT_WITHIN_LIMIT: Duration = Duration::from_secs(5);
 
-static IS_USED: AtomicBool = AtomicBool::new(false);
 static HOLDS_FLUSH: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// The parts of a directive that have arrived.
     static PAYLOAD: RefCell<Vec<u8>> = RefCell::default();
     static CARRIER_NAME: CString = CString::new(CARRIER).unwrap_or_default();
-}
-
-/// Whether the router is of release 0.3.0 or later. Such a router begins with a directive.
-pub(super) fn is_used() -> bool {
-    IS_USED.load(Relaxed)
 }
 
 /// Leaves out the next flush. The client's request has arrived with the router's own, and one answer serves both.
@@ -94,7 +88,6 @@ pub(super) extern "C-unwind" fn receive() {
         is_complete
     };
     if is_complete {
-        IS_USED.store(true, Relaxed);
         run(Directive::decode(&payload).unwrap_or_else(|| refuse("invalid directive from the router")));
         payload.clear();
         payload.shrink_to(4096);
@@ -164,29 +157,12 @@ fn change_channels(change: impl FnOnce()) {
     change();
 }
 
-/// Runs the command of a router of release 0.2.0, if the running statement carries one.
-pub(super) fn run_command() {
-    let Some(command) = Command::decode(client_statement()) else {
-        return;
-    };
-    // A rollback would take back only a part of a command. After a simple query outside a block none can follow, unless
-    // an error ends the process. Only the portal of a simple query is invisible.
-    // SAFETY: this process's own state; the active portal is null or alive.
-    if unsafe {
-        pg_sys::IsTransactionBlock() || { pg_sys::ActivePortal }
-            .as_ref()
-            .is_none_or(|portal| portal.visible)
-    } {
-        refuse("a command of the router must be a simple query outside a transaction block");
-    }
-    compat::session::disable_statement_timeouts();
-    match command {
-        Command::Adopt(state) => {
-            note(SETTINGS);
-            // SAFETY: within a utility statement.
-            unsafe { settings::adopt(state, false) };
-        }
-        Command::Await(position) => await_position(position),
+/// Refuses the order of a router that is too old. It would succeed and do nothing, and a client would run with the settings
+/// of another.
+pub(super) fn refuse_old_order() {
+    let text = client_statement();
+    if text.starts_with(BETWEEN_PREFIX.as_bytes()) && !is_carrier(text) {
+        Report::from(TooOld::without_version("the router")).raise();
     }
 }
 

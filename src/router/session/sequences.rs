@@ -13,7 +13,6 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, NodeTag, Oid};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use super::directive;
 use crate::pg::builtin::{self, Function, original, pass_on};
 use crate::pg::error::Report;
 use crate::pg::process_cell::ProcessRefCell;
@@ -110,7 +109,7 @@ pub(super) fn adopt(values: &str) {
 /// The server has discarded its values.
 pub(super) fn discard() {
     STATE.set(State {
-        is_discarded: directive::is_used(),
+        is_discarded: true,
         ..State::default()
     });
 }
@@ -142,9 +141,7 @@ unsafe fn argument(call: FunctionCallInfo, index: usize) -> usize {
 unsafe extern "C-unwind" fn nextval(call: FunctionCallInfo) -> Datum {
     // SAFETY: a call of nextval(regclass).
     let (sequence, value) = unsafe { (argument(call, 0), pass_on::<NEXTVAL>(call)) };
-    if directive::is_used() {
-        STATE.with_borrow_mut(|state| state.record(sequence as u32, value.value() as i64, true));
-    }
+    STATE.with_borrow_mut(|state| state.record(sequence as u32, value.value() as i64, true));
     value
 }
 
@@ -157,7 +154,7 @@ unsafe extern "C-unwind" fn setval<const OID: u32>(call: FunctionCallInfo) -> Da
             pass_on::<OID>(call),
         )
     };
-    if is_called && directive::is_used() {
+    if is_called {
         STATE.with_borrow_mut(|state| state.record(sequence as u32, value.value() as i64, false));
     }
     value
@@ -167,18 +164,14 @@ unsafe extern "C-unwind" fn currval(call: FunctionCallInfo) -> Datum {
     let mut value = None;
     // SAFETY: a call of currval(regclass).
     unsafe {
-        if directive::is_used() {
-            own_currval(Oid::from(argument(call, 0) as u32), &mut value);
-        }
+        own_currval(Oid::from(argument(call, 0) as u32), &mut value);
         value.map_or_else(|| pass_on::<CURRVAL>(call), Datum::from)
     }
 }
 
 unsafe extern "C-unwind" fn lastval(call: FunctionCallInfo) -> Datum {
     let mut value = None;
-    if directive::is_used() {
-        own_lastval(&mut value);
-    }
+    own_lastval(&mut value);
     // SAFETY: a call of lastval().
     value.map_or_else(|| unsafe { pass_on::<LASTVAL>(call) }, Datum::from)
 }
@@ -308,7 +301,7 @@ pub(super) fn read_remaining() {
 
 fn watch(sequence: Oid) {
     STATE.with_borrow_mut(|state| {
-        if directive::is_used() && !state.unread.contains(&sequence) {
+        if !state.unread.contains(&sequence) {
             state.unread.push(sequence);
         }
     });
@@ -383,21 +376,13 @@ unsafe fn find_identities(statement: &pg_sys::PlannedStmt, found: &mut dyn FnMut
     }
 }
 
-/// Examines a statement that changes rows, before the executor starts it. Returns whether it may advance an identity
-/// column.
+/// Examines a statement that changes rows, before the executor starts it.
 ///
 /// # Safety
 /// The plan comes from the planner.
-pub(super) unsafe fn before_change(plan: &pg_sys::PlannedStmt) -> bool {
-    let mut has_identity = false;
+pub(super) unsafe fn before_change(plan: &pg_sys::PlannedStmt) {
     // SAFETY: only the plan's own nodes are read.
-    unsafe {
-        find_identities(plan, &mut |sequence, _| {
-            has_identity = true;
-            watch(sequence);
-        });
-    }
-    has_identity
+    unsafe { find_identities(plan, &mut |sequence, _| watch(sequence)) };
 }
 
 /// The executor has run a statement that changes rows. Not guarded: most have no identity column, and an ERROR jumps over

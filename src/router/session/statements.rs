@@ -172,9 +172,7 @@ unsafe extern "C-unwind" fn list(call: FunctionCallInfo) -> Datum {
     // SAFETY: the server's own function gets the call that was meant for it, and leaves its rows in the call.
     unsafe {
         let result = builtin::pass_on::<{ pg_sys::F_PG_PREPARED_STATEMENT }>(call);
-        if super::directive::is_used() {
-            replace_rows(call);
-        }
+        replace_rows(call);
         result
     }
 }

@@ -39,7 +39,7 @@ impl Pooled for Box<Backend> {
     }
 
     fn pool_limit(&self) -> usize {
-        self.link.pool_limit.unwrap_or(0) as usize
+        self.link.pool_limit as usize
     }
 }
 

@@ -127,7 +127,7 @@ pub struct Link {
     /// It has run nothing since its last ReadyForQuery, and exits.
     pub has_refused: bool,
     /// [`BackendReport::pool_limit`].
-    pub pool_limit: Option<u32>,
+    pub pool_limit: u32,
     /// [`BackendReport::login`] as the backend started, and at the last check of a login.
     pub(super) first_login: u64,
     pub(super) last_login: u64,

@@ -121,7 +121,7 @@ fn settings(stage: &Stage, cluster: &Cluster, node: &Node) -> Result<()> {
     second.check("SELECT count(*) FROM t", "0").map(drop)
 }
 
-/// A client that sends the router's commands itself changes nothing for the others.
+/// The orders of a router that is too old are refused. A client that sends them changes nothing for the others.
 fn commands(cluster: &Cluster, node: &Node) -> Result<()> {
     const ADOPT: &str = "DISCARD SEQUENCES /*pg_ha adopt ;*/";
     const SET: &str = "SET work_mem = '10MB'";
@@ -137,15 +137,21 @@ fn commands(cluster: &Cluster, node: &Node) -> Result<()> {
             client.ask(&[&batch.concat(), SYNC])?
         };
         ensure!(
-            answer.lines.first().is_some_and(|line| line == "ERROR 08P01"),
+            answer.lines.first().is_some_and(|line| line == "ERROR 55000"),
             "{answer:?}"
         );
         drop(client);
         other.check("SHOW work_mem", "4MB")?;
     }
+    let mut backend = app(node.port, &[("ha.router_backend", "1")])?;
+    backend.send(&[&query(ADOPT), &query("SELECT 'as another client'")])?;
+    backend.expect("ERROR 55000")?;
+    let next = backend.answer()?;
+    ensure!(!next.tags.contains('D'), "an old router's client got {next:?}");
     // The pool's reads would wait for the position in this report.
     let mut backend = app(node.port, &[("ha.router_backend", "1")])?;
-    backend.send(&[&query(&format!("DISCARD SEQUENCES /*pg_ha await {}*/", u64::MAX))])?;
+    let carrier = b"pg_ha_router_directive\0DISCARD SEQUENCES /*pg_ha directive*/\0\0\x06";
+    backend.send(&[&message(b'P', &[carrier, b"await ffffffffffffffff  "]), SYNC])?;
     let report = loop {
         if let (b'S', body) = backend.receive()?.context("the connection ended")? {
             break String::from_utf8(body)?;

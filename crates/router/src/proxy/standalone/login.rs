@@ -86,7 +86,7 @@ impl Identity {
             report,
             is_console,
         } = opened.map_err(|error| self.on_error(standalone, endpoint, error))?;
-        let pool_limit = backend.link.pool_limit.unwrap_or(0);
+        let pool_limit = backend.link.pool_limit;
         backend.close();
 
         let is_first = {
