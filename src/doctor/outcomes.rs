@@ -1,7 +1,7 @@
 //! The check that says whether a router can learn the outcome of a commit after a failover. A set-up in which it cannot is
 //! sound, so the check always passes.
 
-use pg_ha_model::{Release, preload};
+use pg_ha_model::preload;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
 
 use crate::guc;
@@ -24,12 +24,6 @@ pub(super) fn check() -> SqlResult<Check> {
         nodes.iter().partition(|node| Some(&node.group_name) == own);
 
     let mut reasons = Vec::from_iter(without_standby(&members)?);
-    for member in &members {
-        let release = member.extension_version.as_deref();
-        if let Some(release) = release.filter(|release| Release::V0_6.is_newer_than(release)) {
-            reasons.push(format!("member \"{}\" runs release {release}", member.node_name));
-        }
-    }
     if !others.is_empty() && guc::commit_groups() != CommitGroups::Local {
         reasons.push("commits wait for other groups".to_owned());
     }

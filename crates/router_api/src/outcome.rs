@@ -176,8 +176,8 @@ pub struct Tag {
     pub results: u32,
     /// A sum of the constants of this type.
     pub flags: u8,
-    /// How many [completions](is_completion) it has sent. None if release 0.6.0 has written the tag, or passed it on.
-    pub statements: Option<u32>,
+    /// How many [completions](is_completion) it has sent.
+    pub statements: u32,
 }
 
 /// Whether a message is one that only the backend could write: a row, a description of rows or parameters, or a part of COPY.
@@ -203,7 +203,7 @@ impl Tag {
     pub const DREW_VALUES: u8 = 8;
     /// The request goes on after this commit: it is within a statement, before the last of a text, or chained.
     pub const PARTIAL: u8 = 16;
-    /// The length of the fields that release 0.6.0 has.
+    /// The length of the fields before the count of statements.
     const FIXED_LENGTH: usize = 29;
     /// In place of a count, says that four bytes with it follow. A usual tag so takes no more WAL than its fixed fields.
     const LONG_COUNT: u8 = u8::MAX;
@@ -220,14 +220,11 @@ impl Tag {
         fixed[21..].copy_from_slice(&self.completion.rows.to_le_bytes());
         let mut bytes = Vec::with_capacity(Tag::FIXED_LENGTH + 1);
         bytes.extend_from_slice(&fixed);
-        let Some(statements) = self.statements else {
-            return bytes;
-        };
-        match u8::try_from(statements) {
+        match u8::try_from(self.statements) {
             Ok(count) if count != Tag::LONG_COUNT => bytes.push(count),
             _ => {
                 bytes.push(Tag::LONG_COUNT);
-                bytes.extend_from_slice(&statements.to_le_bytes());
+                bytes.extend_from_slice(&self.statements.to_le_bytes());
             }
         }
         if self.completion.verb == Completion::NAMED {
@@ -245,15 +242,15 @@ impl Tag {
         let (results, rest) = rest.split_first_chunk()?;
         let (rows, rest) = rest.split_first_chunk()?;
         let (statements, rest) = match rest {
-            [] => (None, rest),
+            [] => return None,
             [Tag::LONG_COUNT, rest @ ..] => {
                 let (count, rest) = rest.split_first_chunk()?;
-                (Some(u32::from_le_bytes(*count)), rest)
+                (u32::from_le_bytes(*count), rest)
             }
-            [count, rest @ ..] => (Some(u32::from(*count)), rest),
+            [count, rest @ ..] => (u32::from(*count), rest),
         };
         let mut completion = Completion::of(verb, u64::from_le_bytes(*rows));
-        if verb == Completion::NAMED && statements.is_some() {
+        if verb == Completion::NAMED {
             CStr::from_bytes_until_nul(rest)
                 .ok()?
                 .to_str()
@@ -287,8 +284,6 @@ pub enum Evidence {
     NoTag,
     /// The transaction of the first tag has aborted, and that was the end of its request.
     AbortedTag,
-    /// Release 0.6.0 does not say. The request may have gone on after an aborted tag.
-    Unstated,
 }
 
 /// A primary's answer to a [`Question`].
@@ -314,7 +309,6 @@ impl Answer {
             }
             Answer::NotCommitted(Evidence::NoTag) => "not_committed no_tag".to_owned(),
             Answer::NotCommitted(Evidence::AbortedTag) => "not_committed aborted".to_owned(),
-            Answer::NotCommitted(Evidence::Unstated) => "not_committed".to_owned(),
             Answer::Later => "later".to_owned(),
             Answer::Unknown(reason) => format!("unknown {reason}"),
         }
@@ -338,7 +332,7 @@ impl Answer {
             ("not_committed", rest) => Answer::NotCommitted(match rest.split(' ').next() {
                 Some("no_tag") => Evidence::NoTag,
                 Some("aborted") => Evidence::AbortedTag,
-                _ => Evidence::Unstated,
+                _ => return None,
             }),
             ("later", _) => Answer::Later,
             ("unknown", reason) => Answer::Unknown(reason.to_owned()),
@@ -359,19 +353,18 @@ mod tests {
             completion: Completion::parse(b"INSERT 0 258\0"),
             results: 3,
             flags: Tag::DREW_VALUES,
-            statements: None,
+            statements: 0,
         };
         let stored = b"ha1\x08I\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\x03\0\0\0\x02\x01\0\0\0\0\0\0";
-        assert_eq!(tag.encode(), stored);
-        assert_eq!(Tag::decode(stored).as_ref(), Some(&tag));
-        assert!((0..stored.len()).all(|length| Tag::decode(&stored[..length]).is_none()));
+        assert!(tag.encode().starts_with(stored));
+        assert!((0..=stored.len()).all(|length| Tag::decode(&stored[..length]).is_none()));
         for (statements, completion, appended) in [
             (2, &b"INSERT 0 258\0"[..], &b"\x02"[..]),
             (255, b"COMMIT\0", b"\xff\xff\0\0\0"),
             (0, b"COPY 7\0", b"\0COPY 7\0"),
             (1, b"", b"\x01"),
         ] {
-            tag.statements = Some(statements);
+            tag.statements = statements;
             tag.completion = Completion::parse(completion);
             assert_eq!(tag.encode()[stored.len()..], *appended);
             assert_eq!(Tag::decode(&tag.encode()).as_ref(), Some(&tag));
@@ -381,23 +374,11 @@ mod tests {
             Answer::Committed(tag, 77),
             Answer::NotCommitted(Evidence::NoTag),
             Answer::NotCommitted(Evidence::AbortedTag),
-            Answer::NotCommitted(Evidence::Unstated),
             Answer::Later,
             Answer::Unknown("No standby is left.".to_owned()),
         ] {
             assert_eq!(Answer::decode(answer.encode().as_bytes()), Some(answer));
         }
-    }
-
-    #[test]
-    fn a_name_that_release_0_6_0_has_cut_off_is_unknown() {
-        let tag = Tag {
-            completion: Completion::parse(b"CALL\0"),
-            statements: Some(0),
-            ..Tag::default()
-        };
-        let cut = Tag::decode(&tag.encode()[..Tag::FIXED_LENGTH]).unwrap();
-        assert_eq!((cut.statements, cut.completion.message()), (None, None));
     }
 
     #[test]

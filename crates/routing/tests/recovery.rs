@@ -106,7 +106,7 @@ fn committed(results: u32, flags: u8) -> Answer {
         results,
         flags,
         request: BOOKMARK.request + 1,
-        statements: Some(0),
+        statements: 0,
         ..Tag::default()
     };
     Answer::Committed(tag, 0)
@@ -447,7 +447,7 @@ fn tagged(statements: u32, results: u32, completion: &str) -> Answer {
         request: BOOKMARK.request + 1,
         completion: Completion::parse(completion.as_bytes()),
         results,
-        statements: Some(statements),
+        statements,
         ..Tag::default()
     };
     Answer::Committed(tag, 0)
@@ -551,7 +551,6 @@ fn a_request_that_commits_once_is_answered_by_its_tag() {
 fn a_request_stays_unknown_if_its_tag_does_not_cover_all_of_it() {
     let commit = run("", "", "commit");
     let aborted = Answer::NotCommitted(Evidence::AbortedTag);
-    let unstated = Answer::NotCommitted(Evidence::Unstated);
     for (request, received, answer) in [
         (query("insert; commit; insert"), "C", tagged(1, 0, "COMMIT\0")),
         (
@@ -576,8 +575,6 @@ fn a_request_stays_unknown_if_its_tag_does_not_cover_all_of_it() {
             tagged(0, 0, "INSERT 0 1\0"),
         ),
         ([query("insert"), query("insert")].concat(), "", aborted),
-        // The primary does not say what it has found.
-        (synced(&[insert(), insert()]), "", unstated),
     ] {
         let outcome = Client::new(Some(BOOKMARK)).outcome(&request, received, &answer);
         assert_eq!(outcome, "asked closed 08007", "{}", request.escape_ascii());

@@ -32,7 +32,7 @@ pub(super) fn checks() -> Vec<Check> {
             format!("{delay} ms"),
             "0, or a standby that the group knows as delayed",
             "Reset it on a primary, which would become a delayed standby after a failover. A standby can be delayed once \
-             the group has a quorum and no member runs pg_ha 0.1.0.",
+             the group has a quorum.",
         ),
         Check::new(
             "wal_receiver_status_interval",

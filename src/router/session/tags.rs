@@ -341,7 +341,7 @@ pub(crate) fn write(awaits_groups: bool) {
         nonce: STATE.nonce.load(Relaxed),
         request: STATE.request.load(Relaxed),
         completion: completion(is_in_statement),
-        statements: Some(STATE.completions.load(Relaxed)),
+        statements: STATE.completions.load(Relaxed),
         results: STATE.results.load(Relaxed),
         flags: noted & !(NOTIFIES | RAN_UTILITY)
             | flag(Tag::PARTIAL, is_within_statement)

@@ -83,7 +83,7 @@ pub fn conclude(
     to_client: &mut Vec<u8>,
 ) -> Result<Recovery, SqlError> {
     match answer {
-        Answer::Later | Answer::NotCommitted(Evidence::Unstated) => Err(in_doubt("")),
+        Answer::Later => Err(in_doubt("")),
         Answer::Unknown(reason) => Err(in_doubt(reason)),
         // The primary has not looked beyond the first tag.
         Answer::Committed(..) | Answer::NotCommitted(Evidence::AbortedTag)
@@ -270,7 +270,7 @@ fn missing_completion(session: &Session, link: &Link, tag: &Tag) -> Result<Optio
     let ahead = ready.take_while(|it| !it.is_for_client).count() as u32;
     let is_own = link.tags.bookmark.map(|it| it.request.wrapping_add(ahead)) == Some(tag.request);
     // A query commits before its last completion. So does an Execute of COMMIT, and others at their Sync.
-    let is_last_commit = match tag.statements.and_then(|it| outline.statements.checked_sub(it)) {
+    let is_last_commit = match outline.statements.checked_sub(tag.statements) {
         Some(0) => !facts.is_text,
         left => left == Some(1) && facts.ends_with_statement,
     };
