@@ -34,7 +34,6 @@ pub(super) fn current() -> Config {
         root_certificate: root_certificate::path(),
         changes_file: access_changes::path(),
         lease_file: fence::path(),
-        monitors_on_request: true,
         ..config
     }
 }

@@ -43,8 +43,7 @@ const VIEWS: &[Section] = &[
     ),
     (
         "slots",
-        // Catalogs before 0.3.0 lack the last columns.
-        "SELECT s.*, extract(epoch FROM (to_jsonb(s) ->> 'time_left')::interval) AS seconds_left \
+        "SELECT s.*, extract(epoch FROM time_left) AS seconds_left \
            FROM ha.status_slots s ORDER BY slot_name",
     ),
     (
@@ -73,8 +72,8 @@ const VIEWS: &[Section] = &[
     (
         "backups",
         "SELECT extract(epoch FROM started_at) AS at, backup_id, state, bytes, verification, error, \
-                coalesce(concat(kind, ' in ') || (to_jsonb(b) ->> 'repository'), kind) AS kind \
-           FROM ha.backups b WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
+                coalesce(concat(kind, ' in ') || repository, kind) AS kind \
+           FROM ha.backups WHERE state <> 'expired' ORDER BY backup_id DESC LIMIT 5",
     ),
     (
         "comparisons",
@@ -240,7 +239,7 @@ fn read_views() -> Sections {
     report
 }
 
-/// Runs the query of each section. A section is left out if its query fails, as on an older version of the catalog.
+/// Runs the query of each section. A section is left out if its query fails, as on an outdated catalog.
 fn read(sections: &[Section]) -> Sections {
     sections
         .iter()
@@ -256,8 +255,8 @@ fn rows(query: &str) -> Option<Value> {
     Some(rows)
 }
 
-/// HTTP clients may read no table. `ha.exceptions` goes by this worker's privileges, and catalogs before 0.5.0 redact
-/// nothing that is stored in a table.
+/// HTTP clients may read no table. `ha.exceptions` goes by this worker's privileges, and an outdated catalog may
+/// redact nothing that is stored in a table.
 fn redact(row: &mut Value) {
     if let Some(Value::String(error)) = row.get_mut("last_error") {
         *error = redaction::error(error).into_owned();

@@ -119,8 +119,6 @@ pub struct Config {
     pub changes_file: Option<String>,
     /// The file with the word of [`crate::lease`].
     pub lease_file: Option<String>,
-    /// The agent understands [`crate::message::FromRouter::Refresh`]. Before release 0.4.0, monitors run unasked.
-    pub monitors_on_request: bool,
 }
 
 impl Config {

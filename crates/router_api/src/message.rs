@@ -192,10 +192,10 @@ mod tests {
     fn the_greeting_keeps_its_form() {
         let hello = ToRouter::Hello {
             protocol: 1,
-            version: "0.2.0".to_owned(),
+            version: "9.1.0".to_owned(),
             postmaster: 7,
         };
-        let expected = "{\"Hello\":{\"protocol\":1,\"version\":\"0.2.0\",\"postmaster\":7}}\n";
+        let expected = "{\"Hello\":{\"protocol\":1,\"version\":\"9.1.0\",\"postmaster\":7}}\n";
         assert_eq!(encode(&hello), expected.as_bytes());
     }
 

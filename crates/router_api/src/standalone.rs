@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::topology::{Member, Moved, Role, Topology};
 
 /// Added to the value of [`crate::backend::MARKER`]. Alone it marks a *check connection*, a backend that only
-/// reports. Releases before 0.6.0 refuse these values.
+/// reports.
 pub const STANDALONE: u8 = 4;
 /// The name of the ParameterStatus message that carries a [`ServerReport`].
 pub const SERVER_REPORT: &str = "ha.router_server";
@@ -22,13 +22,13 @@ const DRAINING: u64 = 1;
 pub struct GroupView {
     /// The system identifier, which all members share.
     pub system_identifier: u64,
-    /// Equal for the groups that replace each other by upgrades in place. Releases before 0.7.0 have none.
+    /// Equal for the groups that replace each other by upgrades in place.
     pub lineage: Option<u64>,
     /// That member's `server_version`.
     pub server_version: String,
     /// The connections that it leaves to routers.
     pub connections: u32,
-    /// Few of them are left, so routers should close their free backends. Releases before 0.7.0 never say so.
+    /// Few of them are left, so routers should close their free backends.
     pub is_crowded: bool,
     /// The result of [`public`]. The members of a group that clients were moved to have only their addresses.
     pub topology: Topology,

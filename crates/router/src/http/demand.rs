@@ -52,7 +52,6 @@ impl Demand {
         let mut state = lock(&self.state);
         let asked = &mut state.monitors[monitor as usize];
         if asked.last.is_none_or(|at| at.elapsed() >= interval(monitor))
-            && host.config().monitors_on_request
             && host.send(FromRouter::Refresh(monitor))
         {
             asked.last = Some(Instant::now());
