@@ -37,6 +37,7 @@ pub(crate) fn new_authority() -> Result<Authority> {
 }
 
 pub(crate) fn kind(connection: &Connection) -> Result<CertificateKind> {
+    // A standby or witness can join a group whose catalog is outdated.
     if connection.exists("SELECT WHERE to_regclass('ha.status_tls') IS NULL", &[])? {
         return Ok(CertificateKind::None);
     }

@@ -9,11 +9,6 @@ use crate::terminal::output::{printable, text};
 /// The most objects that one line names.
 const SHOWN: usize = 5;
 
-/// Whether the extension is of release 0.4.0 or later.
-pub(crate) fn is_supported(connection: &Connection) -> Result<bool> {
-    connection.exists("SELECT WHERE to_regproc('ha.cluster_dissolve') IS NOT NULL", &[])
-}
-
 /// Makes a database the first node of a cluster, with multi-master dormant.
 pub(crate) fn create_cluster(
     connection: &Connection,
@@ -21,9 +16,6 @@ pub(crate) fn create_cluster(
     dsn: &str,
     region: Option<&str>,
 ) -> Result<()> {
-    if !is_supported(connection)? {
-        return connection.execute("SELECT ha.cluster_create($1, $2, $3)", &[&name, &dsn, &region]);
-    }
     connection.execute("BEGIN", &[])?;
     connection.execute(
         "SELECT ha.node_create($1, $2, region => $3)",
@@ -38,9 +30,6 @@ pub(crate) fn create_cluster(
 /// What a join means for the connected database, as lines for the user. Fails if something blocks it.
 /// Only a dry run lists the tables that leave, since it names them all.
 pub(crate) fn explain_join(connection: &Connection, dry_run: bool) -> Result<String> {
-    if !is_supported(connection)? {
-        return Ok(String::new());
-    }
     let sql = "SELECT effect, description, array_remove(array_agg(object ORDER BY ordinality), NULL) AS objects \
                  FROM ha.explain_join() WITH ORDINALITY GROUP BY 1, 2 ORDER BY min(ordinality)";
     let rows = connection.objects(sql, &[])?;

@@ -191,7 +191,7 @@ pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queu
     let (began, mut own_plan) = (Instant::now(), started.plan);
     let mut progress = Progress::new("waiting for");
     let mut reported = 0;
-    // The column `progress` is missing before release 0.5.0.
+    // An outdated catalog may lack the column `progress`.
     let steps = "SELECT r.*, extract(epoch FROM r.requested_at) AS plan, \
                         (SELECT to_jsonb(s) ->> 'progress' FROM ha.status s WHERE s.node_name = r.node_name) AS progress \
                    FROM ha.status_restart r ORDER BY position";

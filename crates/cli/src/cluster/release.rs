@@ -1,9 +1,9 @@
 //! The releases of the servers that the command works with.
 
 use pg_ha_model::too_old::VERSION_SETTING;
-use pg_ha_model::{TooOld, require_node_release};
+use pg_ha_model::{Release, TooOld, require_node_release};
 
-use super::connection::Connection;
+use super::connection::{Connection, Rows};
 use super::session::Session;
 use crate::terminal::error::{Error, Result};
 
@@ -16,10 +16,35 @@ impl From<TooOld> for Error {
 }
 
 /// Refuses a node whose library is too old, and lets a later one refuse this command. The catalog may be of any release.
-pub(crate) fn exchange_versions(connection: &Connection, node: &str, version: &str) -> Result<()> {
-    require_node_release(node, version)?;
+pub(crate) fn exchange_versions(connection: &Connection) -> Result<()> {
+    let sql = "SELECT node_name, extension_version, set_config($1, $2, false) FROM ha.status WHERE is_local";
     let own = env!("CARGO_PKG_VERSION");
-    connection.execute("SELECT set_config($1, $2, false)", &[&VERSION_SETTING, &own])
+    require_nodes(&connection.query(sql, &[&VERSION_SETTING, &own])?)
+}
+
+fn require_nodes(nodes: &Rows) -> Result<()> {
+    for node in nodes.iter() {
+        require_node_release(node.text("node_name"), node.text("extension_version"))?;
+    }
+    Ok(())
+}
+
+/// Refuses an outdated catalog, for a command that would otherwise fail halfway.
+pub(crate) fn require_catalog(connection: &Connection) -> Result<()> {
+    let sql = "SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'";
+    let version = connection.value(sql, &[])?.unwrap_or_default();
+    if !Release::PREVIOUS.is_newer_than(&version) {
+        return Ok(());
+    }
+    let database = connection.database();
+    Err(Error::new(format!(
+        "extension \"pg_ha\" in database \"{database}\" is outdated"
+    ))
+    .detail(format!(
+        "It has version {version}, and this command needs {} or later.",
+        Release::PREVIOUS
+    ))
+    .hint("Run ALTER EXTENSION pg_ha UPDATE on the primary."))
 }
 
 /// Refuses a restart that would cut a node off, because the restarted servers load this release. `only` is the one
@@ -32,8 +57,5 @@ pub(crate) fn require_no_split(session: &Session, only: Option<&str>) -> Result<
     let connection = &primary.as_ref().unwrap_or(session).connection;
     let sql =
         "SELECT node_name, extension_version FROM ha.status WHERE node_name IS DISTINCT FROM $1 ORDER BY 1";
-    for row in connection.query(sql, &[&only])?.iter() {
-        require_node_release(row.text("node_name"), row.text("extension_version"))?;
-    }
-    Ok(())
+    require_nodes(&connection.query(sql, &[&only])?)
 }

@@ -1,6 +1,5 @@
 //! Residency rules, as far as they matter when members come and go.
 
-use super::dormancy;
 use super::session::Session;
 use crate::terminal::error::Result;
 
@@ -9,7 +8,7 @@ pub(crate) fn has_rules(session: &Session) -> Result<bool> {
     let sql = "SELECT FROM ha.residency_rules WHERE is_local OR row_filter IS NOT NULL OR columns IS NOT NULL \
                UNION ALL SELECT FROM ha.local_schemas LIMIT 1";
     for database in session.in_further_databases()?.iter().chain([session]) {
-        if dormancy::is_supported(&database.connection)? && database.connection.exists(sql, &[])? {
+        if database.connection.exists(sql, &[])? {
             return Ok(true);
         }
     }

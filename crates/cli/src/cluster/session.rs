@@ -92,8 +92,8 @@ impl Session {
 
     /// A session on a connection that was made with these parameters.
     pub(crate) fn on(connection: Connection, parameters: Conninfo) -> Result<Session> {
-        let sql = "SELECT node_name, group_name, extension_version FROM ha.status WHERE is_local";
-        let local = connection.query(sql, &[])?;
+        release::exchange_versions(&connection)?;
+        let local = connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
         let Some(local) = local.iter().next() else {
             return Err(Error::new("the server is not a member of a cluster")
                 .detail(format!(
@@ -106,7 +106,6 @@ impl Session {
             local.text("node_name").to_owned(),
             local.text("group_name").to_owned(),
         );
-        release::exchange_versions(&connection, &name, local.text("extension_version"))?;
         let (nodes, is_sharded) = read_cluster(&connection)?;
         let user = connection.user();
         // A login through the Unix socket has no password, but the password file may have one for this member.

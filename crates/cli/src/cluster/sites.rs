@@ -12,7 +12,7 @@ pub(crate) const IS_REMOTE: &str = "(EXISTS (SELECT FROM ha.status p WHERE p.gro
                                                 AND p.role = 'primary' AND p.region <> s.region) \
                                      AND EXISTS (SELECT FROM ha.config WHERE (option, value) = ('failover_scope', 'region')))";
 
-/// The group setting that makes sites of the regions. The two exclude each other, and releases before 0.5.0 have neither.
+/// The group setting that makes sites of the regions. The two exclude each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum SiteMode {
     #[default]
@@ -63,7 +63,6 @@ pub(crate) struct MemberStatus {
     pub(crate) is_left_behind: bool,
     pub(crate) upstream: String,
     pub(crate) lag_bytes: Option<i64>,
-    pub(crate) last_seen_ago: Option<f64>,
     pub(crate) last_error: String,
 }
 
@@ -80,7 +79,6 @@ impl MemberStatus {
             is_left_behind,
             upstream: text(&row["upstream"]),
             lag_bytes: row["lag_bytes"].as_i64(),
-            last_seen_ago: row["last_seen_ago"].as_f64(),
             last_error: text(&row["last_error"]),
         }
     }
@@ -117,8 +115,7 @@ pub(crate) struct GroupView {
 
 impl GroupView {
     pub(crate) fn read(connection: &Connection) -> Result<GroupView> {
-        let sql = "SELECT to_jsonb(s) || jsonb_build_object('last_seen_ago', \
-                                                            extract(epoch FROM clock_timestamp() - last_seen)) AS row \
+        let sql = "SELECT to_jsonb(s) AS row \
                      FROM ha.status s WHERE group_name = (SELECT group_name FROM ha.status WHERE is_local) \
                     ORDER BY node_name";
         let rows = connection.objects(sql, &[])?;
@@ -162,7 +159,7 @@ impl GroupView {
     }
 }
 
-/// The rows of `ha.status_regions`, with `time_behind` in seconds. None if the catalog is too old to have the view.
+/// The rows of `ha.status_regions`, with `time_behind` in seconds. None if an outdated catalog lacks the view.
 pub(crate) fn regions(connection: &Connection) -> Result<Vec<Value>> {
     if !connection.exists("SELECT WHERE to_regclass('ha.status_regions') IS NOT NULL", &[])? {
         return Ok(Vec::new());

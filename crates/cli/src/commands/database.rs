@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::cluster::connection::Connection;
 use crate::cluster::link::rotation;
 use crate::cluster::node::Node;
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
 use crate::cluster::{access, dormancy, roles, shard, superuser};
@@ -146,12 +147,7 @@ fn check(primary: &Session, name: &str, other_groups: usize) -> Result<()> {
     if primary.databases().iter().any(|known| known == name) {
         return Ok(());
     }
-    if connection.exists("SELECT WHERE to_regproc('ha.database_check') IS NULL", &[])? {
-        return Err(Error::new(
-            "cannot replicate several databases of a server together with an older release",
-        )
-        .hint("Install version 0.3.0 or later on every node, and run ALTER EXTENSION pg_ha UPDATE."));
-    }
+    release::require_catalog(connection)?;
     if connection.exists(
         "SELECT FROM pg_database WHERE datname = $1 AND datistemplate",
         &[&name],

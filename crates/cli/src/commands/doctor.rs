@@ -5,6 +5,7 @@ use pg_ha_model::access::BINDING_CHECK;
 use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
+use crate::cluster::release;
 use crate::cluster::session::{self, Session};
 use crate::cluster::shard_directory;
 use crate::cluster::status::render;
@@ -15,6 +16,12 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
     // This must work on a server that is no node yet.
     let mut parameters = parameters.clone();
     let connection = session::connect_to_extension(&mut parameters)?;
+    // Any other failure is for the checks to explain.
+    if let Err(error) = release::exchange_versions(&connection)
+        && error.message.contains(pg_ha_model::marker::TOO_OLD)
+    {
+        return Err(error);
+    }
     let mut rows = checks(&connection)?;
     let has_role = |role: &str| {
         let sql = "SELECT FROM ha.status WHERE is_local AND role = $1";

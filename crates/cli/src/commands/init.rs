@@ -198,9 +198,8 @@ fn configure(options: &InitOptions, server: &Server, connection: &Connection) ->
     if !connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
         return configure_primary(options, connection);
     }
-    // Catalogs before 0.4.0 lack the column.
-    let has_level = "SELECT WHERE $1::text = coalesce((SELECT CASE WHEN to_jsonb(s) -> 'is_synchronous' = 'true' \
-                     THEN 'synchronous' ELSE 'strict' END FROM ha.write_sets s WHERE covers_database), 'eventual')";
+    let has_level = "SELECT WHERE $1::text = coalesce((SELECT CASE WHEN is_synchronous \
+                     THEN 'synchronous' ELSE 'strict' END FROM ha.write_sets WHERE covers_database), 'eventual')";
     let is_missing = options.consistency.is_some()
         && !connection.exists(has_level, &[&options.consistency])?
         || options.backup_to.is_some() && !backups::are_configured(connection)?;

@@ -7,7 +7,7 @@ use pg_ha_model::text::shell_word;
 
 use crate::cluster::session::Session;
 use crate::cluster::sites::GroupView;
-use crate::cluster::{dormancy, operations, residency, shard};
+use crate::cluster::{operations, residency, shard};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -127,7 +127,7 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
     if session.connection.exists(has_clients, &[&group])? {
         output::warn("it had this group's clients; to take them back, run \"pg_ha upgrade --abandon\"");
     }
-    if session.groups().len() == 2 && dormancy::is_supported(&session.connection)? {
+    if session.groups().len() == 2 {
         say!(
             "One group is left. To make its tables and sequences plain again, run there in each database: SELECT ha.cluster_dissolve()"
         );

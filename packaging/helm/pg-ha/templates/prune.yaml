@@ -39,8 +39,7 @@ spec:
               for peer in ${PG_HA_PEERS//,/ }; do
                 if lists "$PRESENT_PEERS" "$peer"; then kept+=$peer,; fi
               done
-              # The image of release 0.3.0 lacks the option.
-              if [[ $kept && $ROLLOUT && $ROLLOUT != "$PRESENT_ROLLOUT" && $(pg_ha run --help) == *--check-restart* ]]; then
+              if [[ $kept && $ROLLOUT && $ROLLOUT != "$PRESENT_ROLLOUT" ]]; then
                 pg_ha run --peers "$kept" --check-restart "$RESTART_ORDER" || exit
               fi
               # Only this release's own members, since the group may have another site.

@@ -4,27 +4,16 @@ use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
 
 use super::operator::{Operator, refused};
-use crate::harness::install::private_copy;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "command_dry_run",
-        "a dry run of a switchover or a forced promotion changes something, or disagrees with the server",
-        |stage| one_site(stage, None),
-    )
-    .weight(2)
-    .full_only(),
-    Scenario::new(
-        "command_dry_run_old_servers",
-        "dry runs, status and rejoin need something that servers of release 0.4.0 lack",
-        |stage| one_site(stage, Some("0.4.0")),
-    )
-    .needs(&[Need::Release("0.4.0")])
-    .weight(2)
-    .full_only(),
-];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "command_dry_run",
+    "a dry run of a switchover or a forced promotion changes something, or disagrees with the server",
+    one_site,
+)
+.weight(2)
+.full_only()];
 
 /// Waits until the dry run on n2 has this exit status, and prints this text.
 fn await_verdict(user: &Operator<'_>, words: &[&str], status: i32, wanted: &str) -> Result<()> {
@@ -42,22 +31,11 @@ fn await_verdict(user: &Operator<'_>, words: &[&str], status: i32, wanted: &str)
     )
 }
 
-/// The servers are of this release, and the command is the present one.
-fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
+fn one_site(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
-    let mut bindir = stage.install.bin.clone();
-    if let Some(release) = release {
-        let copy = stage.install.private_copy(&user.home.join("release"))?;
-        copy.replace_extension(&private_copy::release_files(release)?)?;
-        bindir.clone_from(&copy.bin);
-    }
-    trimmed_output(user.setup("init", "n1", None)?.arg("--bindir").arg(&bindir))?;
+    trimmed_output(&mut user.setup("init", "n1", None)?)?;
     for name in ["n2", "n3"] {
-        trimmed_output(
-            user.setup("standby", name, Some("n1"))?
-                .arg("--bindir")
-                .arg(&bindir),
-        )?;
+        trimmed_output(&mut user.setup("standby", name, Some("n1"))?)?;
     }
     let admin = user.superuser("n1", "postgres")?;
     user.sql(
@@ -77,11 +55,6 @@ fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
 
     user.crash("n3")?;
     await_verdict(&user, &["switchover", "n3"], 1, "is \"unreachable\"")?;
-    if release.is_some() {
-        // Release 0.4.0 trusts a member's last report for one lease. It would stop the primary, and n2 would take over.
-        let is_expired = "SELECT last_seen < now() - interval '3 s' FROM ha.status WHERE node_name = 'n3'";
-        user.wait_for_value(&admin, is_expired, "t")?;
-    }
     refused(&mut user.on("n1", &["switchover", "n3"])?, 1, "\"n3\"")?;
     user.crash("n1")?;
     await_verdict(&user, &["promote"], 1, "No primary works")?;
@@ -101,7 +74,7 @@ fn one_site(stage: &Stage, release: Option<&str>) -> Result<()> {
     trimmed_output(
         user.program("pg_ha")
             .args(["start", "-D", "n1", "--bindir"])
-            .arg(&bindir),
+            .arg(&stage.install.bin),
     )?;
     user.wait_for("n2", &["status"], "DETACHED")?;
     refused(&mut user.on("n2", &["rejoin", "n1"])?, 1, "needs confirmation")?;

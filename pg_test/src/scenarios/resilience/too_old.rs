@@ -114,7 +114,9 @@ fn command_refuses(stage: &Stage, group: &Region) -> Result<()> {
     let &[n1, n2, _] = group.nodes()?.as_slice() else {
         bail!("three members were asked for")
     };
-    expect_refusal(&command(stage, n1, &["status"]), n1)?;
+    for name in ["status", "doctor", "restart"] {
+        expect_refusal(&command(stage, n1, &[name]), n1)?;
+    }
     // The previous library will do, on any catalog. But the first restart would cut the other members off.
     install_previous(n2)?;
     group.wait_complete()?;

@@ -125,7 +125,7 @@ impl From<Reopening> for String {
 mod tests {
     use super::*;
 
-    /// As release 0.6.0 has stored them.
+    /// As an unfinished import of an earlier release has stored them.
     const STORED: [&str; 5] = [
         "GRANT CONNECT ON DATABASE shop TO PUBLIC",
         "GRANT CONNECT ON DATABASE \"a\"\"b; c\" TO \"PUBLIC\" WITH GRANT OPTION",

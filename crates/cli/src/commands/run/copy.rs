@@ -36,7 +36,7 @@ pub(super) fn former_address(member: &Member, volume: &Volume, name: &str) -> Op
     if recorded.as_ref() == Some(&member.address) {
         return None;
     }
-    // Release 0.3.0 has kept no record, and ha.node_set() may have announced a new address.
+    // An old volume has no record, and ha.node_set() may have announced a new address.
     let mut known = addresses_in_log(volume, name);
     let is_known = known.contains(&member.address);
     let former = recorded.or(known.pop()).filter(|_| !is_known)?;

@@ -185,7 +185,7 @@ fn decode(text: &str) -> Option<PeerState> {
         founder: address("founder")?,
         stage: STAGE_NAMES.iter().find(|(_, name)| *name == stage)?.0,
         cluster: value.get("cluster")?.as_str().map(str::to_owned),
-        // Release 0.3.0 lacks these three.
+        // A peer that is too old lacks these three, and must still count as one that has the group.
         remains: value["remains"].as_str().map(str::to_owned),
         wal_end: serde_json::from_value(value["wal_end"].clone()).ok()?,
         is_detached: flag("detached").unwrap_or(false),

@@ -1,5 +1,5 @@
 //! The record of a volume: what the member's variables were when they last took effect. It tells a change from a value
-//! that has always been there. The file is a JSON object of strings, and a volume of release 0.3.0 has none.
+//! that has always been there. The file is a JSON object of strings, and an old volume has none.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

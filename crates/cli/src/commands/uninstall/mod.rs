@@ -13,8 +13,9 @@ use pg_ha_model::sql::quote_identifier;
 
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
+use crate::cluster::release;
 use crate::cluster::session::{self, Session};
-use crate::cluster::{dormancy, operations, roles, shard, superuser};
+use crate::cluster::{operations, roles, shard, superuser};
 use crate::host::hba::LINK_ROLE;
 use crate::setup::options::parse_object_name;
 use crate::terminal::error::{Error, Result};
@@ -154,11 +155,7 @@ fn check(database: &Connection) -> Result<()> {
                     .hint("Remove all groups but one with \"pg_ha part --group\" first."),
             );
         }
-        if !dormancy::is_supported(database)? {
-            return Err(
-                Error::new("the extension is of an older release").hint("Run ALTER EXTENSION pg_ha UPDATE.")
-            );
-        }
+        release::require_catalog(database)?;
     }
     let dependents = database.value(include_str!("dependents.sql"), &[])?;
     dependents.map_or(Ok(()), |dependents| {

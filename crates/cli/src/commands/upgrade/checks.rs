@@ -227,15 +227,6 @@ pub(super) fn roles(from: &Group, to: &Group) -> Result<Option<Problem>> {
 /// Has each router log in to the other group on behalf of its present clients.
 pub(super) fn routers(session: &Session, from: &Group, to: &Group) -> Result<Option<Problem>> {
     let topology = to.primary.value("SELECT ha.router_topology()", &[])?;
-    if is_mistaken_for_local(session, from, to, topology.as_deref().unwrap_or_default()) {
-        return Ok(Some(Check::Routers.problem(
-            format!(
-                "Group \"{}\" does not tell routers its host, so they would connect to their own",
-                to.name
-            ),
-            "Install release 0.6.0 or later there and restart it, or add a member to that group.",
-        )));
-    }
     let mut failures = Vec::new();
     for node in session
         .nodes
@@ -266,14 +257,6 @@ pub(super) fn routers(session: &Session, from: &Group, to: &Group) -> Result<Opt
         &failures,
         "Its pg_hba.conf must admit the application's roles from the members of both groups.",
     ))
-}
-
-/// Before release 0.6.0, a group of one has no host in its topology. That does harm if a router is on another host.
-fn is_mistaken_for_local(session: &Session, from: &Group, to: &Group, topology: &str) -> bool {
-    let topology: Value = serde_json::from_str(topology).unwrap_or_default();
-    let mut members = topology["members"].as_array().into_iter().flatten();
-    let mut routers = session.nodes.iter().filter(|node| node.group == from.name);
-    members.any(|member| member["host"] == "") && routers.any(|node| node.host() != to.primary.host())
 }
 
 pub(super) fn rows(old: &Group, new: &Group) -> Result<Option<Problem>> {

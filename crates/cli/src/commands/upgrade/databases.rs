@@ -58,13 +58,8 @@ pub(super) fn move_clients(databases: &[&Session], from: &Group, to: &Group) -> 
     let [first, further @ ..] = databases else {
         return Ok(());
     };
-    let is_supported = "SELECT WHERE to_regproc('ha.move_databases') IS NOT NULL";
-    if further.is_empty()
-        || !Group::open(first, &from.name)?
-            .primary
-            .exists(is_supported, &[])?
-    {
-        return move_in_turn(databases, from, to);
+    if further.is_empty() {
+        return group::call(first, from, "SELECT ha.move_clients($1)", &to.name);
     }
     group::retry(|| {
         let mut dsns = Vec::new();
@@ -79,25 +74,6 @@ pub(super) fn move_clients(databases: &[&Session], from: &Group, to: &Group) -> 
         );
         primary.cancelable(|primary| primary.execute(sql, &[&to.name, &dsns]))
     })
-}
-
-/// The only way of releases before 0.6.0. The first database goes last, since its state tells which groups take part.
-fn move_in_turn(databases: &[&Session], from: &Group, to: &Group) -> Result<()> {
-    for (index, database) in databases.iter().enumerate().rev() {
-        let moved = group::call(database, from, "SELECT ha.move_clients($1)", &to.name);
-        if moved.is_err() && index + 1 < databases.len() {
-            output::warn(&format!(
-                "the clients of these databases are on group \"{}\" already: {}; run the command again, in either direction",
-                to.name,
-                names(&databases[index + 1..])
-            ));
-        }
-        moved.map_err(|error| match databases.len() {
-            1 => error,
-            _ => error.within(&format!("database \"{}\"", database.connection.database())),
-        })?;
-    }
-    Ok(())
 }
 
 /// Names the databases of `old` that `new` does not replicate.

@@ -9,7 +9,6 @@ use super::group::{self, Group};
 use super::problem::{self, Check, Problem};
 use super::rehearsal::Rehearsal;
 use super::{UpgradeOptions, checks, privileges};
-use crate::cluster::dormancy;
 use crate::cluster::session::Session;
 use crate::cluster::sites::SiteMode;
 use crate::host::programs::Programs;
@@ -108,9 +107,6 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
 }
 
 fn obstacles_to_waking(old: &Group) -> Result<Option<Problem>> {
-    if !dormancy::is_supported(&old.primary)? {
-        return Ok(None);
-    }
     let sql = "SELECT concat_ws(': ', object, description) FROM ha.explain_join() WHERE effect = 'blocks'";
     Ok(Check::Join.problem_with(
         "The join could not wake multi-master",

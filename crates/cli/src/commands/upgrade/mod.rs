@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use self::group::{Group, call};
 pub(crate) use self::join_trial::rehearse_join;
 use self::problem::{Check, Problem};
-use crate::cluster::dormancy;
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::report::Mark;
@@ -112,6 +112,7 @@ impl UpgradeOptions {
 pub(crate) fn run(session: &Session, options: &UpgradeOptions) -> Result<bool> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
+    release::require_catalog(&session.connection)?;
     let named = options.to.as_deref().map(|name| session.node(name)).transpose()?;
     let named = named.map(|node| node.group.as_str());
     let here = Group::open(session, &session.group)?;
@@ -226,9 +227,7 @@ fn take_private_rows(
     options: &UpgradeOptions,
 ) -> Result<()> {
     for database in databases.iter().filter(|_| !options.back) {
-        if dormancy::is_supported(&Group::open(database, &from.name)?.primary)? {
-            call(database, from, "SELECT ha.share_private_rows($1)", &to.name)?;
-        }
+        call(database, from, "SELECT ha.share_private_rows($1)", &to.name)?;
     }
     Ok(())
 }
@@ -303,12 +302,10 @@ fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) 
     let mut problems = Vec::new();
     if !options.back {
         problems.extend(checks::report_left_behind(from)?);
-        if dormancy::is_supported(&from.primary)?
-            && from.primary.exists(
-                "SELECT WHERE ha.share_private_rows($1, dry_run => true)",
-                &[&to.name],
-            )?
-        {
+        if from.primary.exists(
+            "SELECT WHERE ha.share_private_rows($1, dry_run => true)",
+            &[&to.name],
+        )? {
             say!(
                 "The private rows of group {} will be copied to group {}.\n",
                 from.label(),
@@ -374,7 +371,7 @@ fn restore_dormancy(session: &Session, new: &Group) -> Result<()> {
     let primary = Group::open(session, &new.name)?.primary;
     for name in primary.replicated_databases() {
         let database = primary.in_database(&name)?;
-        if dormancy::is_supported(&database)? && database.exists(is_due, &[&new.name])? {
+        if database.exists(is_due, &[&new.name])? {
             output::step(&format!(
                 "- make multi-master dormant again in database \"{name}\""
             ));

@@ -23,7 +23,7 @@ const REFUSALS: [(&str, &str, &str); 4] = [
         "Remove the other groups with \"pg_ha part --group\" first.",
     ),
     (
-        "SELECT FROM ha.schema_state s WHERE automatic AND NOT to_jsonb(s) @> '{\"dormant\": true}'",
+        "SELECT FROM ha.schema_state WHERE automatic AND NOT dormant",
         "its schema mode is automatic",
         "Citus spreads DDL itself. Run first: SELECT ha.cluster_dissolve()",
     ),

@@ -31,9 +31,6 @@ pub(crate) struct Restored {
 impl Restored {
     /// The copy that the server is. `None` unless it is one that is not attached yet.
     pub(crate) fn read(connection: &Connection) -> Result<Option<Restored>> {
-        if connection.exists("SELECT WHERE to_regproc('ha.shard_restored') IS NULL", &[])? {
-            return Ok(None);
-        }
         let rows = connection.objects("SELECT ha.shard_restored() AS copy", &[])?;
         let copy = rows.first().map_or(&Value::Null, |row| &row["copy"]);
         Ok(copy.is_object().then(|| Restored {

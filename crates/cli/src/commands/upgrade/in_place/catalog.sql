@@ -11,6 +11,7 @@ BEGIN
      WHERE kind <> 'witness';
     -- Replication origins and commit timestamps are gone.
     DELETE FROM ha.origin_ids;
+    -- A database that is not replicated can have an outdated catalog.
     IF to_regproc('ha.create_missing_triggers') IS NOT NULL THEN
         PERFORM ha.create_missing_triggers();
     END IF;

@@ -35,7 +35,7 @@ pub(super) struct Description {
     pub(super) is_paused: bool,
     /// Why it is retired. The text differs for each attempt.
     pub(super) retirement: Option<String>,
-    /// Set if this group has itself replaced another. Release 0.6.0 has not written it.
+    /// Set if this group has itself replaced another. An older journal lacks it.
     #[serde(default)]
     pub(super) lineage: Option<String>,
 }

@@ -50,10 +50,10 @@ pub(super) struct Journal {
     pub(super) backup_to: Option<String>,
     /// The old server runs with `fsync = off`.
     pub(super) skips_sync: bool,
-    /// libpq's `options` against the settings of databases and of the superuser. Release 0.6.0 has not written it.
+    /// libpq's `options` against the settings of databases and of the superuser. An older journal lacks it.
     #[serde(default)]
     pub(super) session_options: String,
-    /// The WAL files that the old primary had not archived when it stopped. Release 0.6.0 has not written it.
+    /// The WAL files that the old primary had not archived when it stopped. An older journal lacks it.
     #[serde(default)]
     pub(super) unarchived: Vec<String>,
 }

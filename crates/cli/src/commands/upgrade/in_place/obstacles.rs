@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use pg_ha_backup_policy::config::{Driver, Repository};
 use pg_ha_model::group::GroupState;
-use pg_ha_model::{Release, auto_conf};
+use pg_ha_model::{auto_conf, require_release};
 
 use super::journal::{Journal, Workspace};
 use super::layout::{self, DATA_ENTRIES, Layout, MAIN_FILE, Place, Side};
 use super::{files, founding};
 use crate::cluster::connection::{self, Connection};
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::shard;
 use crate::host::directory::with_suffix;
@@ -155,11 +156,13 @@ fn of_programs(
         .control_file("pg_ha")
         .and_then(|file| fs::read_to_string(file).ok());
     let release = control.and_then(|text| auto_conf::value(&text, "default_version"));
-    if let Some(release) = release.filter(|release| Release::V0_6.is_newer_than(release)) {
-        let detail = format!("PostgreSQL {} has pg_ha {release}.", new.major);
-        return refuse(detail, "Install the same release of pg_ha for both versions.");
-    }
-    Ok(())
+    let who = format!("PostgreSQL {}", new.major);
+    require_release(&who, &release.unwrap_or_default()).or_else(|error| {
+        refuse(
+            format!("{error}."),
+            "Install the same release of pg_ha for both versions.",
+        )
+    })
 }
 
 /// Refuses a new server that lacks the versions of columns, which recent minor releases keep in `pg_attribute` and in
@@ -321,22 +324,8 @@ pub(super) fn of_group(primary: &Session, state: &GroupState) -> Result<()> {
         "Set up a new cluster with the new version, distribute its tables, and copy the rows with pg_dump.";
     shard::refuse(primary, "upgrade in place", hint)?;
     let connection = &primary.connection;
-    let sql = "SELECT format('%s (%s)', node_name, extension_version) FROM ha.status \
-                WHERE string_to_array(substring(extension_version FROM '^\\d+\\.\\d+'), '.')::integer[] < '{0,6}'";
-    let hint = "Install release 0.6.0 or later on each member, and restart it.";
-    refuse_any(
-        connection,
-        sql,
-        "These members run an earlier release of pg_ha",
-        hint,
-    )?;
-    if connection.exists("SELECT WHERE to_regproc('ha.set_retirement') IS NULL", &[])? {
-        let detail = format!(
-            "The extension in database \"{}\" is older than 0.6.0.",
-            connection.database()
-        );
-        return refuse(detail, "Run ALTER EXTENSION pg_ha UPDATE.");
-    }
+    release::require_no_split(primary, None)?;
+    release::require_catalog(connection)?;
     of_replication(primary)?;
     let sql = "SELECT format('%s (%s)', node_name, state) FROM ha.status \
                 WHERE state NOT IN ('running', 'streaming', 'delayed') OR state = 'running' AND role = 'standby'";

@@ -15,7 +15,6 @@ use super::super::problem::{Check, Problem};
 use super::{Rehearsal, failure, search_path_advice};
 use crate::cluster::connection::{Connection, Row};
 use crate::terminal::error::{Error, Result};
-use crate::terminal::output;
 
 /// The kinds of undefined objects, which share one SQLSTATE. The scratch server always speaks English.
 const USER_MAPPING: &str = "user mapping";
@@ -42,10 +41,7 @@ impl Rehearsal {
             .chain(inventory.populated_views.iter().map(String::as_str))
             .collect();
         // What a replication set or a residency rule keeps back must not leave the group.
-        let private = old.list(
-            "SELECT relation FROM ha.tables t WHERE to_jsonb(t) ->> 'residency' <> 'shared'",
-            &[],
-        )?;
+        let private = old.list("SELECT relation FROM ha.tables WHERE residency <> 'shared'", &[])?;
         let filtered = inventory
             .set_tables
             .iter()
@@ -87,12 +83,6 @@ impl Rehearsal {
     /// A session for nothing but the join's steps. Another would have cached expressions with their functions inlined.
     fn open_joiner(&self, new: &Connection) -> Result<Option<Connection>> {
         if !self.trials.of_join {
-            return Ok(None);
-        }
-        if !new.exists("SELECT WHERE to_regproc('ha.rehearse_copy') IS NOT NULL", &[])? {
-            output::warn(
-                "the copy of rows was not tried as a join makes it: the new server's pg_ha is older than 0.6.0",
-            );
             return Ok(None);
         }
         let session = self.scratch.connect(&new.database(), &self.scratch.superuser)?;

@@ -1,6 +1,7 @@
 //! The rehearsal of roles and schema. These are the statements of a join, but each runs alone, so that all failures show.
 
 use pg_ha_join::roles::{self, Access, Role};
+use pg_ha_model::require_release;
 use pg_ha_model::sql::{lexer, quote_identifier, quote_literal};
 use pg_ha_replication::dump_script::{self, Extension, Part};
 
@@ -60,7 +61,7 @@ impl Rehearsal {
         // Without its mapping, no foreign table reaches another server.
         let is_skipped =
             |text: &str| text.starts_with("CREATE USER MAPPING") || text.starts_with("SET LOCAL client_min");
-        require_restore_function(new)?;
+        require_new_release(new)?;
         let statements = parts
             .iter()
             .flat_map(|part| part.commands().into_iter().map(move |text| (part, text)));
@@ -142,15 +143,12 @@ fn restore(new: &Connection, part: &Part, statement: &str) -> Result<()> {
     }
 }
 
-fn require_restore_function(new: &Connection) -> Result<()> {
-    if new.exists(
-        "SELECT FROM to_regproc('ha.restore_statement') found WHERE found IS NOT NULL",
-        &[],
-    )? {
-        return Ok(());
-    }
-    Err(Error::new("the new version's pg_ha is older than this command")
-        .hint("Install the same release of pg_ha for both versions of PostgreSQL."))
+fn require_new_release(new: &Connection) -> Result<()> {
+    let sql = "SELECT default_version FROM pg_available_extensions WHERE name = 'pg_ha'";
+    let version = new.value(sql, &[])?.unwrap_or_default();
+    require_release("the new server", &version).map_err(|error| {
+        Error::from(error).hint("Install the same release of pg_ha for both versions of PostgreSQL.")
+    })
 }
 
 /// The first name in a statement of the dump, with its schema.
