@@ -4,7 +4,7 @@
 {{- if .Values.fullnameOverride -}}
 {{- $name = .Values.fullnameOverride -}}
 {{- else if ne .Chart.Name "pg-ha" -}}
-{{- /* A dependency with an alias. Chart 0.3.0 has named it after the release alone, and its volumes keep that name. */ -}}
+{{- /* A dependency with an alias. An older chart has named it after the release alone, and its volumes keep that name. */ -}}
 {{- $former := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | default (lookup "v1" "Secret" .Release.Namespace (printf "%s-superuser" $name)) -}}
 {{- if not (dig "metadata" "labels" "helm.sh/chart" "" $former | regexMatch (printf "^%s-[0-9]+[.]" .Chart.Name)) -}}
 {{- $name = printf "%s-%s" $name .Chart.Name | lower | replace "_" "-" -}}
