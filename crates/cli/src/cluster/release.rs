@@ -4,7 +4,6 @@ use pg_ha_model::too_old::VERSION_SETTING;
 use pg_ha_model::{Release, TooOld, require_node_release};
 
 use super::connection::{Connection, Rows};
-use super::session::Session;
 use crate::terminal::error::{Error, Result};
 
 impl From<TooOld> for Error {
@@ -49,12 +48,7 @@ pub(crate) fn require_catalog(connection: &Connection) -> Result<()> {
 
 /// Refuses a restart that would cut a node off, because the restarted servers load this release. `only` is the one
 /// member that restarts, and may be too old itself.
-pub(crate) fn require_no_split(session: &Session, only: Option<&str>) -> Result<()> {
-    // Only the primary knows the releases of other groups. Without one, the group refuses the restart itself.
-    let has_other_groups = session.groups().len() > 1;
-    let primary = has_other_groups.then(|| session.reopen()?.into_primary());
-    let primary = primary.and_then(Result::ok);
-    let connection = &primary.as_ref().unwrap_or(session).connection;
+pub(crate) fn require_no_split(connection: &Connection, only: Option<&str>) -> Result<()> {
     let sql =
         "SELECT node_name, extension_version FROM ha.status WHERE node_name IS DISTINCT FROM $1 ORDER BY 1";
     require_nodes(&connection.query(sql, &[&only])?)

@@ -119,7 +119,7 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
 pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>, queue: bool) -> Result<()> {
     if !session.is_sharded || node.is_some() || group.is_some() {
         let session = session.into_named_group(group)?.into_group_of(node)?;
-        release::require_no_split(&session, node)?;
+        require_no_split(&session, node)?;
         return operations::run_plan(session, "SELECT ha.restart($1)", node, queue);
     }
     // One group after the other, so that each switch pauses the clients only briefly. All must answer before any begins.
@@ -131,13 +131,21 @@ pub(crate) fn restart(session: Session, node: Option<&str>, group: Option<&str>,
     let mut members = others.collect::<Result<Vec<_>>>()?;
     members.push(session);
     for member in &members {
-        release::require_no_split(member, None)?;
+        require_no_split(member, None)?;
     }
     for member in members {
         output::step(&format!("- restart group \"{}\"", member.group));
         operations::run_plan(member, "SELECT ha.restart($1)", None, queue)?;
     }
     Ok(())
+}
+
+/// Only the primary knows the releases of other groups. Without one, the group refuses the restart itself.
+fn require_no_split(session: &Session, only: Option<&str>) -> Result<()> {
+    let has_other_groups = session.groups().len() > 1;
+    let primary = has_other_groups.then(|| session.reopen()?.into_primary());
+    let primary = primary.and_then(Result::ok);
+    release::require_no_split(&primary.as_ref().unwrap_or(session).connection, only)
 }
 
 pub(crate) fn reinit(session: Session, node: &str, yes: bool, queue: bool) -> Result<()> {

@@ -181,6 +181,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "target",
             "node",
             "shard_directory",
+            "release",
             "session",
             "watch",
             "local_login",

@@ -324,7 +324,7 @@ pub(super) fn of_group(primary: &Session, state: &GroupState) -> Result<()> {
         "Set up a new cluster with the new version, distribute its tables, and copy the rows with pg_dump.";
     shard::refuse(primary, "upgrade in place", hint)?;
     let connection = &primary.connection;
-    release::require_no_split(primary, None)?;
+    release::require_no_split(connection, None)?;
     release::require_catalog(connection)?;
     of_replication(primary)?;
     let sql = "SELECT format('%s (%s)', node_name, state) FROM ha.status \
