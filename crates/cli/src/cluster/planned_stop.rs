@@ -106,7 +106,8 @@ impl Caller<'_> {
     }
 }
 
-/// Whether the server has had a controller that takes these calls: it is a member, and runs 0.7.0 or later.
+/// Whether the server has had a controller that takes these calls: it is a member, and not too old. An upgrade must
+/// be able to stop one that is.
 pub(crate) fn is_offered(state_directory: &Path) -> bool {
     state_directory.join(SOCKET_FILE).exists()
 }

@@ -75,9 +75,7 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
     let handed_over = if planned_stop::is_offered(&state_directory) {
         planned_stop::hand_over(&state_directory, turn, || postmaster.is_running(), output::step)
     } else {
-        Err(Error::new(
-            "the server is in no group, or runs a release before 0.7.0",
-        ))
+        Err(Error::new("the server is in no group, or its pg_ha is too old"))
     };
     if let Err(error) = handed_over {
         output::warn(&format!("stopping without a handover: {}", error.message));
@@ -118,8 +116,7 @@ fn dry_run(state_directory: &Path, bad_configuration: Option<String>) -> bool {
     } else {
         // That file has the membership.
         let is_member = state_directory.join("member").exists();
-        is_member
-            .then(|| "the server runs a release before 0.7.0, which cannot hand over its work".to_owned())
+        is_member.then(|| "the server's pg_ha is too old to hand over its work".to_owned())
     };
     match &why {
         Some(why) => say!("This member cannot be spared: {}.", output::printable(why)),
