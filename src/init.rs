@@ -44,7 +44,7 @@ extern "C-unwind" fn _PG_init() {
         error::or_raise(
             settings::reject_shared_state_directory()
                 .and_then(|()| rejoin::run_pending())
-                .and_then(|()| settings::clean_auto_conf())
+                .and_then(|()| crate::migration::files())
                 .and_then(|()| rejoin::adopt_new_copy())
                 .and_then(|()| rejoin::remove_unused_timelines())
                 .and_then(|()| rejoin::remove_reserved_slot())

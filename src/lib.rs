@@ -13,6 +13,7 @@ mod guc;
 mod hooks;
 mod init;
 mod logical;
+mod migration;
 mod node;
 #[allow(unsafe_code)]
 mod pg;

@@ -10,6 +10,7 @@ use crate::logical::catalog::repsets::Actions;
 use crate::logical::ddl::{sets, transaction};
 use crate::logical::repset::tables::{self, NewSetTable};
 use crate::logical::repset::{self, sequences};
+use crate::migration::scripts;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text, TextArray};
 use crate::pg::{search_path, server, utility};
@@ -157,5 +158,5 @@ fn attaches_partition() -> bool {
 
 #[pg_extern(sql = false)]
 fn assign_keyless_tables() {
-    or_raise(sets::assign_keyless_tables())
+    or_raise(scripts::run_or_defer(sets::assign_keyless_tables))
 }

@@ -11,6 +11,7 @@ use crate::logical::join::private_rows;
 use crate::logical::output::copy_guard;
 use crate::logical::output::failures::FilterReporter;
 use crate::logical::residency;
+use crate::migration::scripts;
 use crate::pg::error::or_raise;
 use crate::pg::relation;
 use crate::pg::text::{Name, Text, TextArray};
@@ -55,7 +56,7 @@ fn restore_rule(
 
 #[pg_extern(sql = false)]
 fn synchronize_labels() {
-    or_raise(residency::labels::synchronize());
+    or_raise(scripts::run_or_defer(residency::labels::synchronize));
 }
 
 fn stores_rows(table: &Oid) -> bool {

@@ -3,6 +3,7 @@
 
 mod archive;
 mod backup;
+mod catalog_update;
 mod clock;
 mod compare;
 mod consistency;
@@ -55,6 +56,7 @@ use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::dsn_checks;
 use crate::node::peer::handshake::{self, Request};
 use crate::node::prerequisites::{self, Check, ReplicationLoad};
+use crate::node::release::has_catalog;
 use crate::node::{recover_identity, redaction};
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
@@ -80,7 +82,9 @@ enum Scope {
 
 /// All checks. On a primary they include the findings of the other members and of the other replicated databases.
 pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
-    let mut checks = if pg::bgworker::is_own() {
+    let mut checks = if !has_catalog() {
+        on_outdated_catalog()?
+    } else if pg::bgworker::is_own() {
         periodic::checks()?
     } else {
         all_checks(false)?
@@ -90,6 +94,19 @@ pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
         if check.name.ends_with(": status") || check.found.contains("[SQLSTATE ") {
             check.found = redaction::error(std::mem::take(&mut check.found));
         }
+    }
+    Ok(checks)
+}
+
+/// The update, and the members whose majority it needs. The other checks need the catalog.
+fn on_outdated_catalog() -> SqlResult<Vec<Check>> {
+    let mut checks = vec![catalog_update::outdated()?, runtime::library()];
+    if let Some(local) = local_node()? {
+        let mut members = catalog::all()?;
+        members.retain(|node| {
+            node.group_name == local.group_name && node.node_uid != local.node_uid && node.kind != "former"
+        });
+        checks.extend(members.iter().map(member));
     }
     Ok(checks)
 }
@@ -165,6 +182,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         true => Vec::new(),
         false => server_checks(&subscriptions, is_witness)?,
     };
+    checks.extend(catalog_update::warnings()?);
     if subscriptions.iter().any(|known| known.options.two_phase()) {
         checks.push(prerequisites::can_prepare());
     }

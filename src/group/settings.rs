@@ -5,8 +5,6 @@
 //! and at each reload. So no backup carries them away, no configuration file or command line outranks them, and the
 //! administrator's own values apply again when the membership ends.
 
-mod legacy;
-
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -23,8 +21,6 @@ use crate::node::state_dir::{read_json, write_json};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
 use crate::{guc, shmem};
-
-pub(crate) use legacy::clean_auto_conf;
 
 /// The content of `settings`. A value of `None` is left to the administrator.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +43,7 @@ fn path() -> PathBuf {
 }
 
 /// Whether `ha.node_name` allows this server to be that member. A clone of a whole machine has the member's files.
-fn may_be(node_name: &str) -> bool {
+pub(crate) fn may_be(node_name: &str) -> bool {
     guc::node_name().is_none_or(|name| encoding::is_spelling_of(&name, node_name))
 }
 
@@ -62,7 +58,7 @@ fn load() -> Option<Stored> {
 }
 
 /// The name of the member that the state directory belongs to, if it has data and its group has other members.
-fn member_name() -> Result<Option<String>, state_dir::Error> {
+pub(crate) fn member_name() -> Result<Option<String>, state_dir::Error> {
     let member = match membership::load() {
         // The controller reports this and removes the file.
         Err(state_dir::Error::Damaged { .. }) => None,

@@ -10,6 +10,7 @@ use pg_ha_model::conninfo::{mask, mask_literals, mask_statement};
 use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::consistency::deadlock;
+use crate::pg::warnings;
 
 static PREVIOUS: OnceLock<pg_sys::emit_log_hook_type> = OnceLock::new();
 
@@ -53,6 +54,7 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
         explain_signal(&mut *data);
         hide_changed_conninfo(&mut *data);
         hide_secrets(&mut *data);
+        warnings::note(&*data);
     }
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook that was there before, called as the server would.

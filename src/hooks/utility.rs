@@ -21,6 +21,7 @@ use crate::logical::join::gate;
 use crate::logical::residency::{fills, follow, labels, restore};
 use crate::logical::subscription::native;
 use crate::logical::{large_object, sequence};
+use crate::migration::scripts;
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::pg::{access_changes, memory, scope, subxact};
 use crate::router::{password, session};
@@ -36,6 +37,7 @@ const FEATURES: &[Feature] = &[
     commit::before_utility,
     fence::before_utility,
     gate::before_utility,
+    scripts::before_utility,
     import_role::before_utility,
     admission::before_utility,
     notify::before_utility,

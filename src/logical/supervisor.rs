@@ -1,7 +1,8 @@
 //! The supervisor: one per replicated database. The postmaster starts that of the first database once recovery is over, and
 //! again a second after it ends. That one starts the others.
 //!
-//! It waits until this server has an identity, connects to its database, and publishes the local node and the known nodes.
+//! It waits until this server has an identity, connects to its database, updates an outdated catalog, and publishes the
+//! local node and the known nodes.
 //! It keeps a receiver (which starts its own applier) running for every enabled subscription, with a growing delay while
 //! one keeps failing. `ha.*` functions that change the catalogs wake it at their commit.
 //!
@@ -32,7 +33,7 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
-use pg_ha_model::{Backoff, Millis, NodeId};
+use pg_ha_model::{Backoff, CatalogState, Millis, NodeId};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
@@ -41,11 +42,13 @@ use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
 use super::catalog::{ddl_log, exceptions, join_state, joins, schema_mode, sequences, write_sets};
 use super::clock;
 use crate::guc;
+use crate::migration::catalog::CatalogUpdater;
 use crate::node::catalog::{self as node_catalog, Node};
 use crate::node::events::{self, Severity};
 use crate::node::group_members;
 use crate::node::identity::{self, Identity};
-use crate::pg::error::{LastLogged, Report};
+use crate::node::release::{catalog_state, has_catalog};
+use crate::pg::error::{LastLogged, Report, or_raise};
 use crate::pg::{bgworker, latch, server, spi};
 use crate::router::monitor;
 use crate::shmem::{self, Status, databases, layout, subscription};
@@ -100,7 +103,7 @@ impl Supervised {
 fn publish_catalogs(
     database: &layout::Database,
     identity: &Identity,
-    found: &CatalogState,
+    found: &Catalogs,
     supervised: &mut HashMap<i32, Supervised>,
     last_logged: &mut LastLogged,
 ) {
@@ -137,6 +140,7 @@ pub(crate) fn run() {
     bgworker::connect(identity.database_oid);
     let further = databases::own_registration();
     let mut supervisors = further_databases::SupervisorLauncher::default();
+    update_outdated_catalog(&identity, &mut supervisors);
     let mut members = further_databases::MemberMirror::default();
     let mut supervised: HashMap<i32, Supervised> = HashMap::new();
     let mut planned = Vec::new();
@@ -258,6 +262,29 @@ pub(crate) fn run() {
     }
 }
 
+/// Returns when the workers can run on the catalog. Meanwhile the nodes are known, and the other databases go on.
+fn update_outdated_catalog(identity: &Identity, supervisors: &mut further_databases::SupervisorLauncher) {
+    let mut updater = CatalogUpdater::new();
+    let read = || -> Result<Option<(String, Vec<KnownNode>)>, spi::Error> {
+        if catalog_state() != CatalogState::Outdated {
+            return Ok(None);
+        }
+        let name = server::database_name(identity.database_oid).unwrap_or_default();
+        Ok(Some((name, worker_config::nodes()?)))
+    };
+    while let Some((name, nodes)) = or_raise(bgworker::read(read)) {
+        if !nodes.iter().any(|node| node.uid == identity.node_uid) {
+            return;
+        }
+        publish(identity, &name, &nodes);
+        let others = (!databases::is_further())
+            .then(|| supervisors.maintain())
+            .flatten();
+        latch::wait(updater.maintain().min(others.unwrap_or(POLL_INTERVAL)));
+        bgworker::handle_interrupts(1);
+    }
+}
+
 fn clear_pid(_: usize) {
     if let Some(database) = shmem::database() {
         // It may be terminated before it has noticed that the node was dropped. Its successor waits for a new node.
@@ -301,7 +328,7 @@ fn announce_sequences(published: &[pg_sys::Oid], last_logged: &mut LastLogged) {
 }
 
 /// The supervisor's copy of the catalogs.
-struct CatalogState {
+struct Catalogs {
     /// The database's present name.
     database: String,
     /// The rows of the local group.
@@ -323,13 +350,9 @@ struct CatalogState {
 }
 
 /// Reads the catalogs; None if the identity is none of the known nodes.
-fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
-    let read = || -> Result<Option<CatalogState>, spi::Error> {
-        let installed = Spi::connect(|client| {
-            let rows = client.select("SELECT to_regclass('ha.node_catalog') IS NOT NULL", Some(1), &[])?;
-            rows.first().get_one::<bool>()
-        })?;
-        if installed != Some(true) {
+fn read_catalogs(identity: &Identity) -> Result<Option<Catalogs>, Report> {
+    let read = || -> Result<Option<Catalogs>, spi::Error> {
+        if !has_catalog() {
             return Ok(None);
         }
         let nodes = worker_config::nodes()?;
@@ -340,7 +363,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<CatalogState>, Report> {
         members.retain(|node| node.group_name == identity.group_name);
         let is_automatic = schema_mode::is_automatic();
         let is_known = shmem::database().is_some_and(|database| database.roles.is_replicated());
-        Ok(Some(CatalogState {
+        Ok(Some(Catalogs {
             database: server::database_name(identity.database_oid).unwrap_or_default(),
             members,
             ddl_position: is_automatic.then(ddl_log::position),

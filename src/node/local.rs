@@ -4,8 +4,8 @@ use pg_ha_model::Release;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog::{self as node_catalog, Node};
-use crate::node::identity;
 use crate::node::release::has_catalog;
+use crate::node::{identity, outdated_catalog};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
 
@@ -55,9 +55,13 @@ pub(crate) fn require_local_node() -> SqlResult<Node> {
     })
 }
 
-/// Fails on a standby, and on an outdated catalog, which lacks objects that the caller needs.
+/// Fails on a standby, and on an outdated catalog, which lacks objects that the caller needs. On a node
+/// it waits for the update first.
 pub(crate) fn require_updated_primary(what: &str) -> SqlResult<()> {
     reject_in_recovery(what)?;
+    if identity::here()?.is_some() {
+        outdated_catalog::wait_for_update()?;
+    }
     if has_catalog() {
         return Ok(());
     }

@@ -10,6 +10,7 @@ pub(crate) mod group_members;
 pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod lost_slot;
+pub(crate) mod outdated_catalog;
 pub(crate) mod output_plugin;
 pub(crate) mod passwords;
 pub(crate) mod peer;

@@ -6,7 +6,7 @@ use pgrx::pg_sys;
 use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, server, systable};
 
-/// An invalidation generation, and the release at that time. Every script of the extension changes a relation.
+/// An invalidation generation, and the release at that time. The end of each script raises the generation.
 static KNOWN: ProcessCell<Option<(u64, Option<Release>)>> = ProcessCell::new(None);
 
 fn read() -> Option<Release> {
@@ -33,8 +33,8 @@ fn installed() -> Option<Release> {
 /// The state of this database's catalog. In a transaction; needs no privilege and no snapshot.
 pub(crate) fn catalog_state() -> CatalogState {
     if server::runs_own_script() {
-        // The server records the new version before it runs the script.
-        return CatalogState::on_the_way_to(read());
+        // The server records the new version before it runs the script, which may be one that creates everything.
+        return CatalogState::Outdated;
     }
     CatalogState::of(installed())
 }

@@ -90,6 +90,7 @@ pub(crate) mod wait_event_set;
 pub(crate) mod wal;
 pub(crate) mod walreceiver;
 pub(crate) mod walwriter;
+pub(crate) mod warnings;
 pub(crate) mod xact;
 
 use pgrx::pg_sys;

@@ -15,8 +15,8 @@ use clap::Args;
 use pg_ha_backup_policy::config::Driver;
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::time::{self, SECOND, Written};
-use pg_ha_model::Lsn;
 use pg_ha_model::text::shell_word;
+use pg_ha_model::{Lsn, Release};
 
 use self::directory::NewDirectory;
 use self::sharded::ShardedCopy;
@@ -183,6 +183,7 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
         options.target_time.is_some(),
         progress,
     )?;
+    update_catalogs(&server, progress)?;
     let sharded = ShardedCopy::read(recovery, &server, recovered.point)?;
     let init_options = separate(&server, progress)?;
     let superuser = server.superuser().to_owned();
@@ -237,18 +238,38 @@ fn check_databases(server: &Server, first_xid: u32, is_time: bool, progress: &Pr
     Ok(())
 }
 
+/// Updates each outdated catalog, as a primary would. The copy is no node, so its server will not.
+fn update_catalogs(server: &Server, progress: &Progress) -> Result<()> {
+    // A prepared transaction would keep its locks for ever.
+    let update = format!(
+        "SET lock_timeout = '1s'; ALTER EXTENSION pg_ha UPDATE TO '{}'",
+        Release::PREVIOUS
+    );
+    for database in rows(&server.query("template1", DATABASES)?) {
+        let version = server.query(
+            &database,
+            "SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'",
+        );
+        if version.is_ok_and(|version| Release::PREVIOUS.is_newer_than(&version))
+            && let Err(Error { message, .. }) = server.query(&database, &update)
+        {
+            progress.step(&format!(
+                "warning: run ALTER EXTENSION pg_ha UPDATE in database \"{database}\", which has failed: {message}"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Makes the copy forget the nodes and subscriptions of the original, which may still be running. Nothing here contacts
 /// another server. Returns [`Restored::init_options`].
 fn separate(server: &Server, progress: &Progress) -> Result<String> {
     const IS_AUTOMATIC: &str = "SELECT automatic FROM ha.schema_state";
     const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING subname";
-    // What ha.node_drop() does on a node. Foreign keys cascade only in the role origin, and the catalog of 0.1.0 has
-    // neither a schema mode nor joins.
+    // What ha.node_drop() does on a node. Foreign keys cascade only in the role origin.
     const FORGET: &str = "SET session_replication_role = origin; \
         SELECT ha.sub_drop(subscription_name) FROM ha.subscriptions; DELETE FROM ha.node_catalog; \
-        DO $$ BEGIN IF to_regclass('ha.schema_state') IS NOT NULL THEN \
-            PERFORM ha.ddl_start_at(0, 'manual'); DELETE FROM ha.joins; \
-        END IF; END $$";
+        SELECT ha.ddl_start_at(0, 'manual'); DELETE FROM ha.joins";
     let mut init_options = String::new();
     for name in rows(&server.query("template1", DISABLE)?) {
         progress.step(&format!(

@@ -64,15 +64,6 @@ impl CatalogState {
             Some(_) => CatalogState::Current,
         }
     }
-
-    /// The state while the script that leads to this release runs. Its objects do not count yet.
-    pub fn on_the_way_to(release: Option<Release>) -> CatalogState {
-        match CatalogState::of(release) {
-            CatalogState::Current => CatalogState::Previous,
-            CatalogState::Previous => CatalogState::Outdated,
-            other => other,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -86,16 +77,14 @@ mod tests {
     }
 
     #[test]
-    fn a_script_does_not_count_while_it_runs() {
-        use CatalogState::{Absent, Current, Outdated, Previous};
-        for (release, afterwards, meanwhile) in [
-            (None, Absent, Absent),
-            (Release::of("0.0.9"), Outdated, Outdated),
-            (Some(Release::PREVIOUS), Previous, Outdated),
-            (Some(Release::CURRENT), Current, Previous),
+    fn a_catalog_has_one_of_four_states() {
+        for (release, state) in [
+            (None, CatalogState::Absent),
+            (Release::of("0.0.9"), CatalogState::Outdated),
+            (Some(Release::PREVIOUS), CatalogState::Previous),
+            (Some(Release::CURRENT), CatalogState::Current),
         ] {
-            assert_eq!(CatalogState::of(release), afterwards);
-            assert_eq!(CatalogState::on_the_way_to(release), meanwhile);
+            assert_eq!(CatalogState::of(release), state);
         }
     }
 

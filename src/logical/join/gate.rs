@@ -1,4 +1,5 @@
-//! The write gate: refuses the writes of sessions while the node joins, parts, has parted or has moved its clients.
+//! The write gate: refuses the writes of sessions while the node joins, parts, has parted or has moved its clients. It
+//! holds them back while the catalog is [outdated](outdated_catalog).
 //!
 //! The step in `ha.join_state` and the group's entries decide, so the gate holds from the first connection after a crash
 //! or failover. A process that found it open does not look again until the catalog generation changes.
@@ -14,8 +15,9 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::group::clients;
 use crate::logical::capture::trigger_guard::in_own_worker;
+use crate::node::outdated_catalog::{self, Write};
 use crate::pg::compat::executor::has_targets;
-use crate::pg::error::Report;
+use crate::pg::error::{Report, or_raise};
 use crate::pg::utility::{AfterStep, Statement, members};
 use crate::pg::{server, systable};
 use crate::shmem;
@@ -73,37 +75,62 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
         })
     };
     if writes {
-        refusal(reason).raise();
+        stop(reason, Write::Rows);
     }
 }
 
 /// Refuses a write that is neither a query nor a statement, while the gate is closed.
 pub(crate) fn before_write() {
-    if let Some(step) = closed_by() {
-        refusal(step).raise();
+    if let Some(reason) = closed_by() {
+        stop(reason, Write::Rows);
     }
 }
 
 /// The feature of the utility hook.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     unchecked_generation()?;
-    // SAFETY: the statement is alive during the hook, and has a parse tree.
-    let writes = unsafe {
-        let tree = (*statement.planned()).utilityStmt;
-        !SERVER_STATEMENTS.contains(&(*tree).type_)
-            && pg_sys::IsTransactionState()
-            && pg_sys::GetCommandLogLevel(tree) != pg_sys::LogStmtLevel::LOGSTMT_ALL
-    };
-    if writes && !server::runs_extension_script() {
-        refusal(closed_by()?).raise();
+    let write = write_of(statement)?;
+    let tag = statement.node_tag();
+    if !SERVER_STATEMENTS.contains(&tag) {
+        stop(closed_by()?, write);
+    } else if tag != T_AlterSystemStmt
+        && statement.extension().as_deref() != Some("pg_ha")
+        && outdated_catalog::must_wait()
+    {
+        // Some of these are replicated.
+        or_raise(outdated_catalog::before_write(write));
     }
     None
+}
+
+/// What a statement writes, unless it is a part of an extension's script.
+fn write_of(statement: &Statement) -> Option<Write> {
+    // SAFETY: reads this process's own state.
+    if !unsafe { pg_sys::IsTransactionState() } || server::runs_extension_script() {
+        return None;
+    }
+    // SAFETY: the statement is alive during the hook, and has a parse tree.
+    match unsafe { pg_sys::GetCommandLogLevel(statement.tree()) } {
+        pg_sys::LogStmtLevel::LOGSTMT_ALL => None,
+        pg_sys::LogStmtLevel::LOGSTMT_MOD => Some(Write::Rows),
+        _ => Some(Write::Definitions),
+    }
 }
 
 #[derive(Clone, Copy)]
 enum Reason {
     Step(Step),
     ClientsMoved,
+    OutdatedCatalog,
+}
+
+/// Returns only if the write has had to wait, and may go on now.
+fn stop(reason: Reason, write: Write) {
+    match reason {
+        Reason::Step(step) => refusal_in(step).raise(),
+        Reason::ClientsMoved => refusal_after_move().raise(),
+        Reason::OutdatedCatalog => or_raise(outdated_catalog::before_write(write)),
+    }
 }
 
 /// What closes the gate for this process, if anything. In a transaction.
@@ -115,10 +142,12 @@ fn closed_by() -> Option<Reason> {
     }
     let reason = || match stored_step().filter(|step| !step.accepts_writes()) {
         Some(step) => Some(Reason::Step(step)),
-        None => clients::have_left(server::database_oid()).then_some(Reason::ClientsMoved),
+        None if clients::have_left(server::database_oid()) => Some(Reason::ClientsMoved),
+        None => outdated_catalog::must_wait().then_some(Reason::OutdatedCatalog),
     };
     let closing = if in_own_worker() { None } else { reason() };
-    if closing.is_none() {
+    // A script passes the gate, but it may fail, and its session go on.
+    if closing.is_none() && !server::runs_extension_script() {
         OPEN_AT.store(generation, Relaxed);
     }
     closing
@@ -145,17 +174,18 @@ fn stored_step() -> Option<Step> {
     step
 }
 
-fn refusal(reason: Reason) -> Report {
-    let Reason::Step(step) = reason else {
-        let detail = match clients::stored().moved_to(server::database_oid()) {
-            Some(group) => format!("Group \"{group}\" serves them now."),
-            None => "ha.move_clients() is running.".to_owned(),
-        };
-        let message = "cannot write on a node whose clients were moved to another group";
-        return Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
-            .detail(detail)
-            .hint("Connect to that group or through a router. To move the clients back, call ha.move_clients() there.");
+fn refusal_after_move() -> Report {
+    let detail = match clients::stored().moved_to(server::database_oid()) {
+        Some(group) => format!("Group \"{group}\" serves them now."),
+        None => "ha.move_clients() is running.".to_owned(),
     };
+    let message = "cannot write on a node whose clients were moved to another group";
+    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+            .detail(detail)
+            .hint("Connect to that group or through a router. To move the clients back, call ha.move_clients() there.")
+}
+
+fn refusal_in(step: Step) -> Report {
     let (message, hint) = match step {
         Step::Drain => (
             "cannot write on a node that is parting from its cluster",

@@ -19,7 +19,14 @@ const WAIT: &str = "logical::wait";
 const LINK: &str = "logical::group_link";
 const SUBSCRIPTION: &str = "logical::subscription";
 const FEATURES: &[&str] = &[
-    "backup", "group", "logical", "router", "shard", "status", "topology",
+    "backup",
+    "group",
+    "logical",
+    "migration",
+    "router",
+    "shard",
+    "status",
+    "topology",
 ];
 
 /// A subject, and the modules that it may import besides itself. The longest subject that contains a file applies to it.
@@ -51,6 +58,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             &[CATALOG, LINK, WAIT, DORMANCY, "logical::ddl", "group::fence"],
         ],
     ),
+    ("migration", &[BASE, &[CATALOG, "group", "logical::ddl"]]),
     ("logical::output", &[BASE, &[CATALOG, "group::consumers"]]),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (
@@ -82,6 +90,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         &[
             BASE,
             &[CATALOG, CLOCK, CONFLICT, "group::databases", "router::monitor"],
+            &["migration"],
         ],
     ),
     ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),

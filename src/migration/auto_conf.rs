@@ -5,25 +5,25 @@
 use pg_ha_model::auto_conf;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::group::rejoin;
+use crate::group::{rejoin, settings};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, encoding, server};
 
 /// Cleans the file and rereads the configuration, in a postmaster that starts.
-pub(crate) fn clean_auto_conf() -> SqlResult<()> {
+pub(super) fn clean() -> SqlResult<()> {
     let text = encoding::read_file(server::data_directory().join("postgresql.auto.conf")).unwrap_or_default();
-    // 0.1.0 saved the administrator's restore_command here while it had emptied the setting.
+    // That release saved the administrator's restore_command here while it had emptied the setting.
     let saved_path = state_dir::directory().join("restore_command");
     let saved = state_dir::read_sealed(&saved_path).ok().flatten();
     let saved = saved.and_then(|command| String::from_utf8(command).ok());
-    let is_member = super::member_name()?.is_some_and(|name| super::may_be(&name));
+    let is_member = settings::member_name()?.is_some_and(|name| settings::may_be(&name));
     let changes = auto_conf::legacy_cleanup(&text, is_member, saved.as_deref());
     if changes.is_empty() {
         return Ok(());
     }
     // Stored settings may be older than this file. The controller restores the stream from the Raft log.
-    super::detach()?;
+    settings::detach()?;
     let changes: Vec<_> = changes
         .iter()
         .map(|(name, value)| (*name, value.as_deref()))
@@ -36,7 +36,7 @@ pub(crate) fn clean_auto_conf() -> SqlResult<()> {
     let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
     Report::new(
         Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        "removed the settings of pg_ha 0.1.0 from \"postgresql.auto.conf\"",
+        "removed the settings of an earlier release of pg_ha from \"postgresql.auto.conf\"",
     )
     .detail(format!("Changed parameters: {}.", names.join(", ")))
     .log();
