@@ -1,21 +1,19 @@
 //! The upgrade of a cluster that uses what 0.2.0 added: replicated DDL, interleaved sequences, routers, backups,
 //! tombstone batches and large objects.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 
+use super::procedure::upgrade_from;
 use super::purge::Purge;
 use super::{
-    DB, check_end, expect, finish, first_backup, pairs, run_job, starts_with, sync_all, upgrade_in_turn,
+    CATALOG_VERSION, DB, check_end, expect, finish, first_backup, pairs, run_job, starts_with, sync_all,
     with_routers_and_archive,
 };
 use crate::harness::contents::{self, Contents, differing};
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::region::{self, Region, Writer};
-use crate::harness::sql;
 use crate::runner::scenario::Stage;
-
-const RELEASE: &str = "0.2.0";
 
 const SCHEMA: &str = "
     CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app;
@@ -26,12 +24,12 @@ const SCHEMA: &str = "
 const MAKE_STRICT: &str = "SELECT ha.table_set_consistency('numbered', 'strict')";
 
 /// A group of three (n1 to n3) with backups, and two single nodes (n4, n5).
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files(RELEASE)?;
+pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
+    let files = release_files(release)?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| {
-        with_routers_and_archive(plan.private_copies(Some(release)))
+        with_routers_and_archive(plan.private_copies(Some(files)))
     })?;
-    let settings = starts_with(&regions, RELEASE)?;
+    let settings = starts_with(&regions, release)?;
     for (here, from) in pairs(&regions) {
         here.subscribe(from)?;
     }
@@ -52,16 +50,16 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         .map(|(share, region)| Writer::start(region, share))
         .collect::<Result<Vec<_>>>()?;
 
-    let (mut rounds, mut refusals) = (0, 0);
-    upgrade_in_turn(stage, &regions, &[DB], |step| {
+    let mut rounds = 0;
+    let unsent =
+        |primary: &Node| primary.exec("INSERT INTO keyless VALUES (7); SELECT lo_from_bytea(0, 'unsent')");
+    upgrade_from(release, stage, &regions, &[DB], unsent, |step| {
         rounds += 1;
         let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
         progress
             .and_then(|()| all_migrate(&regions, rounds))
-            .and_then(|()| refuse_consistency(&regions).map(|count| refusals += count))
             .with_context(|| format!("after {step}"))
     })?;
-    ensure!(refusals > 0, "no updated group has met an old one");
     group.primary()?.exec(MAKE_STRICT)?;
     all_migrate(&regions, 0)?;
     rounds += 1;
@@ -78,40 +76,12 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     check_end(&regions, &acknowledged, &settings)
 }
 
-/// While a group runs the old release, the updated ones refuse what it would not obey. Returns how many did.
-fn refuse_consistency(regions: &[Region]) -> Result<usize> {
-    let mut updated = Vec::new();
-    for region in regions {
-        let primary = region.primary()?;
-        if primary.text("SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'")? != RELEASE {
-            updated.push(primary);
-        }
-    }
-    if updated.len() == regions.len() {
-        return Ok(0);
-    }
-    for primary in &updated {
-        for statement in [
-            MAKE_STRICT,
-            "SET ha.commit_groups = 'all'; INSERT INTO numbered DEFAULT VALUES",
-            "SET ha.advisory_locks = 'cluster'; SELECT pg_advisory_lock(1)",
-        ] {
-            primary.rejects(statement, &["55000"], &["n5"])?;
-        }
-    }
-    Ok(updated.len())
-}
-
 /// Each region in turn changes the schema and writes a large object.
 fn all_migrate(regions: &[Region], round: usize) -> Result<()> {
     sync_all(regions)?;
-    let updated = format!(
-        "SELECT extversion = '{}' FROM pg_extension WHERE extname = 'pg_ha'",
-        env!("CARGO_PKG_VERSION")
-    );
-    let is_upgraded = expect(regions, &updated, "t").is_ok();
+    let is_0_2 = regions[0].primary()?.text(CATALOG_VERSION)? == "0.2.0";
     for (index, region) in regions.iter().enumerate() {
-        migrate(region.primary()?, &format!("t{round}_{index}"), is_upgraded)?;
+        migrate(region.primary()?, &format!("t{round}_{index}"), is_0_2)?;
         for other in regions.iter().filter(|other| !std::ptr::eq(*other, region)) {
             other.sync(region)?;
         }
@@ -126,14 +96,11 @@ fn all_migrate(regions: &[Region], round: usize) -> Result<()> {
     })
 }
 
-fn migrate(node: &Node, table: &str, is_upgraded: bool) -> Result<()> {
+fn migrate(node: &Node, table: &str, is_0_2: bool) -> Result<()> {
     let mut session = node.session()?;
-    // This freezes a table that the clients of all regions are writing.
-    if let Err(error) = session.exec("ALTER TABLE written ADD CHECK (id > 0)") {
-        // Only an origin that still runs 0.2.0 may be refused.
-        let version = session.text("SELECT extension_version FROM ha.status WHERE is_local")?;
-        let is_busy = sql::server_error(&error).is_some_and(|error| error.sqlstate == "55P03");
-        ensure!(is_busy && version == "0.2.0", "{error:#}");
+    if !is_0_2 {
+        // This freezes a table that the clients of all regions are writing.
+        session.exec("ALTER TABLE written ADD CHECK (id > 0)")?;
     }
     session.exec(&format!(
         "SET ROLE app;
@@ -152,19 +119,17 @@ fn migrate(node: &Node, table: &str, is_upgraded: bool) -> Result<()> {
     ] {
         session.exec(&statement)?;
     }
-    // 0.2.0 refuses these. Until all groups are upgraded, they may be refused still.
+    if is_0_2 {
+        return Ok(());
+    }
+    // The first needs the table in the set `default`, to which the update of the catalog has moved it.
     for statement in [
         "UPDATE keyless SET n = n + 1".to_owned(),
         format!("DELETE FROM {table}_copy WHERE n = 1"),
         format!("ALTER TABLE {table}_copy ADD id bigserial PRIMARY KEY"),
         format!("CREATE TABLE {table}_small (id smallserial); INSERT INTO {table}_small DEFAULT VALUES"),
     ] {
-        if let Err(error) = session.exec(&statement) {
-            let is_refusal = sql::server_error(&error).is_some_and(|error| {
-                ["0A000", "55000", "2200H"].contains(&error.sqlstate.as_str()) && !error.hint.is_empty()
-            });
-            ensure!(is_refusal && !is_upgraded, "{error:#}");
-        }
+        session.exec(&statement)?;
     }
     Ok(())
 }

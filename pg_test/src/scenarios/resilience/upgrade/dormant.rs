@@ -1,16 +1,15 @@
-//! The upgrade of one group whose multi-master is dormant, as 0.4.0 creates it. The new version then wakes it.
+//! The upgrade of one group whose multi-master is dormant. The new version then wakes it.
 
 use anyhow::{Context, Result};
 
-use super::{DB, check_end, finish, starts_with, sync_all, upgrade_in_turn, upgrade_server};
+use super::procedure::upgrade_from;
+use super::{DB, check_end, finish, starts_with, sync_all};
 use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::region::{Region, Writer};
 use crate::runner::scenario::Stage;
 use crate::scenarios::membership::support::join;
-
-const RELEASE: &str = "0.4.0";
 
 /// Two tables are to stay in the group: one by a residency rule, and one because its DDL is not replicated.
 const SCHEMA: [&str; 2] = [
@@ -25,32 +24,38 @@ const STATE: &str =
 const KEPT: &str = "SELECT (SELECT count(*) FROM resident), (SELECT count(*) FROM exempt)";
 
 /// A group of three (n1 to n3). n4 joins after the upgrade.
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
+pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
     let plan = group::plan(4)
         .node(4, |spec| spec.later = false)
         .with("ha.router", "transaction")
         .with("ha.max_clock_skew", "5s");
-    let cluster = stage.cluster(plan.private_copies(Some(release_files(RELEASE)?)))?;
+    let cluster = stage.cluster(plan.private_copies(Some(release_files(release)?)))?;
     let regions = [vec![4], vec![1, 2, 3]].map(|members| Region::of(&cluster, members));
     let (alone, group) = (&regions[1..], &regions[1]);
     group.bootstrap_dormant()?;
-    let settings = starts_with(alone, RELEASE)?;
+    let settings = starts_with(alone, release)?;
     for statements in SCHEMA {
         group.primary()?.exec(statements)?;
     }
     let writer = Writer::start(group, 1)?;
 
     let mut rounds = 0;
-    upgrade_in_turn(stage, alone, &[DB], |step| {
-        rounds += 1;
-        writer
-            .wait_for_more(10)
-            .and_then(|()| is_plain(group.primary()?, rounds))
-            .with_context(|| format!("after {step}"))
-    })?;
+    upgrade_from(
+        release,
+        stage,
+        alone,
+        &[DB],
+        |_| Ok(()),
+        |step| {
+            rounds += 1;
+            writer
+                .wait_for_more(10)
+                .and_then(|()| is_plain(group.primary()?, rounds))
+                .with_context(|| format!("after {step}"))
+        },
+    )?;
 
     let (primary, new) = (group.primary()?, cluster.node(4)?);
-    upgrade_server(stage, new)?;
     join(&cluster, new.number, primary.number)?;
     writer.wait_for_more(10)?;
     let acknowledged = finish(stage, vec![writer])?;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use testkit::writer;
 
-use super::{DB, check_end, finish, starts_with, upgrade_in_turn};
+use super::procedure;
+use super::{DB, PREVIOUS, check_end, finish, starts_with};
 use crate::harness::cluster::Plan;
 use crate::harness::install::Install;
 use crate::harness::install::private_copy::release_files;
@@ -15,7 +16,6 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::wire::{Wire, execute, parse};
 use crate::runner::scenario::Stage;
 
-const RELEASE: &str = "0.7.0";
 const PASSWORD: &str = "secret";
 const HBA: &str = "local all postgres trust\nhost all postgres 0.0.0.0/0 trust\nhost all all 0.0.0.0/0 scram-sha-256\n\
                    local replication all trust\nhost replication all 0.0.0.0/0 trust\n";
@@ -93,25 +93,31 @@ fn with_passwords(plan: Plan) -> Plan {
 }
 
 pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files(RELEASE)?;
+    let release = release_files(PREVIOUS)?;
     let old = stage.install.scratch_copy(stage.name)?;
     old.replace_extension(&release)?;
     let regions = region::start_as(stage, &[3], |plan| {
         with_passwords(plan).private_copies(Some(release))
     })?;
-    let settings = starts_with(&regions, RELEASE)?;
+    let settings = starts_with(&regions, PREVIOUS)?;
     let group = &regions[0];
     let mut applications = [
         Application::start(stage, group, &old, "behind_old_router")?,
         Application::start(stage, group, &stage.install, "behind_new_router")?,
     ];
     let direct = Writer::start(group, 1)?;
-    upgrade_in_turn(stage, &regions, &[DB], |step| {
-        direct
-            .wait_for_more(10)
-            .and_then(|()| applications.iter_mut().try_for_each(Application::check))
-            .with_context(|| format!("after {step}"))
-    })?;
+    procedure::rolling(
+        stage,
+        &regions,
+        &[DB],
+        |_| Ok(()),
+        |step| {
+            direct
+                .wait_for_more(10)
+                .and_then(|()| applications.iter_mut().try_for_each(Application::check))
+                .with_context(|| format!("after {step}"))
+        },
+    )?;
     for application in applications {
         application.finish(group)?;
     }

@@ -3,14 +3,13 @@
 use anyhow::{Context, Result, ensure};
 use testkit::command;
 
-use super::{DB, check_end, expect, finish, lines, pairs, starts_with, sync_all, upgrade_server};
+use super::procedure::{restart_all, upgrade_server};
+use super::{DB, PREVIOUS, check_end, expect, finish, lines, pairs, starts_with, sync_all};
 use crate::harness::group;
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::region::{self, Region, Writer};
 use crate::runner::scenario::Stage;
-
-const RELEASE: &str = "0.5.0";
 
 const SCHEMA: &str = "
     CREATE TABLE accounts (id serial PRIMARY KEY, secret text);
@@ -23,12 +22,12 @@ pub(super) const LABELS: &str = "SELECT objname || ' ' || label FROM pg_seclabel
 const VOTERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.status
                        WHERE votes AND group_name = (SELECT group_name FROM ha.status WHERE is_local)";
 
-/// A group with n1 and n2 in the east and n3 and n4 in the west, and the single node n5. The west is upgraded first. The
-/// primary moves between the sites in both directions while they run different versions.
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files(RELEASE)?;
-    let regions = region::start_as(stage, &[4, 1], |plan| plan.private_copies(Some(release)))?;
-    let settings = starts_with(&regions, RELEASE)?;
+/// A group with n1 and n2 in the east and n3 and n4 in the west, and the single node n5. In a rolling upgrade the
+/// west comes first, and the primary moves between the sites in both directions while they run different versions.
+pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
+    let files = release_files(release)?;
+    let regions = region::start_as(stage, &[4, 1], |plan| plan.private_copies(Some(files)))?;
+    let settings = starts_with(&regions, release)?;
     let (sites, peer) = (&regions[0], regions[1].first_member()?);
     let [n1, n2, n3, n4] = <[&Node; 4]>::try_from(sites.nodes()?)
         .ok()
@@ -65,6 +64,11 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         run().with_context(|| format!("after {step}"))
     };
     check("the start", "n1 n2")?;
+    // After a cold upgrade, the steps below are only restarts and switches.
+    if release != PREVIOUS {
+        restart_all(stage, &regions, &[DB])?;
+        check("the cold upgrade", "n1 n2")?;
+    }
     for node in [n4, n3] {
         upgrade_server(stage, node)?;
     }
@@ -91,7 +95,7 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
     )?;
     ensure!(
         dump.contains("SECURITY LABEL FOR pg_ha"),
-        "a dump lacks the label that {RELEASE} wrote: {dump}"
+        "a dump lacks the label that {release} wrote: {dump}"
     );
     check_end(&regions, &acknowledged, &settings)
 }

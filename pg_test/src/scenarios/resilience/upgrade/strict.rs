@@ -13,9 +13,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::trimmed_output;
 
+use super::procedure::{upgrade_from, upgrade_server};
 use super::{
-    DB, check_end, finish, first_backup, pairs, run_job, starts_with, sync_all, upgrade_in_turn,
-    upgrade_server, with_routers_and_archive,
+    CATALOG_VERSION, DB, PREVIOUS, check_end, finish, first_backup, pairs, run_job, starts_with, sync_all,
+    with_routers_and_archive,
 };
 use crate::harness::cluster::Plan;
 use crate::harness::install::private_copy::release_files;
@@ -25,7 +26,6 @@ use crate::harness::sql::{SessionCacheGuard, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
-const RELEASE: &str = "0.3.0";
 const FURTHER: &str = "wiki";
 const DATABASES: [&str; 2] = [DB, FURTHER];
 
@@ -48,13 +48,13 @@ fn of_release(plan: Plan, files: Vec<PathBuf>) -> Plan {
 }
 
 /// A group of three (n1 to n3) with backups, and two single nodes (n4, n5). All regions write to the same strict tables,
-/// so the tokens move between the versions all the time.
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files(RELEASE)?;
+/// so the tokens move all the time.
+pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
+    let files = release_files(release)?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| {
-        with_routers_and_archive(of_release(plan, release))
+        with_routers_and_archive(of_release(plan, files))
     })?;
-    let settings = starts_with(&regions, RELEASE)?;
+    let settings = starts_with(&regions, release)?;
     create_databases(&regions)?;
     let (group, single) = (&regions[0], regions[1].primary()?);
     command(group.primary()?, &["tls", "enable"])?;
@@ -67,7 +67,9 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
 
     let mut rounds = 0;
     let turns = Turns::default().during(&regions, |turns| {
-        upgrade_in_turn(stage, &regions, &DATABASES, |step| {
+        // The node that is down may hold a token, so only the table without one is written meanwhile.
+        let unsent = |primary: &Node| primary.exec("UPDATE keyless SET n = n");
+        upgrade_from(release, stage, &regions, &DATABASES, unsent, |step| {
             rounds += 1;
             let progress = writers.iter().try_for_each(|writer| writer.wait_for_more(10));
             progress
@@ -281,7 +283,7 @@ fn renew_certificates(regions: &[Region], root: &str) -> Result<()> {
 
 /// The subscriber is down while the provider is upgraded, so the new version decodes what the old one has logged.
 pub(super) fn row_log(stage: &Stage) -> Result<()> {
-    let cluster = stage.mesh(of_release(Plan::nodes(2), release_files(RELEASE)?), "")?;
+    let cluster = stage.mesh(of_release(Plan::nodes(2), release_files("0.3.0")?), "")?;
     let (provider, subscriber) = (cluster.node(1)?, cluster.node(2)?);
     provider.exec("SELECT ha.set_schema_mode('automatic')")?;
     provider.exec("CREATE TABLE keyless AS SELECT n / 2 AS n, 'old' AS v FROM generate_series(2, 7) n")?;
@@ -289,8 +291,13 @@ pub(super) fn row_log(stage: &Stage) -> Result<()> {
     subscriber.stop(Stop::Fast)?;
     provider.exec("UPDATE keyless SET v = 'new' WHERE n = 1; DELETE FROM keyless WHERE n = 2")?;
     upgrade_server(stage, provider)?;
-    provider.exec("ALTER EXTENSION pg_ha UPDATE")?;
+    subscriber
+        .install
+        .replace_extension(&stage.install.extension_files()?)?;
     subscriber.start()?;
+    for node in [provider, subscriber] {
+        node.eventually(CATALOG_VERSION, PREVIOUS)?;
+    }
     cluster.sync_all()?;
     let rows = "SELECT string_agg(n || v, ' ' ORDER BY n) FROM keyless";
     cluster.expect_all(rows, "1new 1new 3old 3old")

@@ -3,15 +3,15 @@
 
 use anyhow::{Context, Result, ensure};
 
+use super::procedure::upgrade_from;
 use super::purge::Purge;
-use super::{DB, check_end, expect, finish, pairs, starts_with, sync_all, upgrade_in_turn};
+use super::{DB, check_end, expect, finish, pairs, starts_with, sync_all};
 use crate::harness::install::private_copy::release_files;
+use crate::harness::node::Node;
 use crate::harness::region::{self, Region, Writer};
 use crate::runner::scenario::Stage;
 use crate::scenarios::consistency::history::History;
 use crate::scenarios::residency::support::files_with;
-
-const RELEASE: &str = "0.4.0";
 
 /// Each kind of rule: a column list, a row filter, a local table and a local schema. A partial table cannot be strict,
 /// nor can one with a merge column.
@@ -34,13 +34,12 @@ const LEVEL: &str = "SELECT ha.consistency(), current_setting('ha.commit_groups'
 
 /// A group of three (n1 to n3) and two single nodes (n4, n5). All regions write to the same strict tables, and clients on
 /// all servers check that a read under a lease misses no commit.
-pub(super) fn rolling(stage: &Stage) -> Result<()> {
-    let release = release_files(RELEASE)?;
+pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
+    let files = release_files(release)?;
     let regions = region::start_as(stage, &[3, 1, 1], |plan| {
-        plan.private_copies(Some(release))
-            .with("ha.router", "transaction")
+        plan.private_copies(Some(files)).with("ha.router", "transaction")
     })?;
-    let settings = starts_with(&regions, RELEASE)?;
+    let settings = starts_with(&regions, release)?;
     set_up(&regions)?;
     // The first purge waits for the end. Each other waits for the next step, so both versions read each other's.
     let (first, mut latest) = (purge(&regions, 0)?, None::<Purge>);
@@ -60,7 +59,16 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
             let before = latest.replace(purge(&regions, round)?);
             before.map_or(Ok(()), |purge| purge.retry(&regions))
         };
-        upgrade_in_turn(stage, &regions, &[DB], |step| {
+        // Only the rules of the old catalog keep these values out of the stream.
+        let unsent = |primary: &Node| {
+            primary.exec(&format!(
+                "UPDATE accounts SET secret = secret; UPDATE notes SET secret = secret;
+                 INSERT INTO people (is_public, secret) VALUES (false, '{}');
+                 DELETE FROM people WHERE id = lastval()",
+                secret(&regions[0])?
+            ))
+        };
+        upgrade_from(release, stage, &regions, &[DB], unsent, |step| {
             check().with_context(|| format!("after {step}"))
         })
     })?;
