@@ -108,6 +108,9 @@ impl Root {
                 self.user
             )));
         }
+        if let Unit::Debian { .. } = drop_in.unit {
+            require_chosen_user(&name, &self.user)?;
+        }
         if drop_in.unit == Unit::Own && !systemctl::exists(&name)? {
             // Only the packages bring it.
             write(&Path::new(UNITS).join("pg_ha@.service"), TEMPLATE)?;
@@ -117,7 +120,6 @@ impl Root {
             write(&drop_in::apt_file(&name), &drop_in.apt_text(&self.program))?;
         }
         if let Unit::Debian { .. } = drop_in.unit {
-            warn_of_added_commands(&name, &self.user)?;
             systemctl::run(&["add-wants", "--no-reload", DEBIAN_UNIT, &name])?;
             if systemctl::run(&["is-enabled", DEBIAN_UNIT]).is_err() {
                 output::warn(&format!(
@@ -131,16 +133,37 @@ impl Root {
     }
 }
 
-/// Without the drop-in, Debian's unit runs its commands as root. These are not the package's.
-fn warn_of_added_commands(name: &str, user: &str) -> Result<()> {
+/// Without the drop-in, Debian's unit runs its commands as root. One that the owner has added might fail as another user,
+/// and then the server would not start.
+fn require_chosen_user(name: &str, user: &str) -> Result<()> {
+    if systemctl::property(name, "User")? == user {
+        return Ok(());
+    }
     for setting in ["ExecCondition", "ExecStartPre", "ExecStartPost"] {
-        if !systemctl::property(name, setting)?.is_empty() {
-            output::warn(&format!(
-                "{name} runs its {setting} as user \"{user}\"; if that command needs root, begin it with \"+\""
-            ));
+        let commands = systemctl::property(name, &format!("{setting}Ex"))?;
+        if !commands.lines().all(keeps_root) {
+            return Err(Error::new(format!("cannot let unit {name} run as user \"{user}\""))
+                .detail(format!("Its {setting} runs as root now, and might fail as that user."))
+                .hint(format!(
+                    "Begin that command with \"+\" if it needs root, or else add User={user} beside it. Then run \
+                     \"systemctl daemon-reload\", and this command again."
+                )));
         }
     }
     Ok(())
+}
+
+/// Whether a command, as systemd shows it, has the prefix `+` or `!`.
+fn keeps_root(command: &str) -> bool {
+    let flags = command
+        .split(" ; ")
+        .filter_map(|field| field.strip_prefix("flags="))
+        .last();
+    flags.is_some_and(|flags| {
+        flags
+            .split(' ')
+            .any(|flag| ["privileged", "no-setuid"].contains(&flag))
+    })
 }
 
 fn find(name: &str) -> Option<Installed> {

@@ -241,7 +241,25 @@ fn refusals(hosts: &PackageHosts) -> Result<()> {
     );
     let left = hosts.run(2, "root", &remove)?;
     ensure!(left.ends_with("\n2"), "--remove has left: {left}");
-    Ok(())
+    added_command(hosts)
+}
+
+/// A command that the owner has added to Debian's unit does not lose root unless they say so.
+fn added_command(hosts: &PackageHosts) -> Result<()> {
+    let add = |prefix: &str| {
+        format!(
+            "mkdir -p /etc/systemd/system/{UNIT}.service.d; cd $_
+             printf '[Service]\\nExecStartPre={prefix}/usr/bin/touch /run/mounted\\n' >mount.conf
+             systemctl daemon-reload; pg_ha service -D {DATA}"
+        )
+    };
+    refused(
+        &mut hosts.shell(2, "root", &add(""))?,
+        1,
+        "ExecStartPre runs as root now",
+    )?;
+    let restart = format!("{}; systemctl restart {UNIT}; test -e /run/mounted", add("+"));
+    hosts.run(2, "root", &restart).map(drop)
 }
 
 /// The drop-ins outlive the command's package.
