@@ -57,7 +57,7 @@ pub(super) fn between_nodes(local: &Node, known: &[Node], subscriptions: &[Subsc
         wanted.to_owned()
     } else {
         let names = Vec::from_iter(exposed.iter().copied()).join(", ");
-        format!("the nodes' password goes to whoever takes the address of {names}")
+        format!("the nodes' password goes to any server at the address of {names}")
     };
     let hint = if is_sharded && has_tls() {
         format!(

@@ -1,4 +1,4 @@
-//! Protection: what keeps a connection's password from whoever has taken its server's address.
+//! Protection: what keeps a connection's password from an impostor at its server's address.
 
 use core::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Failure story: somebody takes a member's address, asks for a password, and gets one; or a client on another host is
+//! Failure story: an impostor takes a member's address, asks for a password, and gets one; or a client on another host is
 //! served in clear text.
 //!
 //! db1 to db3 are a group, db4 is a second one, and db5 has the application.
