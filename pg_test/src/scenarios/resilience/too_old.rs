@@ -61,7 +61,7 @@ fn scenario(stage: &Stage) -> Result<()> {
     command_refuses(stage, group)?;
     group_refuses_member(stage, group, &writers[0])?;
     server_refuses_client(group.primary()?)?;
-    groups_refuse_each_other(group, other)?;
+    groups_refuse_each_other(stage, group, other)?;
 
     let mut acknowledged = BTreeSet::new();
     for writer in writers {
@@ -199,7 +199,7 @@ fn await_stream_error(node: &Node, words: &str) -> Result<()> {
     node.eventually(&sql, "found")
 }
 
-fn groups_refuse_each_other(group: &Region, other: &Region) -> Result<()> {
+fn groups_refuse_each_other(stage: &Stage, group: &Region, other: &Region) -> Result<()> {
     let (new, old) = (group.primary()?, other.primary()?);
     await_stream_error(old, &refusal_of(old))?;
     await_stream_error(new, &refusal_of(old))?;
@@ -208,6 +208,11 @@ fn groups_refuse_each_other(group: &Region, other: &Region) -> Result<()> {
     // The previous library gets its changes, but is still refused as a provider.
     install_previous(old)?;
     other.sync(group)?;
+    let printed = command(stage, old, &["restart"]);
+    ensure!(
+        printed.contains("is back"),
+        "a restart on an outdated catalog printed {printed}"
+    );
     await_stream_error(new, "run ALTER EXTENSION pg_ha UPDATE there")?;
     other.primary()?.exec("ALTER EXTENSION pg_ha UPDATE")?;
     group.sync(other)
