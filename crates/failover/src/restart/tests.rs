@@ -1,6 +1,6 @@
 //! Tests of planned restarts, and of the delayed standby.
 
-use pg_ha_model::group::{Command, DELAYED, Entries, PrimaryState};
+use pg_ha_model::group::{Command, DELAYED, Entries, PrimaryState, Turn};
 use pg_ha_model::{PgTimestamp, Timeline};
 
 use super::*;
@@ -86,13 +86,18 @@ fn a_member_stops_only_if_the_group_can_spare_it() {
 fn a_member_that_would_not_start_ends_the_plan_without_stopping() {
     let plan = plan(&[2, 3, 1]);
     let action = |me, prepared| {
-        restart_action(
-            &view_of(3, me, &plan),
-            &RestartFacts {
-                prepared,
-                ..RestartFacts::default()
-            },
-        )
+        let mut view = view_of(3, me, &plan);
+        let turn = Turn {
+            node: node(2),
+            requested_at: plan.requested_at,
+            timeout: Turn::DEFAULT_TIMEOUT,
+        };
+        view.turn = Some((turn, view.now));
+        let facts = RestartFacts {
+            prepared,
+            ..RestartFacts::default()
+        };
+        restart_action(&view, &facts)
     };
     let update = |state, detail| Some(RestartAction::Update(plan.with(state, detail)));
     assert_eq!(action(3, None), None, "it is not its turn");
