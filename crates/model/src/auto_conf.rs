@@ -41,10 +41,10 @@ pub fn assignment(line: &str) -> (String, String) {
     (name, value)
 }
 
-/// The changes that remove what pg_ha 0.1.0 wrote into `text`. Empty if 0.1.0 has left no trace.
+/// The changes that remove what pg_ha 0.1.0 wrote into `text`. Empty if it has left no trace.
 ///
 /// A server that is no member keeps streaming from the same primary, but not under the member's name and slot.
-/// `saved_restore_command` is the administrator's value from before 0.1.0 emptied the setting.
+/// `saved_restore_command` is the administrator's value from before that release emptied the setting.
 #[must_use]
 pub fn legacy_cleanup(
     text: &str,

@@ -178,7 +178,7 @@ pub(crate) fn remove(options: &ServiceOptions) -> Result<()> {
     Ok(())
 }
 
-/// apt's unit runs its hook as root, and so does the server's with a drop-in of release 0.7.0.
+/// apt's unit runs its hook as root, and so does the server's with a drop-in of an earlier release.
 pub(crate) fn hook(hook: Hook, options: &ServiceOptions) -> Result<()> {
     match hook {
         Hook::Stop => stop_hook(options),

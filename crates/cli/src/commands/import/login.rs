@@ -1,5 +1,5 @@
 //! The login to the source. Its password is in the members' state directories, where the server's subscriptions find it;
-//! the record and the subscriptions have a mask in its place. An import that 0.7.0 has begun keeps it in both.
+//! the record and the subscriptions have a mask in its place. An import of an earlier release keeps it in both.
 
 use pg_ha_model::Conninfo;
 

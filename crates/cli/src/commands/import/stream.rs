@@ -32,8 +32,8 @@ const EXIT_LIMIT: Duration = Duration::from_secs(3);
 /// ANALYZE keeps no longer value in `pg_statistic`, which `pg_read_all_data` can read.
 const SAMPLED_WIDTH: usize = 1024;
 
-/// The subscription's connection string, padded with spaces so that no statistics have it. That of an import which 0.7.0
-/// has begun has the password.
+/// The subscription's connection string, padded with spaces so that no statistics have it. That of an import which an
+/// earlier release has begun has the password.
 fn conninfo(source: &Conninfo) -> String {
     format!("{:<width$}", source.to_conninfo(), width = SAMPLED_WIDTH + 1)
 }
