@@ -1,12 +1,12 @@
 //! Replicated DDL: every command tag has a class, the lock never has two holders, its holder gives way,
-//! and the messages of earlier releases are read.
+//! and a reply says what it waits for.
 
 use std::time::Duration;
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot, Vote, VoteRequest};
 use pg_ha_replication::ddl::deadline::{Budget, Verdict, Wait};
 use pg_ha_replication::ddl::give_way::{DeadlockWatch, TurnTimeout, Turns};
-use pg_ha_replication::ddl::protocol::{self, Request};
+use pg_ha_replication::ddl::protocol;
 use pg_ha_replication::ddl::tags::{self, Class};
 
 /// The union of `tcop/cmdtaglist.h` of PostgreSQL 15 to 19.
@@ -199,30 +199,6 @@ fn only_a_lasting_wait_for_a_firm_holder_is_a_deadlock() {
 }
 
 type Reply = protocol::Reply<()>;
-
-#[test]
-fn replies_of_release_0_3_are_read() {
-    let vote = serde_json::from_str(r#"{"vote":{"holder":null,"position":7}}"#);
-    assert!(matches!(
-        vote,
-        Ok(Reply::Vote {
-            vote: Vote {
-                holder: None,
-                position: 7
-            },
-            traits: None
-        })
-    ));
-    let pending = serde_json::from_str(r#"{"pending":{"reason":"x","progress":false}}"#);
-    assert!(matches!(pending, Ok(Reply::Pending { for_lock: false, .. })));
-}
-
-#[test]
-fn requests_of_release_0_2_are_read() {
-    let freeze = r#"{"freeze":{"attempt":"a","tables":[{"name":["public","t"],"exclusive":true}]}}"#;
-    let request = serde_json::from_str(freeze);
-    assert!(matches!(request, Ok(Request::Freeze { tables, terms: None, .. }) if tables[0].exclusive));
-}
 
 #[test]
 fn the_kind_of_a_wait_reaches_the_sender() {

@@ -116,11 +116,11 @@ pub(crate) struct Run {
     /// The indexes without a constraint that its new tables have on the origin, if it may copy some with LIKE.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copied_indexes: Option<Vec<CopiedIndex>>,
-    /// The names that it has given on the origin. Releases before 0.6.0 neither send nor read them.
+    /// The names that it has given on the origin. Old entries lack them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) names: Option<Names>,
     pub(crate) session_user: Option<String>,
-    /// That of the origin's PostgreSQL. Releases before 0.4.0 do not send it.
+    /// That of the origin's PostgreSQL. Old entries lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) major_version: Option<u32>,
     /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
@@ -150,7 +150,7 @@ pub(crate) struct Run {
     /// Without `sets`, it is no statement but a new rule. Otherwise the rule of the relation that its query has filled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) residency: Option<super::residency::Change>,
-    /// The table of that rule is to have none of its own. 0.4.0 stores the rule, which is what the table inherits.
+    /// The table of that rule is to have none of its own. The rule is then what the table inherits.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) resets_residency: bool,
     /// A restore has run it.
@@ -181,7 +181,7 @@ impl Run {
     pub(crate) const SCHEMAS: &str = "search_path";
 }
 
-/// What the origin has computed for existing rows, so that other nodes evaluate nothing. Release 0.2.0 ignores it.
+/// What the origin has computed for existing rows, so that other nodes evaluate nothing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Results {

@@ -2,7 +2,6 @@
 //! from another database, tablespaces, and installed files. The origin asks the other groups, and refuses the statement
 //! if one lacks something.
 
-use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::Oid;
 use pgrx::spi::quote_identifier;
@@ -13,10 +12,8 @@ use super::transaction::{self, Held};
 use super::waits::Deadline;
 use super::{refusal, versions};
 use crate::logical::catalog::ddl_log::{Dependency, Entry, Run};
-use crate::logical::catalog::worker_config;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, session, spi, storage};
-use crate::shmem;
 
 /// The attributes of role `r`.
 const ATTRIBUTES: &str = "unnest(ARRAY[CASE WHEN r.rolsuper THEN 'SUPERUSER' ELSE 'NOSUPERUSER' END, \
@@ -285,29 +282,6 @@ pub(super) fn of_extensions(extensions: Vec<Oid>) -> SqlResult<Vec<Requirement>>
     })?)
 }
 
-/// The subscriptions to groups that run release 0.2.0. Those can neither answer a check nor take results from an entry.
-pub(super) fn outdated_providers() -> SqlResult<Vec<i32>> {
-    providers_before(Release::V0_3)
-}
-
-/// The subscriptions to groups that are known to run an earlier release. Those of 0.1.0 take no part in replicated DDL.
-pub(super) fn providers_before(release: Release) -> SqlResult<Vec<i32>> {
-    let mut outdated = shmem::nodes();
-    outdated.retain(|node| {
-        Release::of(node.extension_version.as_str())
-            .is_some_and(|theirs| (Release::V0_2..release).contains(&theirs))
-    });
-    if outdated.is_empty() {
-        return Ok(Vec::new());
-    }
-    let is_outdated = |node: i32| outdated.iter().any(|view| view.node_id.cast_signed() == node);
-    let subscriptions = worker_config::subscriptions(None)?.into_iter();
-    Ok(subscriptions
-        .filter(|it| is_outdated(it.provider_node))
-        .map(|it| it.id)
-        .collect())
-}
-
 /// Fails if a group lacks one of these. A group that is down is not asked, nor one that still waits for an entry of another
 /// database in `after`: its applier will wait too.
 pub(super) fn check(
@@ -320,11 +294,10 @@ pub(super) fn check(
     if requirements.is_empty() {
         return Ok(());
     }
-    let outdated = outdated_providers()?;
     let request = Request::Check(requirements.clone());
     links::with(|links| {
         for link in links {
-            if link.has_failed_recently() || outdated.contains(&link.subscription_id) {
+            if link.has_failed_recently() {
                 continue;
             }
             if first_unmet(link, &request)?.is_none() {

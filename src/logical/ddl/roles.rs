@@ -113,8 +113,8 @@ pub(crate) fn missing(dependencies: &[Dependency]) -> Option<String> {
 }
 
 /// Keeps sessions in other databases and groups from changing these roles until the transaction ends, and waits for the
-/// changes that they have made. `outdated`: the subscriptions to groups that cannot be asked.
-pub(super) fn lock(roles: &RoleClasses, outdated: &[i32]) -> SqlResult<()> {
+/// changes that they have made.
+pub(super) fn lock(roles: &RoleClasses) -> SqlResult<()> {
     if roles.changed.is_empty() {
         return Ok(());
     }
@@ -126,7 +126,7 @@ pub(super) fn lock(roles: &RoleClasses, outdated: &[i32]) -> SqlResult<()> {
     links::with(|links| {
         for link in links {
             let began = Instant::now();
-            while !link.has_failed_recently() && !outdated.contains(&link.subscription_id) {
+            while !link.has_failed_recently() {
                 match link.ask(&request)? {
                     Reply::After(theirs) => {
                         earlier.extend(theirs);

@@ -7,16 +7,14 @@ use crate::pg::error::SqlResult;
 use crate::pg::{server, spi};
 
 /// What sets this group apart. Needs a superuser.
-pub(super) fn own() -> SqlResult<Option<Traits>> {
+pub(super) fn own() -> SqlResult<Traits> {
     // From PostgreSQL 19 on, a native subscription can depend on a foreign server.
     let sql = "SELECT EXISTS (SELECT FROM ha.local_ddl) OR EXISTS (SELECT FROM pg_catalog.pg_publication) \
                    OR EXISTS (SELECT FROM pg_catalog.pg_depend WHERE classid = 'pg_catalog.pg_subscription'::pg_catalog.regclass)";
-    Ok(spi::read_one(sql, &[], |row| {
-        Ok(Traits {
-            has_own_objects: row.get(1)?,
-            major_version: server::version_number() / 10_000,
-        })
-    })?)
+    Ok(Traits {
+        has_own_objects: spi::read_one(sql, &[], |row| row.get(1))? == Some(true),
+        major_version: server::version_number() / 10_000,
+    })
 }
 
 /// Records that DDL runs on this node alone.

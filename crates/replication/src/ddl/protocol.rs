@@ -46,7 +46,7 @@ pub enum Request {
     },
     /// Answered by [`Reply::Entries`].
     Entries { after: i64 },
-    /// Answered by [`Reply::Unmet`] with the first that does not hold. Release 0.2.0 does not know it.
+    /// Answered by [`Reply::Unmet`] with the first that does not hold.
     Check(Vec<Requirement>),
     /// Asks about these classes of roles. Answered by [`Reply::After`], or by [`Reply::Busy`] while a session changes one.
     Roles(Vec<usize>),
@@ -59,11 +59,11 @@ pub enum Request {
     /// Answered by [`Reply::Busy`] unless the catalog knows residency rules. Release 0.3.0 does not know it.
     Residency,
     /// Serves these in order, for as long as they succeed. Answered by the reply that stops it, or else by the last
-    /// [`Reply::Frozen`]. Release 0.2.0 does not know it.
+    /// [`Reply::Frozen`].
     Batch(Vec<Request>),
-    /// Waits for the job of an entry. Answered by [`Reply::Failed`] if that has failed. From release 0.4.0.
+    /// Waits for the job of an entry. Answered by [`Reply::Failed`] if that has failed.
     Job { position: i64 },
-    /// Waits for the trial of an attempt of this group, with the same answers. From release 0.4.0.
+    /// Waits for the trial of an attempt of this group, with the same answers.
     Tried { attempt: String, group: String },
 }
 
@@ -142,9 +142,7 @@ pub enum Reply<Entry> {
     Vote {
         #[serde(flatten)]
         vote: Vote,
-        /// None before release 0.4.0.
-        #[serde(default)]
-        traits: Option<Traits>,
+        traits: Traits,
     },
     /// The group runs an attempt of its own.
     Busy,

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use super::support::{Running, all_equal, open_transaction, run, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::private_copy::release_files;
-use crate::harness::node::Node;
+use crate::harness::node::{Node, Stop};
 use crate::harness::sql::{self, SessionCacheGuard};
 use crate::harness::template;
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -33,8 +33,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "ddl_failed_indexes_release",
-        "an invalid index that release 0.5.0 has left, or a group that runs it, makes the groups differ",
-        beside_release,
+        "an invalid index that release 0.5.0 has left makes the groups differ", left_by_release,
     )
     .needs(&[Need::Release("0.5.0")])
     .full_only(),
@@ -306,8 +305,8 @@ fn joined(stage: &Stage) -> Result<()> {
     cluster.on_all(|node| node.eventually("SELECT count(*) FROM pg_index WHERE NOT indisvalid", "0"))
 }
 
-/// Node 1 gets the new library beside what 0.5.0 has left, and node 2 keeps that release.
-fn beside_release(stage: &Stage) -> Result<()> {
+/// Both nodes get the new library after 0.5.0 has left invalid indexes.
+fn left_by_release(stage: &Stage) -> Result<()> {
     let plan = Plan::nodes(2).private_copies(Some(release_files("0.5.0")?));
     let cluster = three(stage, plan, OWNER)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
@@ -318,8 +317,13 @@ fn beside_release(stage: &Stage) -> Result<()> {
     time_out(one, "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)")?;
     as_app(one, &["CREATE UNIQUE INDEX ON t (v)"])?;
     cluster.sync_all()?;
-    one.install.replace_extension(&stage.install.extension_files()?)?;
-    one.restart()?;
+    cluster.on_all(|node| node.stop(Stop::Fast))?;
+    for node in [one, two] {
+        node.install
+            .replace_extension(&stage.install.extension_files()?)?;
+        node.start()?;
+    }
+    cluster.everywhere("ALTER EXTENSION pg_ha UPDATE")?;
     cluster.wait_replicating()?;
 
     // The other group has given the good index the name of the invalid one.
@@ -332,30 +336,7 @@ fn beside_release(stage: &Stage) -> Result<()> {
         &["DROP INDEX IF EXISTS t_v_idx, t_v_idx1", "REINDEX INDEX rebuilt"],
     )?;
     as_app(two, &["CREATE INDEX ON t ((v + 1))"])?;
-    expect(&cluster, "rebuilt t_expr_idx", 2)?;
-
-    as_app(one, &[NEW_TABLE, "CREATE INDEX i ON t (id, v)"])?;
-    time_out(one, "CREATE INDEX CONCURRENTLY ON t (v)")?;
-    time_out(one, "DROP INDEX CONCURRENTLY i")?;
-    as_app(
-        one,
-        &[
-            "CREATE INDEX ON t (v)",
-            "DROP INDEX t_v_idx",
-            "ALTER INDEX i RENAME TO old",
-            "CREATE INDEX i ON t (v)",
-        ],
-    )?;
-    cancel_remote_build(&cluster, "CREATE UNIQUE INDEX CONCURRENTLY u ON t (v)")?;
-    as_app(
-        one,
-        &[
-            "DROP INDEX old",
-            "REINDEX TABLE t",
-            "ALTER TABLE t ADD UNIQUE USING INDEX u",
-        ],
-    )?;
-    expect(&cluster, "i t_v_idx1 u", 2)
+    expect(&cluster, "rebuilt t_expr_idx", 2)
 }
 
 /// Objects of one group have the names that the server would choose first.

@@ -22,7 +22,7 @@ use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets
 use crate::logical::ddl::copied_indexes;
 use crate::logical::ddl::frame::{Captured, Frame, Rows};
 use crate::logical::ddl::observed::{Access, Observed};
-use crate::logical::ddl::replay::{jobs, rerun};
+use crate::logical::ddl::replay::rerun;
 use crate::logical::ddl::{
     ON_EACH_NODE, address, bookkeeping, context, privileged, refusal, sets, traits, transaction,
 };
@@ -72,7 +72,6 @@ pub(crate) fn may_defer_refresh() -> bool {
         && !transaction::is_held()
         && !transaction::is_capturing()
         && !snapshot::is_per_transaction()
-        && or_raise(privileged(jobs::are_everywhere))
 }
 
 fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlResult<()> + use<>>> {
@@ -116,7 +115,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     };
     let facts = &prepared.facts;
     unsupported::require_no_leftover(statement, facts)?;
-    if let Some(table) = facts.made_unlogged.filter(|_| prepared.is_current) {
+    if let Some(table) = facts.made_unlogged.filter(|_| automatic) {
         prepared.run.made_unlogged = server::relation_name(table);
         privileged(|| bookkeeping::stop_sending(table))?;
     }
@@ -182,8 +181,7 @@ unsafe fn after(
         facts,
         mut entry,
         mut run,
-        is_current,
-        has_jobs,
+        is_automatic,
         is_late,
         deferred,
         locked,
@@ -220,12 +218,11 @@ unsafe fn after(
             .flat_map(|done| done.columns.clone())
             .collect::<Vec<_>>(),
         is_late,
-        is_current,
-        builds_concurrently: has_jobs && is_slow
+        is_automatic,
+        builds_concurrently: is_automatic && is_slow
             || deferred
                 .as_ref()
                 .is_some_and(|it| matches!(it.kind, Kind::Build { .. })),
-        has_jobs,
     };
     let rows = privileged(|| finished.describe(&mut entry, &mut run))?;
     let deferred = deferred.filter(|_| rows.is_some());

@@ -54,8 +54,6 @@ pub(super) struct Deferred {
     position: i64,
     /// The DDL position at which its names were looked up.
     names_position: i64,
-    /// All groups have jobs. Otherwise it is no drop, validation or unique build, and waits for no other group.
-    has_jobs: bool,
     /// Otherwise another session of this node had the lock, and its requirements are not checked yet.
     pub(super) began_under_lock: bool,
     /// The view of a REFRESH, with the name that it had at the start.
@@ -64,16 +62,16 @@ pub(super) struct Deferred {
 
 impl Kind {
     /// `commits`: the statement is a transaction of its own. Needs a superuser.
-    pub(super) fn of(tag: &str, facts: &Facts, commits: bool, has_jobs: bool) -> SqlResult<Option<Kind>> {
+    pub(super) fn of(tag: &str, facts: &Facts, commits: bool) -> SqlResult<Option<Kind>> {
         if facts.builds_concurrently {
             let is_unique = facts.scope.needs_freeze;
-            return Ok((commits && (has_jobs || !is_unique)).then_some(Kind::Build { is_unique }));
+            return Ok(commits.then_some(Kind::Build { is_unique }));
         }
         Ok(match (tag, facts.subjects.first()) {
-            ("DROP INDEX", Some((_, index))) if facts.concurrently && commits && has_jobs => {
+            ("DROP INDEX", Some((_, index))) if facts.concurrently && commits => {
                 (!may_be_key(*index)?).then_some(Kind::Drop { index: *index })
             }
-            ("ALTER TABLE", Some((_, table))) if has_jobs && !facts.only_validates.is_empty() => {
+            ("ALTER TABLE", Some((_, table))) if !facts.only_validates.is_empty() => {
                 hold_everywhere(*table, &facts.only_validates)?.then_some(Kind::Validation)
             }
             _ => None,
@@ -125,7 +123,7 @@ fn hold_everywhere(table: Oid, constraints: &[String]) -> SqlResult<bool> {
 
 impl Deferred {
     /// Under the DDL lock, unless it runs a query.
-    pub(super) fn new(kind: Kind, facts: &Facts, has_jobs: bool) -> SqlResult<Deferred> {
+    pub(super) fn new(kind: Kind, facts: &Facts) -> SqlResult<Deferred> {
         if kind == (Kind::Build { is_unique: true }) {
             // Its validation will need every group, so a missing one is reported before the build.
             links::with(|links| {
@@ -139,7 +137,6 @@ impl Deferred {
             kind,
             position: ddl_log::position(),
             names_position: ddl_log::position(),
-            has_jobs,
             began_under_lock: transaction::is_held(),
             refreshed: refreshed.and_then(|(_, view)| Some((*view, pg::server::relation_name(*view)?))),
         })
@@ -313,7 +310,7 @@ impl Deferred {
 
     /// After the entry is logged: commits it, and waits for the other groups' jobs. If one fails, all lose the index.
     pub(super) fn conclude(&self, entry: &Entry) -> SqlResult<()> {
-        if !matches!(self.kind, Kind::Build { .. }) || !self.has_jobs {
+        if !matches!(self.kind, Kind::Build { .. }) {
             return Ok(());
         }
         let id = ddl_log::position();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::pg_sys::{self, Oid};
 use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
@@ -10,7 +9,7 @@ use pgrx::spi::{quote_identifier, quote_literal, quote_qualified_identifier};
 use super::{expressions, extension, foreign, rows};
 use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry, Run, TableName};
 use crate::logical::catalog::residency::{self, Change};
-use crate::logical::catalog::{leftovers, membership, schema_mode};
+use crate::logical::catalog::{membership, schema_mode};
 use crate::logical::ddl::frame::{Filled, Rows};
 use crate::logical::ddl::observed::{Object, Observed};
 use crate::logical::ddl::statement::Facts;
@@ -40,12 +39,9 @@ pub(super) struct Finished<'a> {
     pub(super) nested_columns: &'a [(Oid, i32)],
     /// It has added columns while a group was down.
     pub(super) is_late: bool,
-    /// The mode is automatic, and no group is known to run 0.2.0.
-    pub(super) is_current: bool,
+    pub(super) is_automatic: bool,
     /// Other nodes build its index concurrently.
     pub(super) builds_concurrently: bool,
-    /// All groups can do that as a job.
-    pub(super) has_jobs: bool,
 }
 
 pub(super) fn name_of(relation: &Relation) -> TableName {
@@ -95,13 +91,6 @@ pub(super) fn concurrent_index(index: &Relation) -> SqlResult<Option<ConcurrentI
         }))
 }
 
-/// Whether a group may run a release that takes names only from a statement's text, and would choose others. The release of
-/// a group that is down may be unknown.
-fn may_ignore_names() -> SqlResult<bool> {
-    let earlier = requirements::providers_before(Release::V0_6)?;
-    Ok(!earlier.is_empty() || !leftovers::all()?.is_empty())
-}
-
 /// Names the version that CREATE EXTENSION or ALTER EXTENSION UPDATE chose. Other nodes may have another default.
 fn pin_version(command: &str, tag: &str, extension: &str) -> SqlResult<String> {
     let version: Option<String> = spi::read_one(
@@ -131,9 +120,9 @@ fn hide_password(command: &str, tag: &str, role: Option<Oid>, run: &mut Run) -> 
 }
 
 impl Finished<'_> {
-    /// Whether other nodes can take the origin's results: they are frozen and drained, and none runs 0.2.0.
+    /// Whether other nodes can take the origin's results: they are frozen and drained.
     fn sends_results(&self) -> bool {
-        self.is_current && !self.is_late
+        self.is_automatic && !self.is_late
     }
 
     /// The columns whose values depend on where they are computed, by table and number, and whether each is new.
@@ -171,7 +160,7 @@ impl Finished<'_> {
             };
             let has_one_value = is_added
                 && !self.observed.rewritten.contains(&table.oid)
-                && (self.is_current || column.missing_value.is_some());
+                && (self.is_automatic || column.missing_value.is_some());
             if has_one_value || emptied.contains(&table.oid) {
                 let (array, value) = column.missing_value.unzip();
                 run.missing_values
@@ -221,10 +210,8 @@ impl Finished<'_> {
                 }
             }
             ("CREATE INDEX", Some(index)) if self.builds_concurrently && index.kind == 'i' => {
-                // Earlier releases build from the stored entry, which there lacks the custom settings.
-                run.concurrent_index =
-                    concurrent_index(index)?.filter(|_| self.has_jobs || run.custom_settings.is_empty());
-                run.is_job = self.has_jobs;
+                run.concurrent_index = concurrent_index(index)?;
+                run.is_job = true;
             }
             ("CREATE INDEX", Some(index)) if run.meets_private_rows && index.kind == 'i' => {
                 run.private_index = concurrent_index(index)?.filter(|_| !self.facts.is_unique_index);
@@ -248,7 +235,7 @@ impl Finished<'_> {
             run.names = Some(names::given(&entry.command, self.observed)?);
         }
         if let ("CREATE INDEX", Some(index)) = (entry.tag.as_str(), created.first())
-            && (self.builds_concurrently || run.names.is_some() && may_ignore_names()?)
+            && self.builds_concurrently
         {
             entry.command = text::name_index(&entry.command, &quote_identifier(&index.name));
         }
@@ -528,9 +515,9 @@ fn resend(table: &Relation, column: &FilledColumn, sends_updates: bool) -> SqlRe
                 column.name,
                 table.quoted()
             ),
-            "Each node would compute other values for the existing rows. In schema mode manual, beside release 0.2.0, \
-             or with a row filter or column list, they can be sent only if the table has a primary key, and the column \
-             is not unique or GENERATED ALWAYS.",
+            "Each node would compute other values for the existing rows. In schema mode manual, or with a row filter \
+             or column list, they can be sent only if the table has a primary key, and the column is not unique or \
+             GENERATED ALWAYS.",
             "Add the column without a default, fill it with UPDATE, and then add the default and the constraints.",
         ));
     }

@@ -303,9 +303,7 @@ fn ask_for_votes(
             for link in asked {
                 match link.ask(&request) {
                     Ok(Reply::Vote { vote, traits }) => {
-                        let differs = own_traits
-                            .zip(traits)
-                            .is_some_and(|(own, its)| own.differ_from(its));
+                        let differs = own_traits.differ_from(traits);
                         differing.extend(differs.then(|| link.group.clone()));
                         votes.push((link.group.clone(), vote));
                     }

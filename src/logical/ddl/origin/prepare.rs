@@ -25,10 +25,7 @@ pub(super) struct Prepared {
     pub(super) facts: Facts,
     pub(super) entry: Entry,
     pub(super) run: Run,
-    /// The mode is automatic, and no group is known to run 0.2.0.
-    pub(super) is_current: bool,
-    /// All groups can build and drop indexes as jobs. It implies `is_current`.
-    pub(super) has_jobs: bool,
+    pub(super) is_automatic: bool,
     /// It adds columns while a group is down, and therefore needs no freeze. It is not deferred then.
     pub(super) is_late: bool,
     pub(super) deferred: Option<Deferred>,
@@ -71,10 +68,11 @@ pub(super) fn prepare(
     {
         return Ok(None);
     }
-    let is_current = automatic && privileged(requirements::outdated_providers)?.is_empty();
-    let has_jobs = is_current && privileged(jobs::are_everywhere)?;
-    let kind = privileged(|| Kind::of(tag, &facts, commits, has_jobs))?;
-    let kind = kind.or(query_kind(statement)).filter(|_| automatic);
+    let kind = if automatic {
+        privileged(|| Kind::of(tag, &facts, commits))?.or(query_kind(statement))
+    } else {
+        None
+    };
     if facts.concurrently && commits {
         *command = text::without_concurrently(command);
     }
@@ -88,21 +86,19 @@ pub(super) fn prepare(
         run: entries::run_of(tag, command, sets.to_vec()),
         entry: entries::new(tag, command.clone(), Action::Run(Box::default()))?,
         facts,
-        is_current,
-        has_jobs,
+        is_automatic: automatic,
         is_late: false,
         deferred: None,
         locked: locked::Before::default(),
     };
-    if !is_current {
-        require_no_session_user(&prepared.entry)?;
-    }
     if automatic {
         privileged(|| match kind {
             Some(kind) => prepared.defer(kind),
             None if prepared.facts.concurrently && !commits => Ok(()),
             None => prepared.freeze(turn_timeout),
         })?;
+    } else {
+        require_no_session_user(&prepared.entry)?;
     }
     Ok(Some(prepared))
 }
@@ -124,21 +120,17 @@ impl Prepared {
         if kind.runs_query() {
             self.locked = locked::Before::note(&self.entry.tag, &self.facts)?;
         }
-        self.deferred = Some(Deferred::new(kind, &self.facts, self.has_jobs)?);
+        self.deferred = Some(Deferred::new(kind, &self.facts)?);
         Ok(())
     }
 
     fn freeze(&mut self, turn_timeout: &mut TurnTimeout) -> SqlResult<()> {
         self.facts.scope.complete()?;
-        let unsent = match self.has_jobs {
-            true => private::plan_checks(&self.entry.tag, &mut self.facts, &mut self.run),
-            false => Vec::new(),
-        };
+        let unsent = private::plan_checks(&self.entry.tag, &mut self.facts, &mut self.run);
         self.facts.only_adds_columns &= unsent.is_empty();
         let mut targets = self.facts.scope.targets(statement::is_new)?;
         targets.extend(unsent);
-        let early = if self.is_current { &targets[..] } else { &[] };
-        check_requirements(&self.entry, &self.run, &self.facts, early)?;
+        check_requirements(&self.entry, &self.run, &self.facts, &targets)?;
         // Late rows can be given the new columns, but a freeze keeps them from existing.
         self.is_late = self.facts.only_adds_columns && freeze::misses_a_group(&targets);
         self.facts.scope.needs_freeze &= !self.is_late;
@@ -164,7 +156,7 @@ pub(super) fn check_requirements(
     let mut after = Vec::new();
     if shmem::databases::are_several() {
         let classes = roles::of(entry, run)?;
-        roles::lock(&classes, &requirements::outdated_providers()?)?;
+        roles::lock(&classes)?;
         after = roles::dependencies(&classes);
     }
     let mut needed = requirements::of_statement(entry, run)?;
@@ -179,7 +171,7 @@ pub(super) fn check_requirements(
     requirements::check(&held, &entry.tag, needed, &after)
 }
 
-/// Release 0.2.0 replays a statement in a session of another user.
+/// In mode manual nobody checks that a subscriber has the login role. One that lacks it would take another.
 fn require_no_session_user(entry: &Entry) -> SqlResult<()> {
     if !text::possible_roles(&entry.tag, &entry.command)
         .iter()

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use pg_ha_model::Release;
 use pg_ha_replication::ddl::text;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -18,11 +17,11 @@ use crate::logical::catalog::ddl_log::{self, ConcurrentIndex, Entry};
 use crate::logical::catalog::leftovers::{self, is_unique};
 use crate::logical::catalog::residency::family;
 use crate::logical::ddl::observed::Object;
+use crate::logical::ddl::private;
 use crate::logical::ddl::protocol::Reply;
 use crate::logical::ddl::statement::Facts;
 use crate::logical::ddl::waits::{self, Wait};
 use crate::logical::ddl::{context, copied_indexes};
-use crate::logical::ddl::{private, requirements};
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::lock::TableLock;
@@ -31,11 +30,6 @@ use crate::shmem;
 
 /// The pause after a job was canceled, or lost a deadlock.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Whether no group is known to run a release without jobs. Needs a superuser.
-pub(crate) fn are_everywhere() -> SqlResult<bool> {
-    Ok(requirements::providers_before(Release::V0_4)?.is_empty())
-}
 
 pub(crate) fn find(index: &ConcurrentIndex) -> Option<Oid> {
     session::find_relation(&index.table.0, &index.name)

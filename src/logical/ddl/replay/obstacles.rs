@@ -49,7 +49,7 @@ pub(super) fn free_names(entry: &Entry, run: &Run, subjects: &[Object]) -> SqlRe
     Ok(removed)
 }
 
-/// For the statement of a release before 0.6.0.
+/// For a stored entry without names, as releases before 0.6.0 have written them.
 fn may_need_name(entry: &Entry, index: Oid, subjects: &[Object]) -> bool {
     let name = server::relation_name(index).unwrap_or_default().1;
     let table = index_build::table_of(index).unwrap_or_default();

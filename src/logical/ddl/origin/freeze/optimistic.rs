@@ -19,7 +19,7 @@ use crate::pg::lock::TableLock;
 /// How long it waits for local transactions, and for the other groups' markers.
 const WAIT: Duration = Duration::from_millis(200);
 
-/// Freezes the tables and confirms the requirements, if nothing is in the way. No group may run release 0.2.0.
+/// Freezes the tables and confirms the requirements, if nothing is in the way.
 pub(crate) fn try_freeze(targets: &[Target], needed: &[Requirement]) -> SqlResult<()> {
     let Some(held) = transaction::held() else {
         return Ok(());
