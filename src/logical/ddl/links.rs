@@ -36,8 +36,6 @@ pub(crate) struct Link {
     failed_at: Option<Instant>,
     /// The group was unreachable when the links were listed, and has not answered since.
     was_unreachable: bool,
-    /// The group can store its freeze.
-    is_durable: bool,
     /// The SQL of the next [`Link::run`] is on its way already.
     is_sent: bool,
 }
@@ -59,8 +57,8 @@ pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) ->
         let kept = old
             .iter_mut()
             .find(|link| link.subscription_id == target.subscription_id);
-        let (peer, phase, failed_at, is_durable) = kept.map_or((None, Phase::Idle, None, false), |link| {
-            (link.peer.take(), link.phase, link.failed_at, link.is_durable)
+        let (peer, phase, failed_at) = kept.map_or((None, Phase::Idle, None), |link| {
+            (link.peer.take(), link.phase, link.failed_at)
         });
         links.push(Link {
             group: target.name.clone(),
@@ -70,7 +68,6 @@ pub(crate) fn with_current<R>(work: impl FnOnce(&mut [Link]) -> SqlResult<R>) ->
             peer,
             phase,
             failed_at,
-            is_durable,
             is_sent: false,
         });
     }
@@ -234,11 +231,7 @@ impl Link {
 
     fn reply_to(&mut self, sql: &str) -> SqlResult<Reply> {
         let reply = self.run(sql)?.unwrap_or_default();
-        let reply = serde_json::from_str(&reply).map_err(Request::invalid)?;
-        if let Reply::Frozen { durable, .. } = reply {
-            self.is_durable = durable;
-        }
-        Ok(reply)
+        serde_json::from_str(&reply).map_err(Request::invalid)
     }
 
     /// Repeats a request for as long as it is pending.
@@ -284,7 +277,7 @@ impl Link {
     }
 
     fn keep_sql(&self, keep: Option<&Request>) -> Option<String> {
-        let keep = keep.filter(|_| self.is_freezing() && self.is_durable)?;
+        let keep = keep.filter(|_| self.is_freezing())?;
         Some(format!("{}; COMMIT", keep.statement()))
     }
 
@@ -295,8 +288,7 @@ impl Link {
         }
     }
 
-    /// Leaves it to the other group to end the freeze. Returns false if that has ended already. `keep` stores it first,
-    /// where the group can do that.
+    /// Leaves it to the other group to end the freeze. Returns false if that has ended already. `keep` stores it first.
     pub(super) fn hand_over(&mut self, hold: &Request, keep: Option<&Request>) -> bool {
         if let Some(sql) = self.keep_sql(keep) {
             let is_kept = self.run(&sql).is_ok();
@@ -306,9 +298,7 @@ impl Link {
             }
             return is_kept;
         }
-        // Only a freeze that is needed is worth the round trip that proves it alive.
         let sent = self.is_freezing()
-            && (keep.is_none() || self.run("SELECT").is_ok())
             && (self.peer.as_mut())
                 .is_some_and(|peer| peer.send(&format!("{}; ROLLBACK", hold.statement())).is_ok());
         if sent {

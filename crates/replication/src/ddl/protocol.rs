@@ -102,7 +102,7 @@ pub enum Requirement {
     NoOwnRows(TableName),
 }
 
-/// How a step of a freeze is done. Release 0.2.0 neither sends nor reads it.
+/// How a step of a freeze is done. A request without tables, which only asks for markers, needs none.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Terms {
     /// The origin's group.
@@ -149,8 +149,7 @@ pub enum Reply<Entry> {
     /// The marker follows all changes of the frozen tables in the group's stream.
     Frozen {
         marker: u64,
-        /// The group can serve [`Request::Keep`].
-        #[serde(default)]
+        /// Always true. Otherwise `Release::PREVIOUS` would not send [`Request::Keep`].
         durable: bool,
     },
     /// The step must be taken back and repeated.

@@ -9,11 +9,10 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::support::{all_equal, run, three};
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{group, sql};
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::replication::mesh;
 use crate::scenarios::support::{disable, enable};
 
@@ -49,13 +48,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "writers of a third group keep tables from being frozen",
         busy_partitions,
     )
-    .full_only(),
-    Scenario::new(
-        "ddl_freeze_beside_release",
-        "a freeze fails between 0.2.0 and this version",
-        beside_release,
-    )
-    .needs(&[Need::Release("0.2.0")])
     .full_only(),
     Scenario::new(
         "ddl_lost_in_failover",
@@ -469,36 +461,6 @@ fn busy_partitions(stage: &Stage) -> Result<()> {
     all_equal(&cluster)?;
     let count = "SELECT (SELECT count(*) FROM routed) + (SELECT count(*) FROM direct)";
     cluster.node(1)?.expect(count, &rounds.load(Relaxed).to_string())
-}
-
-/// Node 1 keeps 0.2.0. Node 2 gets the new library, and node 3 the new catalog too.
-fn beside_release(stage: &Stage) -> Result<()> {
-    let plan = Plan::nodes(3).private_copies(Some(release_files("0.2.0")?));
-    let cluster = three(stage, plan, SCHEMA)?;
-    for number in [2, 3] {
-        let node = cluster.node(number)?;
-        node.install
-            .replace_extension(&stage.install.extension_files()?)?;
-        node.restart()?;
-    }
-    cluster.node(3)?.exec("ALTER EXTENSION pg_ha UPDATE")?;
-    cluster.wait_replicating()?;
-    for (origin, frozen) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
-        let (column, node) = (format!("c{origin}{frozen}"), cluster.node(frozen)?);
-        let mut holder = cluster.node(origin)?.session()?;
-        holder.exec(&format!(
-            "BEGIN; ALTER TABLE t ADD {column} int CHECK ({column} > 0)"
-        ))?;
-        thread::scope(|scope| {
-            let insert = format!("INSERT INTO t (id, {column}) VALUES ({origin}{frozen}, 1)");
-            let writer = scope.spawn(move || node.exec(&insert));
-            let waited = node.eventually(WAITERS, "t");
-            holder.exec("COMMIT")?;
-            join(writer).and(waited)
-        })?;
-    }
-    let summary = "SELECT count(*), (SELECT count(*) FROM ha.ddl_history WHERE state <> 'applied') FROM t";
-    cluster.on_all(|node| node.eventually(summary, "7 | 0"))
 }
 
 fn lost_in_failover(stage: &Stage) -> Result<()> {

@@ -12,7 +12,6 @@ use pg_ha_replication::ddl::freeze::{Freeze, MAX_TABLES, Owner, attempt_key};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
-use crate::guc;
 use crate::logical::catalog::ddl_locks::{self, FREEZE_ROW};
 use crate::logical::catalog::{ddl_freeze, ddl_log};
 use crate::logical::ddl::protocol::{FrozenTable, Reply, Terms};
@@ -78,18 +77,9 @@ fn busy_freezer() -> SqlResult<Reply> {
     ))
 }
 
-fn begin(attempt: &str, terms: Option<&Terms>) -> SqlResult<()> {
-    let voted_for = || {
-        Some(
-            ddl_log::vote()
-                .holder
-                .filter(|holder| holder.id == attempt)?
-                .group,
-        )
-    };
-    let group = terms.map(|terms| terms.group.clone()).or_else(voted_for);
+fn begin(attempt: &str, terms: &Terms) -> SqlResult<()> {
     let subscription = links::with_current(|links| {
-        let origin = links.iter().find(|link| Some(&link.group) == group.as_ref());
+        let origin = links.iter().find(|link| link.group == terms.group);
         Ok(origin.map(|link| link.subscription_id))
     })?;
     let owner = Owner {
@@ -100,12 +90,10 @@ fn begin(attempt: &str, terms: Option<&Terms>) -> SqlResult<()> {
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "cannot freeze tables",
             )
-            .detail("That group has no subscription to this one, or has given its vote to another.")
+            .detail("That group has no subscription to this one.")
             .hint("See ha.status_subscriptions there, and retry the transaction.")
         })?,
-        timeout_ms: terms.map_or(guc::ddl_lock_timeout().as_millis() as u64, |terms| {
-            terms.timeout_ms
-        }),
+        timeout_ms: terms.timeout_ms,
     };
     let end = move || {
         update(|freeze| freeze.end(owner.attempt));
@@ -142,15 +130,19 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
     if tables.is_empty() {
         return Ok(frozen());
     }
+    let terms = terms.ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_PROTOCOL_VIOLATION,
+            "cannot freeze tables for a request without terms",
+        )
+        .hint("Install the same version of pg_ha on all nodes.")
+    })?;
     if OWNER.get().is_none() {
         begin(attempt, terms)?;
     }
     session::accept_catalog_changes();
     let mut new: Vec<TableLock> = tables.iter().map(resolve).collect::<SqlResult<_>>()?;
-    let queued = new
-        .first()
-        .filter(|_| terms.is_some_and(|terms| terms.queued))
-        .map(|lock| lock.table);
+    let queued = new.first().filter(|_| terms.queued).map(|lock| lock.table);
     let ordered = ordered_tables();
     let known = ordered.len();
     xact::on_abort(move || {
@@ -187,14 +179,8 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
             BLOCKER_CHECK_INTERVAL
         };
         let is_locked = latch::poll(wait, || read(Freeze::is_locked) != Some(false));
-        match terms {
-            Some(terms) => {
-                if let Some(blocked) = obstacle(terms.cancel)? {
-                    return Ok(blocked);
-                }
-            }
-            None if read(|_| ()).is_none() => return Err(freeze_lost()),
-            None => {}
+        if let Some(blocked) = obstacle(terms.cancel)? {
+            return Ok(blocked);
         }
         let awaited = match is_locked {
             true => return Ok(frozen()),
@@ -306,9 +292,6 @@ pub(super) fn drain(
     let wait_for = |reason: &str, stream: Option<i32>, done: &dyn Fn() -> bool| -> SqlResult<Option<Reply>> {
         while !latch::poll(BLOCKER_CHECK_INTERVAL, done) {
             match OWNER.get().map(|_| obstacle(cancel)).transpose()?.flatten() {
-                Some(Reply::Blocked { busy, .. }) if terms.is_none() && cancel && !busy.is_empty() => {
-                    return Err(busy_for_old_origin());
-                }
                 None if start.elapsed() < POLL_WAIT => {}
                 None => {
                     let wait = stream.map_or(Ok(Wait::Lock), waits::for_stream)?;
@@ -339,13 +322,6 @@ pub(super) fn drain(
         return Ok(Reply::Done);
     }
     Ok(obstacle(false)?.unwrap_or_else(|| Reply::pending(Wait::Stall, "its table locks")))
-}
-
-/// Release 0.2.0 cannot ask for a queued step.
-fn busy_for_old_origin() -> Report {
-    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, "could not freeze a busy table")
-        .detail("A third group keeps changing the table, and this node runs an older version of pg_ha.")
-        .hint("Run the statement on a group that is upgraded, or try again.")
 }
 
 /// Seals the freeze and stores it. It stands from the commit of this transaction until the attempt has ended.
