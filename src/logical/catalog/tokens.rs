@@ -64,7 +64,7 @@ pub(crate) struct Move {
 }
 
 impl Move {
-    /// One of which nothing more is known, like those of release 0.3.0.
+    /// One of which nothing more is known.
     pub(crate) fn bare(write_set: i64, token: Token) -> Move {
         Move {
             write_set,

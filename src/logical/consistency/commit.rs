@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
-use pg_ha_model::Release;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
@@ -159,25 +158,6 @@ fn plan() -> SqlResult<Option<Wait>> {
     }
     require_automatic("wait for other groups with ha.commit_groups")?;
     let providers = column(c"subscription_catalog", c"provider_node_id");
-    let mut outdated = shmem::nodes();
-    outdated.retain(|node| {
-        providers.contains(&node.node_id.cast_signed())
-            && Release::of(node.extension_version.as_str()) == Some(Release::V0_2)
-    });
-    if let Some(node) = outdated
-        .first()
-        .filter(|_| level.needed(providers.len()) + outdated.len() > providers.len())
-    {
-        let message = format!(
-            "cannot wait for group \"{}\" with ha.commit_groups",
-            node.group_name.as_str()
-        );
-        return Err(
-            Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
-                .detail("It runs a version of pg_ha that does not confirm commits.")
-                .hint("Install version 0.3.0 or later there."),
-        );
-    }
     crate::pg::session::flush_at_commit();
     let wait_event = compat::activity::wait_event(c"PgHaCommitGroups");
     Ok((!providers.is_empty()).then_some(Wait {

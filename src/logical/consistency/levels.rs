@@ -8,7 +8,7 @@ use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::write_sets::{self, Change};
-use crate::logical::ddl::protocol::{Reply, Request};
+use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
 use crate::node::local::{require_origin, require_updated_primary};
@@ -151,9 +151,6 @@ fn change(
     let mut entry = entries::new("SET CONSISTENCY", command, Action::Run(Box::default()))?;
     privileged(|| {
         require_on_all_groups(write_set.is_some().then_some(&tables[..]))?;
-        if is_synchronous {
-            require_synchronous_on_all_groups()?;
-        }
         let needs_freeze = ddl::freeze_writers(&tables)?;
         let change = Change {
             table: table.and_then(server::relation_name),
@@ -173,7 +170,7 @@ fn change(
     Ok(())
 }
 
-/// Fails unless every group knows consistency levels, and can have these tables strict.
+/// Fails unless every group answers, and can have these tables strict.
 fn require_on_all_groups(strict: Option<&[Oid]>) -> SqlResult<()> {
     if let Some(tables) = strict {
         strict_checks::require_group()?;
@@ -185,36 +182,5 @@ fn require_on_all_groups(strict: Option<&[Oid]>) -> SqlResult<()> {
             .filter_map(|table| server::relation_name(*table))
             .collect()
     }));
-    links::with(|links| {
-        links.iter_mut().try_for_each(|link| match link.ask(&request) {
-            Err(error) if error.code() == Code::ERRCODE_PROTOCOL_VIOLATION => Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "group \"{}\" runs a version of pg_ha that has no consistency levels",
-                    link.group
-                ),
-            )
-            .detail("It would write to strict tables without their token.")
-            .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")),
-            outcome => outcome.map(drop),
-        })
-    })
-}
-
-fn require_synchronous_on_all_groups() -> SqlResult<()> {
-    let outdated = |group: &str| {
-        let message = format!("{group} runs a version of pg_ha that lacks the consistency synchronous");
-        Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
-            .detail("It would acknowledge commits that other groups cannot read yet.")
-            .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")
-    };
-    links::with(|links| {
-        links
-            .iter_mut()
-            .try_for_each(|link| match link.ask(&Request::Synchronous) {
-                Ok(Reply::Done) => Ok(()),
-                Err(error) if error.code() != Code::ERRCODE_PROTOCOL_VIOLATION => Err(error),
-                _ => Err(outdated(&format!("group \"{}\"", link.group))),
-            })
-    })
+    links::with(|links| links.iter_mut().try_for_each(|link| link.ask(&request).map(drop)))
 }

@@ -154,17 +154,6 @@ impl Link {
     }
 
     fn report(&self, error: PeerError) -> Report {
-        if error.lacks_function() {
-            return Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "group \"{}\" runs a version of pg_ha that does not replicate DDL",
-                    self.group
-                ),
-            )
-            .detail("It has no function ha.ddl_request().")
-            .hint("Install version 0.2.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.");
-        }
         let PeerError::Server { error, .. } = error else {
             return self.target.unreachable(&error);
         };

@@ -47,12 +47,7 @@ pub(crate) enum PeerError {
     Local { peer: String, message: String },
 }
 
-impl PeerError {
-    /// Whether the request has called a function that the peer's release lacks.
-    pub(crate) fn lacks_function(&self) -> bool {
-        matches!(self, PeerError::Server { error, .. } if error.sqlstate == "42883")
-    }
-}
+impl PeerError {}
 
 /// An open connection to a peer.
 pub(crate) struct Peer {

@@ -21,7 +21,7 @@ const PROBE_TIMEOUT: Millis = Millis(1000);
 /// A group advances if it has reported a new position within this time. Each request for a lease reports one.
 const ADVANCES_WITHIN: Millis = Millis(2 * RENEWAL_INTERVAL.0 + 200);
 
-/// After this long without a report, a group gets probes. Release 0.3.0 asks for no leases.
+/// After this long without a report, a group gets probes.
 const QUIET_AFTER: Millis = Millis(RENEWAL_INTERVAL.0 + 200);
 
 /// After this long without a report, messages blame the link.

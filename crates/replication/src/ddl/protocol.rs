@@ -52,11 +52,11 @@ pub enum Request {
     Roles(Vec<usize>),
     /// Waits until these entries of other databases are applied.
     AwaitOthers(Vec<Dependency>),
-    /// Fails unless the group has consistency levels, and can have these tables strict, if any are named.
+    /// Fails unless the group can have these tables strict, if any are named.
     Consistency(Option<Vec<TableName>>),
-    /// Answered by [`Reply::Busy`] unless the catalog has the level synchronous. Release 0.3.0 does not know it.
+    /// Only `Release::PREVIOUS` sends it, before it sets the level synchronous.
     Synchronous,
-    /// Answered by [`Reply::Busy`] unless the catalog knows residency rules. Release 0.3.0 does not know it.
+    /// Shows that the group can be reached, before a residency rule changes.
     Residency,
     /// Serves these in order, for as long as they succeed. Answered by the reply that stops it, or else by the last
     /// [`Reply::Frozen`].

@@ -8,8 +8,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgrx::PgSqlErrorCode as Code;
-
 use super::serve::Request;
 use crate::logical::group_link::{GroupLink, LossTimeouts};
 use crate::node::peer::call::Call;
@@ -40,15 +38,6 @@ thread_local! {
 
 /// With the group's marker, unless it has not granted the lock.
 type Answer = Result<Option<u64>, PeerError>;
-
-fn outdated(group: &GroupLink) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("group \"{}\" cannot take part in an advisory lock", group.name),
-    )
-    .detail("It runs a version of pg_ha before 0.3.0.")
-    .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE.")
-}
 
 struct Proxy {
     group: i32,
@@ -171,7 +160,6 @@ impl Proxies {
                 proxy.is_queued = marker.is_none() && !wait.is_zero();
                 Ok(Ok(marker))
             }
-            Err(error) if error.lacks_function() => Err(outdated(group)),
             // A deadlock, or a full lock table.
             Err(PeerError::Server { error, .. }) if ["40P01", "53200"].contains(&error.sqlstate.as_str()) => {
                 Err(Report::new(code_of_sqlstate(&error.sqlstate), error.message)

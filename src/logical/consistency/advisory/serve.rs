@@ -36,8 +36,6 @@ pub(super) enum Request {
         in_turn: bool,
     },
     Release(Vec<AdvisoryLock>),
-    /// Only release 0.3.0 sends it.
-    Marker,
 }
 
 impl Call for Request {
@@ -57,7 +55,6 @@ pub(crate) fn lock_request(request: &str) -> SqlResult<Option<u64>> {
             locks.into_iter().for_each(AdvisoryLock::unlock_for_session);
             Ok(None)
         }
-        Request::Marker => marker().map(Some),
         Request::Acquire {
             lock,
             wait_ms,
