@@ -135,10 +135,6 @@ impl Candidate {
                 .detail(crate::pg::error::sentence(&error.to_string()))
                 .hint("The server must be a member of a running group. \"pg_ha shard add\" sets one up.")
         })?;
-        if !first.peer.offers::<Request>()? {
-            return Err(unprepared("the group's version of pg_ha has no sharding")
-                .hint("Install this version there, and run ALTER EXTENSION pg_ha UPDATE."));
-        }
         let PollReply { report, .. } = first.peer.call(&Request::Poll(Poll::default()))?;
         let location = Location {
             tenure: report.tenure,

@@ -1,8 +1,5 @@
 //! Other extensions: which of them keep their tables and sequences on one group, and which cannot work on several.
 
-use crate::shmem;
-use pg_ha_model::Release;
-
 /// Their tables describe the server that they are on, or the work that it does.
 const LOCAL: &[&str] = &[
     "bdr",
@@ -25,14 +22,7 @@ pub(crate) const UNSUPPORTED: &[&str] = &["timescaledb"];
 /// Why that is so, as a DETAIL.
 pub(crate) const WHY_UNSUPPORTED: &str = "The extension stores rows in tables that each server creates by itself, so they would stay on one group.";
 
-/// Whether schema mode `automatic` leaves an extension's tables and sequences alone. Releases before 0.4.0 do so for all.
+/// Whether schema mode `automatic` leaves an extension's tables and sequences alone.
 pub(crate) fn is_local(extension: &str) -> bool {
-    LOCAL.contains(&extension) || has_node_before_0_4()
-}
-
-/// Whether a node is known to run an earlier release.
-pub(crate) fn has_node_before_0_4() -> bool {
-    shmem::nodes()
-        .iter()
-        .any(|node| Release::V0_4.is_newer_than(node.extension_version.as_str()))
+    LOCAL.contains(&extension)
 }

@@ -49,8 +49,6 @@ pub(super) struct Sequence {
     pub(super) series: Option<Series>,
     /// The user has declared it local, or it belongs to a local extension.
     pub(super) stays_local: bool,
-    /// Release 0.2.0 lists no unlogged sequences, and does not send this.
-    #[serde(default)]
     pub(super) is_unlogged: bool,
     /// It was restored from the dump of an interleaved sequence with this step.
     #[serde(default)]

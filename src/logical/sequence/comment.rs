@@ -3,18 +3,16 @@
 use pg_ha_replication::interleave::StepComment;
 use pgrx::pg_sys::Oid;
 
-use crate::logical::catalog::extensions;
 use crate::pg::sequence;
 
-/// The step of a sequence that has, or was created with, this increment. Releases before 0.4.0 would not agree to it.
+/// The step of a sequence that has, or was created with, this increment.
 pub(super) fn step(oid: Oid, increment: i64) -> Option<i64> {
-    let step = StepComment::parse(&sequence::comment(oid)?)?.step_of(increment);
-    step.filter(|_| !extensions::has_node_before_0_4())
+    StepComment::parse(&sequence::comment(oid)?)?.step_of(increment)
 }
 
 /// Writes or removes it. A user's own comment stays.
 pub(super) fn update(oid: Oid, new: Option<StepComment>) {
-    let new = new.filter(|new| new.step.unsigned_abs() > 1 && !extensions::has_node_before_0_4());
+    let new = new.filter(|new| new.step.unsigned_abs() > 1);
     let is_due = match sequence::comment(oid) {
         Some(text) => StepComment::parse(&text).is_some_and(|old| Some(old) != new),
         None => new.is_some(),

@@ -68,14 +68,6 @@ impl Groups {
         let local = catalog::local_group()?.map(|(id, _)| id);
         let mut all = vec![None];
         for mut group in groups::connect_to_others()? {
-            if !group.peer.offers::<Request>()? {
-                return Err(Report::new(
-                    Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                    format!("group \"{}\" cannot interleave sequences", group.name),
-                )
-                .detail("It runs an older version of pg_ha.")
-                .hint("Upgrade it, and run ALTER EXTENSION pg_ha UPDATE there."));
-            }
             group.peer.simple("BEGIN")?;
             all.push(Some(group));
         }
@@ -347,9 +339,7 @@ pub(super) fn no_free_slot(error: NoFreeSlot) -> Report {
 fn plan_join(peers: &mut [&mut Peer], joiner: &str) -> SqlResult<Option<(Vec<Response>, Vec<Slot>)>> {
     let mut lists: Vec<Response> = Vec::new();
     for peer in peers {
-        if peer.offers::<Request>()? {
-            lists.push(peer.call(&Request::List { lock: false })?);
-        }
+        lists.push(peer.call(&Request::List { lock: false })?);
     }
     let known: Vec<Slot> = lists.iter().flat_map(|list| list.slots.clone()).collect();
     if known.is_empty() {
@@ -438,10 +428,7 @@ pub(crate) fn slot_of(peer: Option<&mut Peer>) -> SqlResult<Option<(i32, i32)>> 
     let request = Request::List { lock: false };
     let list = match peer {
         None => exchange::perform(&request)?,
-        Some(peer) => match peer.offers::<Request>()? {
-            true => peer.call(&request)?,
-            false => return Ok(None),
-        },
+        Some(peer) => peer.call(&request)?,
     };
     let uid = list.group.map(|(_, uid)| uid).unwrap_or_default();
     let slot = list.slots.into_iter().find(|slot| slot.is_for(&uid));

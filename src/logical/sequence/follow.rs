@@ -16,7 +16,7 @@ use crate::pg::process_cell::{ProcessCell, ProcessRefCell};
 use crate::pg::sequence::{self, Definition};
 use crate::pg::{bgworker, held_locks, inval, lock, origin, server, session, subxact, xact};
 
-/// Prefix of the message that carries a JSON array of [`Drawn`]. Releases before 0.3.0 ignore it.
+/// Prefix of the message that carries a JSON array of [`Drawn`].
 pub(crate) const DRAWN_MESSAGE: &str = "pg_ha.drawn";
 
 /// Schema, name and `last_value` of a sequence.

@@ -15,7 +15,7 @@ use crate::pg::spi::Error;
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, origin, sequence};
 
-/// Prefix of the message that carries a [`Floor`]. Release 0.1.0 ignores it, and has no interleaved sequence to move.
+/// Prefix of the message that carries a [`Floor`].
 pub(crate) const FLOOR_MESSAGE: &str = "pg_ha.sequence_floor";
 
 /// Tells the other groups that values up to a position may be in use, because rows with explicit ids were loaded.

@@ -3,7 +3,6 @@
 //!
 //! Positions differ between groups, so only a statement's origin may refuse it. Its replay always succeeds.
 
-use pg_ha_model::Release;
 use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot, StepComment};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
@@ -16,7 +15,6 @@ use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::sequence::{self, Definition, NewSequence};
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
 use crate::pg::{bgworker, server, session, spi};
-use crate::shmem;
 
 /// Serial and identity columns arrive as subcommands. `is_replay`: another node has accepted the statement.
 pub(crate) fn before_utility(statement: &mut Statement, is_replay: bool) -> Option<AfterStep> {
@@ -67,21 +65,10 @@ fn slot_if_due(found: &Sequence) -> SqlResult<Option<Slot>> {
         || !found.is_due()
         || !schema_mode::is_automatic()
         || dormancy::state() == dormancy::State::Dormant
-        || found.is_unlogged && node_before_0_3().is_some()
     {
         return Ok(None);
     }
     Ok(catalog::own_slot()?.filter(|slot| slot.stride != NO_STRIDE))
-}
-
-/// A node that is known to run release 0.2.0, which leaves unlogged sequences local and fails to replay the creation of
-/// a small one.
-fn node_before_0_3() -> Option<u32> {
-    let nodes = shmem::nodes();
-    let found = nodes
-        .iter()
-        .find(|node| Release::of(node.extension_version.as_str()) == Some(Release::V0_2));
-    found.map(|node| node.node_id)
 }
 
 fn created(oid: Oid, is_replay: bool) -> SqlResult<()> {
@@ -145,29 +132,15 @@ fn interleave_if_due(found: &Sequence, is_replay: bool) -> SqlResult<bool> {
 
 fn require_room(found: &Sequence, position: Position, series: Series, stride: i32) -> SqlResult<()> {
     let room = convert::room(found, &[], position, series, stride);
-    let refusal = || {
-        Report::new(
-            Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
-            format!("sequence {} has too few values left to interleave it", found.name),
-        )
-    };
     if room.per_group == 0 {
-        return Err(refusal()
-            .detail(format!("Its range must have a value for each of {stride} groups."))
+        return Err(Report::new(Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED, format!("sequence {} has too few values left to interleave it", found.name)).detail(format!("Its range must have a value for each of {stride} groups."))
             .hint(format!(
                 "Give it a wider range. If only one group draws from it, create it with CYCLE, run {}, and then set \
                  NO CYCLE.",
                 convert::keep_local(found)
             )));
     }
-    match node_before_0_3().filter(|_| found.bytes == 2 || room.is_crowded()) {
-        Some(node) => Err(refusal()
-            .detail(format!(
-                "Node {node} runs pg_ha 0.2.0, which needs a wider range."
-            ))
-            .hint("Upgrade that node, or use integer or bigint (serial or bigserial).")),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// Interleaves a sequence from which each group has drawn on its own, because it cycled or was unlogged.

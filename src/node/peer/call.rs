@@ -29,10 +29,4 @@ impl Peer {
         let reply = self.query(&format!("SELECT ha.{}($1)::text", C::FUNCTION), &[&request])?;
         serde_json::from_str(&reply.value().unwrap_or_default()).map_err(C::invalid)
     }
-
-    /// Whether the node's release of pg_ha has the function.
-    pub(crate) fn offers<C: Call>(&mut self) -> SqlResult<bool> {
-        let query = "SELECT 1 WHERE pg_catalog.to_regproc('ha.' || $1) IS NOT NULL";
-        Ok(!self.query(query, &[C::FUNCTION])?.is_empty())
-    }
 }
