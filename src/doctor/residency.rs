@@ -53,12 +53,8 @@ fn query(named: &BTreeMap<String, String>) -> String {
     )
 }
 
-/// None if a group's catalog is older than 0.4.0. A table that only one group has is left to the check of the schema.
-pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Option<Check>> {
-    let is_current = "SELECT 1 WHERE pg_catalog.to_regproc('ha.residency_text') IS NOT NULL";
-    if peer.query(is_current, &[])?.is_empty() {
-        return Ok(None);
-    }
+/// A table that only one group has is left to the check of the schema.
+pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Check> {
     let read = |named: &BTreeMap<String, String>| {
         spi::read(&query(named), &[], |row| Ok((row.get(1)?, row.get(2)?)))
     };
@@ -72,11 +68,11 @@ pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Option<Check>>
         let other = there.get(table).filter(|other| *other != own)?;
         Some(format!("{table} is {own} here, and {other} there"))
     });
-    Ok(Some(none_of(
+    Ok(none_of(
         name,
         &Vec::from_iter(differing),
         "the same residency of each table",
         "One group sends what the other keeps to itself, since replication sets are set per node. Set one rule for all \
          groups with ha.table_set_residency().",
-    )))
+    ))
 }

@@ -196,7 +196,7 @@ fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
             pgrx::spi::quote_literal(&node.node_name)
         ),
     )];
-    checks.extend(super::residency::against(name("residency"), &mut peer)?);
+    checks.push(super::residency::against(name("residency"), &mut peer)?);
     if is_automatic {
         checks.push(same_providers(name("providers"), &mut peer)?);
     }

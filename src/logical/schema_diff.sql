@@ -345,5 +345,5 @@ SELECT CASE WHEN $2::boolean THEN o.name ELSE regexp_replace(o.name, 'pg_catalog
          ON (d.classoid, d.objoid, d.objsubid) = (o.class, o.oid, o.part)
   LEFT JOIN (SELECT classoid, objoid, objsubid, array_agg(format('%L for %s', label, provider)) AS labels
                FROM (TABLE pg_seclabel UNION ALL SELECT objoid, classoid, 0, provider, label FROM pg_shseclabel) labels
-              -- Residency is compared by its rules, for which a node of 0.4.0 has no labels.
+              -- Residency is compared by its rules.
               WHERE provider <> 'pg_ha' GROUP BY 1, 2, 3) l ON (l.classoid, l.objoid, l.objsubid) = (o.class, o.oid, o.part)

@@ -196,7 +196,6 @@ impl Connection {
             Compression::Auto if connection.leaves_machine() => "setting <> 'off'",
             Compression::Auto | Compression::Off => "false",
         };
-        // An older provider lacks the setting, and sends plain data.
         connection.command(&format!(
             "{}; SELECT set_config(name, 'on', false) FROM pg_settings WHERE name = 'ha.stream_compression' AND {is_wanted}",
             pinned_settings::session_sql()

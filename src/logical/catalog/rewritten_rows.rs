@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::pg::{origin, xact};
 
-/// Prefix of the transactional message, which says `on` or `off`. Releases before 0.4.0 ignore it.
+/// Prefix of the transactional message, which says `on` or `off`.
 pub(crate) const MESSAGE: &str = "pg_ha.rewritten";
 
 static ARE_ARRIVING: AtomicBool = AtomicBool::new(false);

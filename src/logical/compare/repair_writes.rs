@@ -84,9 +84,6 @@ impl Writer<'_> {
                     unchanged
                 }
                 Err(error) if !is_conflict(&error) => return Err(error),
-                Err(error) if !self.comparison.shapes[1 - source].has_repair_steps => {
-                    return Err(error.hint("Upgrade pg_ha on that node, or use ha.sub_resync_table()."));
-                }
                 Err(error) => {
                     let fits = self.probe(&rows)?;
                     if !fits.contains(&false) {

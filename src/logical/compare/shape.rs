@@ -50,7 +50,7 @@ pub(super) struct Shape {
     /// It is partitioned, and in a set without its partitions. That set sends none of its rows.
     pub(super) omits_partitions: bool,
     pub(super) has_row_filter: bool,
-    /// The SQL condition of the shared rows on this node, unless all are. Missing before release 0.4.0, like the next.
+    /// The SQL condition of the shared rows on this node, unless all are.
     #[serde(default)]
     shared_rows: Option<String>,
     /// The condition of the shared rows, in words that are equal on nodes with equal rules.
@@ -60,9 +60,8 @@ pub(super) struct Shape {
     #[serde(default)]
     pub(super) is_withheld: bool,
     pub(super) has_merge_rules: bool,
-    /// The node knows the steps by which a repair lets rows exchange values. Missing before release 0.6.0.
-    #[serde(default)]
-    pub(super) has_repair_steps: bool,
+    /// Always true. Otherwise a repair by `Release::PREVIOUS` would not let rows exchange values.
+    has_repair_steps: bool,
     /// Ordered by name, since the nodes may have them in different orders.
     pub(super) columns: Vec<Column>,
     /// In the order of the index; empty if there is none.

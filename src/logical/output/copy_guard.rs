@@ -14,21 +14,22 @@ use std::ffi::{CStr, CString, c_char};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use pg_ha_model::Release;
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
-use crate::logical::catalog::{residency, row_filter, tombstones, trust};
+use crate::logical::catalog::{row_filter, tombstones, trust};
 use crate::pg::error::Report;
 use crate::pg::query::{self, Dependencies};
 use crate::pg::scope::{Author, NOBODY, Scope};
 use crate::pg::{relation, server, session};
 
-/// Each connection that copies rows sets this first, from release 0.4.0 on.
+/// Each connection that copies rows sets this first.
 const KNOWS_RESIDENCY: &str = "pg_ha.knows_residency";
 
 static HAS_CREATED_SLOT: AtomicBool = AtomicBool::new(false);
 
-/// This process creates a slot, which is a tablesync session's first step in all releases.
+/// This process creates a slot, which is a tablesync session's first step.
 pub(crate) fn note_slot() {
     HAS_CREATED_SLOT.store(true, Relaxed);
 }
@@ -83,15 +84,19 @@ pub(crate) unsafe fn plan(
     Scope::of_role(NOBODY).run(|| Scope::of_author(author).run(|| next(query)))
 }
 
-/// A subscriber is asking what to copy. Before release 0.4.0 it goes by the replication sets alone.
+/// A subscriber is asking what to copy. A copy has no handshake, and a subscriber without the setting would go by the
+/// replication sets alone.
 fn require_current_subscriber() {
-    if server::setting(KNOWS_RESIDENCY).is_none() && residency::has_rules() {
+    if server::setting(KNOWS_RESIDENCY).is_none() {
         Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             "cannot copy tables to a node that knows no residency rules",
         )
-        .detail("It would copy private rows.")
-        .hint("Install pg_ha 0.4.0 or later on the subscriber.")
+        .detail("It could copy private rows.")
+        .hint(format!(
+            "Install pg_ha {} or later on the subscriber.",
+            Release::PREVIOUS
+        ))
         .raise();
     }
 }

@@ -113,9 +113,7 @@ pub(super) fn connect(
         stream_from(&dsn, &mut connection, threshold)?;
     }
     if !subscription.apply_delay.is_zero() {
-        // An older provider lacks the setting.
-        let announce = "SELECT pg_catalog.set_config('ha.subscriber_is_delayed', 'on', false) \
-                         WHERE pg_catalog.current_setting('ha.subscriber_is_delayed', true) IS NOT NULL";
+        let announce = "SELECT pg_catalog.set_config('ha.subscriber_is_delayed', 'on', false)";
         connection
             .query(announce, 1)
             .map_err(|error| StreamEnd::Refused(mask_secrets(&dsn, &error)))?;

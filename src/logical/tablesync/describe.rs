@@ -31,24 +31,7 @@ pub(super) fn describe(
     let relations = relations(connection, &wanted, tables)?;
     let oids = relations.values().flatten().map(|row| number(row, 1));
     let oids = oid_array(oids.collect::<Result<Vec<u32>, _>>()?);
-    let has = |column| {
-        relations
-            .values()
-            .flatten()
-            .any(|row| text(row, column).is_ok_and(|it| it == "true"))
-    };
-    // A catalog before 0.4.0 has no rules, and one before 0.5.0 cannot catch the error of a filter.
-    let rules = match has(7) {
-        true => format!("ha.residency_parts(t.root, {subscriber})::text"),
-        false => "NULL".to_owned(),
-    };
-    let conditions = match has(9) {
-        true => format!(
-            "ha.filter_condition(m.relid, m.row_filter), ha.residency_condition(t.root, {subscriber})"
-        ),
-        false => "m.row_filter, NULL".to_owned(),
-    };
-    let memberships = memberships(connection, &wanted, &oids, &format!("{rules}, {conditions}"))?;
+    let memberships = memberships(connection, &wanted, &oids, subscriber)?;
     let columns = columns(connection, &wanted, &oids)?;
     let describe_one = |(place, table): (u32, &&PendingTable)| {
         let row = rows_of(&relations, place).first().ok_or(Failure::TableMissing)?;
@@ -71,14 +54,9 @@ pub(super) fn describe(
             .map(column)
             .collect::<Result<Vec<_>, _>>()?;
         columns.retain(|column| residency::lists_column(&parts, &column.name));
-        let by_rules = memberships
-            .first()
-            .and_then(|row| row.get(5)?.clone())
-            .or_else(|| {
-                pg_ha_replication::residency::condition(parts.iter().map(|part| (part.oid, &part.share)))
-            });
+        let by_rules = memberships.first().and_then(|row| row.get(5)?.clone());
         let condition = both(condition(oid, memberships, CONDITION)?, by_rules);
-        let has_column_list = columns.len() < number(row, 8)?;
+        let has_column_list = columns.len() < number(row, 7)?;
         let is_local = !parts.is_empty() && parts.iter().all(|part| part.share.is_local);
         Ok(ProviderTable {
             // No filter can be applied to them.
@@ -127,8 +105,7 @@ fn oid_array(oids: impl IntoIterator<Item = u32>) -> String {
 }
 
 /// By place in `tables`: the oid, the kind, an ancestor that is published with its partitions, whether rows are parked,
-/// the server's version, whether there may be tombstones or residency rules, the number of stored columns, and whether the
-/// errors of filters can be caught.
+/// the server's version, whether there may be tombstones, and the number of stored columns.
 fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]) -> Result<Groups, Failure> {
     let name = |(place, table): (usize, &&PendingTable)| {
         format!(
@@ -149,28 +126,28 @@ fn relations(connection: &mut Connection, wanted: &str, tables: &[&PendingTable]
                 pg_catalog.current_setting('server_version_num'), \
                 (c.relkind = 'p' OR c.relispartition \
                  OR (SELECT min(d.relation) FROM ha.dead_row_entries d WHERE d.relation = c.oid) IS NOT NULL)::text, \
-                (pg_catalog.to_regproc('ha.residency_parts') IS NOT NULL)::text, \
                 (SELECT count(*) FROM pg_catalog.pg_attribute \
-                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '')::text, \
-                (pg_catalog.to_regproc('ha.filter_condition') IS NOT NULL)::text \
+                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '')::text \
            FROM (VALUES {}) t (place, nspname, relname) \
            JOIN pg_catalog.pg_namespace n ON n.nspname = t.nspname \
            JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.relname",
         names.join(", ")
     );
-    query_groups(connection, &query, 10)
+    query_groups(connection, &query, 8)
 }
 
 /// By table: the oid and row filter of each membership that sends inserts of the table or of one of its partitions.
-/// `further` has three more columns.
+/// Then that filter as a condition that raises no error, between the table's residency rules and their condition.
 fn memberships(
     connection: &mut Connection,
     wanted: &str,
     oids: &str,
-    further: &str,
+    subscriber: u16,
 ) -> Result<Groups, Failure> {
     let query = format!(
-        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter, {further} \
+        "WITH {wanted} SELECT t.root::bigint::text, m.relid::bigint::text, m.row_filter, \
+                ha.residency_parts(t.root, {subscriber})::text, ha.filter_condition(m.relid, m.row_filter), \
+                ha.residency_condition(t.root, {subscriber}) \
            FROM pg_catalog.unnest({oids}) t (root), LATERAL \
                 (SELECT w.relid, w.row_filter FROM wanted w JOIN pg_catalog.pg_class c ON c.oid = w.relid \
                   WHERE w.replicate_insert AND (w.include_partitions OR c.relkind <> 'p') \

@@ -90,20 +90,13 @@ pub(super) fn open_snapshot(
                 EXISTS (SELECT FROM ha.row_versions), \
                 (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
                 EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending'), \
-                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init'), \
-                pg_catalog.to_regproc('ha.clock_floor') IS NOT NULL",
+                EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init'), ha.clock_floor()",
         horizon.as_micros(),
         micros("up_to"),
         micros("pg_catalog.clock_timestamp()")
     );
     let row = one(connection.query(&query, 8).map_err(Failure::Refused)?)?;
-    let mut now = number(&row, 4)?;
-    if text(&row, 7)? == "t" {
-        let floor = one(connection
-            .query("SELECT ha.clock_floor()", 1)
-            .map_err(Failure::Refused)?)?;
-        now = i64::max(now, number(&floor, 0)?);
-    }
+    let now = i64::max(number(&row, 4)?, number(&row, 7)?);
     Ok(SnapshotInfo {
         start,
         horizon: number(&row, 0)?,
