@@ -3,28 +3,27 @@
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 use serde::{Deserialize, Serialize};
 
-use crate::shared_objects::{self, Privilege, SharedObject};
+use crate::shared_objects::{self, SharedObject};
 
 /// Who may use a database, and how. pg_dump leaves all of this out.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub database: String,
-    pub owner: String,
     /// Without the predefined ones.
     pub roles: Vec<Role>,
+    #[serde(rename = "memberships_by_grantor")]
     pub memberships: Vec<Membership>,
-    /// The privileges on the database, except its owner's.
-    pub grants: Vec<Grant>,
     pub settings: Vec<Setting>,
-    /// The rest is missing from the answers of 0.2.0, which reads `memberships`, `owner` and `grants` instead.
-    #[serde(default)]
-    pub memberships_by_grantor: Vec<Membership>,
-    #[serde(default)]
     pub objects: Vec<SharedObject>,
-    #[serde(default)]
     pub connection_limit: Option<i32>,
-    #[serde(default)]
     pub server_version: u32,
+    /// `Release::PREVIOUS` requires these three, and does not use them.
+    #[serde(skip_deserializing, rename = "owner")]
+    pub unused_owner: String,
+    #[serde(skip_deserializing, rename = "memberships")]
+    pub unused_memberships: [(); 0],
+    #[serde(skip_deserializing, rename = "grants")]
+    pub unused_grants: [(); 0],
 }
 
 #[derive(Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,13 +64,6 @@ pub struct Membership {
     /// `None` is the bootstrap superuser, or a role that was dropped.
     #[serde(default)]
     pub grantor: Option<String>,
-}
-
-#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    /// `None` is PUBLIC.
-    pub grantee: Option<String>,
-    pub privilege: Privilege,
 }
 
 /// A row's element of `pg_db_role_setting`.
@@ -134,11 +126,7 @@ pub fn changes(source: &Access, here: &Access) -> Vec<Change> {
 }
 
 fn memberships(source: &Access, here: &Access) -> Vec<Change> {
-    let listed = match source.memberships_by_grantor.is_empty() {
-        true => &source.memberships,
-        false => &source.memberships_by_grantor,
-    };
-    let existing = || here.memberships.iter().chain(&here.memberships_by_grantor);
+    let existing = || here.memberships.iter();
     let is_new = |granted: &&Membership| {
         !existing().any(|known| known.role == granted.role && known.member == granted.member)
     };
@@ -171,7 +159,7 @@ fn memberships(source: &Access, here: &Access) -> Vec<Change> {
             format!("REVOKE {role} FROM {member}{by}"),
         )
     };
-    let ordered = in_grant_order(listed.iter().filter(is_new).collect(), may_follow);
+    let ordered = in_grant_order(source.memberships.iter().filter(is_new).collect(), may_follow);
     ordered.into_iter().map(grant).collect()
 }
 
@@ -305,7 +293,7 @@ mod tests {
             ..Membership::default()
         };
         let source = Access {
-            memberships_by_grantor: vec![
+            memberships: vec![
                 granted("a", Some("former"), false),
                 granted("b", Some("c"), false),
                 granted("c", None, true),

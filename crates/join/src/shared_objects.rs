@@ -79,23 +79,23 @@ impl Granted {
     }
 }
 
+impl SharedObject {
+    /// A database on which only its owner has privileges.
+    pub fn database_of(owner: String) -> SharedObject {
+        let privileges = [Privilege::Create, Privilege::Temporary, Privilege::Connect]
+            .map(|privilege| Granted::by_owner(Some(&owner), privilege));
+        SharedObject {
+            owner: Some(owner),
+            privileges: privileges.into(),
+            ..SharedObject::default()
+        }
+    }
+}
+
 impl Access {
-    /// The database, also from an answer that has no `objects`.
     fn database_object(&self) -> SharedObject {
         let listed = self.objects.iter().find(|object| object.kind == Kind::Database);
-        listed.cloned().unwrap_or_else(|| {
-            let owners = [Privilege::Create, Privilege::Temporary, Privilege::Connect]
-                .map(|privilege| Granted::by_owner(Some(&self.owner), privilege));
-            let others = self
-                .grants
-                .iter()
-                .map(|grant| Granted::by_owner(grant.grantee.as_deref(), grant.privilege));
-            SharedObject {
-                owner: Some(self.owner.clone()),
-                privileges: others.chain(owners).collect(),
-                ..SharedObject::default()
-            }
-        })
+        listed.cloned().unwrap_or_default()
     }
 }
 
@@ -239,7 +239,7 @@ fn grants(object: &str, wanted: &[Granted], held: &[Granted]) -> Vec<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roles::{Grant, Membership};
+    use crate::roles::Membership;
 
     fn statements(source: &Access, here: &Access) -> Vec<String> {
         let show = |change: Change| {
@@ -249,11 +249,19 @@ mod tests {
         changes(source, here).into_iter().map(show).collect()
     }
 
+    fn open_to(grantee: Option<&str>) -> SharedObject {
+        SharedObject {
+            owner: Some("owner".to_owned()),
+            privileges: vec![Granted::by_owner(grantee, Privilege::Connect)],
+            ..SharedObject::default()
+        }
+    }
+
     #[test]
     fn other_nodes_can_connect_when_public_cannot() {
         let here = Access {
             database: "d".to_owned(),
-            grants: vec![Grant::default()],
+            objects: vec![open_to(None)],
             memberships: vec![Membership {
                 role: "ha_replication".to_owned(),
                 member: "link".to_owned(),
@@ -262,15 +270,19 @@ mod tests {
             ..Access::default()
         };
         let revoke = "REVOKE CONNECT ON DATABASE d FROM PUBLIC";
+        let closed = Access {
+            objects: vec![SharedObject {
+                privileges: Vec::new(),
+                ..open_to(None)
+            }],
+            ..Access::default()
+        };
         assert_eq!(
-            statements(&Access::default(), &here),
+            statements(&closed, &here),
             ["GRANT CONNECT ON DATABASE d TO ha_replication", revoke]
         );
         let source = Access {
-            grants: vec![Grant {
-                grantee: Some("link".to_owned()),
-                ..Grant::default()
-            }],
+            objects: vec![open_to(Some("link"))],
             ..Access::default()
         };
         assert_eq!(

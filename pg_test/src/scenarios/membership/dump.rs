@@ -31,11 +31,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
-        "join_mixed_releases",
+        "join_previous_release",
         "a node cannot join through one of the previous release, or the other way round",
-        mixed_releases,
+        previous_release,
     )
-    .needs(&[Need::Release("0.2.0")])
+    .needs(&[Need::Release("0.7.0")])
     .full_only(),
 ];
 
@@ -268,12 +268,10 @@ fn owner_dumps(stage: &Stage) -> Result<()> {
 }
 
 /// Node 2 has the current library and joins through node 1. Node 3 joins through node 2. Both of those run the release.
-fn mixed_releases(stage: &Stage) -> Result<()> {
-    let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.2.0")?)))?;
+fn previous_release(stage: &Stage) -> Result<()> {
+    let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.7.0")?)))?;
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     two.install.replace_extension(&stage.install.extension_files()?)?;
-    // The older nodes can neither send nor read compressed data.
-    two.configure(&[("ha.stream_compression", "on")])?;
     two.restart()?;
     template::use_ready_database(one, database)?;
     one.exec(
@@ -284,13 +282,18 @@ fn mixed_releases(stage: &Stage) -> Result<()> {
     let dsn = literal(&one.dsn());
     one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
     join(&cluster, 2, 1)?;
-    let differences = "SELECT object, difference FROM ha.schema_diff()";
-    let unsent = "parameter log_statement | has privileges GRANT SET TO app only there";
-    two.expect(differences, unsent)?;
-    two.session()?
-        .exec("SET ha.replicate_ddl = off; GRANT SET ON PARAMETER log_statement TO app")?;
+    two.expect("SELECT object, difference FROM ha.schema_diff()", "(no rows)")?;
     join(&cluster, 3, 2)?;
     let facts = "SELECT datdba::regrole, has_database_privilege('app', oid, 'CREATE'), pg_has_role('app', 'owner', 'MEMBER'),
                         (TABLE t) FROM pg_database WHERE datname = 'demo'";
-    cluster.expect_all(facts, "owner | t | t | 7")
+    cluster.expect_all(facts, "owner | t | t | 7")?;
+    // Each release freezes the other's table, and has it build an index.
+    for (number, node) in [(1, one), (2, two)] {
+        node.exec(&format!(
+            "ALTER TABLE t ADD c{number} int NOT NULL DEFAULT {number} CHECK (c{number} > 0)"
+        ))?;
+        node.exec(&format!("CREATE UNIQUE INDEX CONCURRENTLY ON t (c{number})"))?;
+    }
+    let indexes = "SELECT count(*) FROM pg_index WHERE indrelid = 't'::regclass AND indisvalid";
+    cluster.on_all(|node| node.eventually(&format!("SELECT *, ({indexes}) FROM t"), "7 | 1 | 2 | 3"))
 }

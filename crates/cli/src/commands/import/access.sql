@@ -1,6 +1,6 @@
 -- pg_ha_join::roles::Access of database $1, as far as any role can read it on PostgreSQL 13 or later.
-SELECT datname AS database, pg_get_userbyid(datdba) AS owner, datconnlimit AS connection_limit,
-       current_setting('server_version_num')::integer AS server_version, '{}'::text[] AS grants,
+SELECT datname AS database, datconnlimit AS connection_limit,
+       current_setting('server_version_num')::integer AS server_version,
        ARRAY(SELECT jsonb_build_object(
                         'name', rolname, 'connection_limit', rolconnlimit, 'valid_until', rolvaliduntil,
                         'attributes', ARRAY[rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication,
@@ -11,7 +11,7 @@ SELECT datname AS database, pg_get_userbyid(datdba) AS owner, datconnlimit AS co
                         'inherit', to_jsonb(m) -> 'inherit_option', 'set', to_jsonb(m) -> 'set_option',
                         'grantor', (SELECT rolname FROM pg_roles r WHERE r.oid = grantor AND r.oid <> 10))
                FROM pg_auth_members m WHERE roleid >= 16384 OR member >= 16384 OR 10 IN (roleid, member)
-              ORDER BY roleid, member, grantor) AS memberships,
+              ORDER BY roleid, member, grantor) AS memberships_by_grantor,
        ARRAY(SELECT jsonb_build_object(
                         'kind', kind, 'name', name, 'owner', pg_get_userbyid(owner),
                         'privileges', ARRAY(

@@ -90,8 +90,7 @@ pub(super) fn renamed_value(column: &str, choices: &Choices) -> String {
 
 /// Gives the roles in the source's access the names that they have here.
 pub(super) fn apply(access: &mut Access, choices: &Choices) {
-    let mut names = vec![&mut access.owner];
-    names.extend(access.roles.iter_mut().map(|role| &mut role.name));
+    let mut names = Vec::from_iter(access.roles.iter_mut().map(|role| &mut role.name));
     for granted in &mut access.memberships {
         names.extend([&mut granted.role, &mut granted.member]);
         names.extend(&mut granted.grantor);

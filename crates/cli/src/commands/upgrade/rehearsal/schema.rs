@@ -1,6 +1,7 @@
 //! The rehearsal of roles and schema. These are the statements of a join, but each runs alone, so that all failures show.
 
 use pg_ha_join::roles::{self, Access, Role};
+use pg_ha_join::shared_objects::SharedObject;
 use pg_ha_model::require_release;
 use pg_ha_model::sql::{lexer, quote_identifier, quote_literal};
 use pg_ha_replication::dump_script::{self, Extension, Part};
@@ -27,7 +28,7 @@ impl Rehearsal {
         let existing = new.column("SELECT rolname FROM pg_roles", &[])?.into_iter();
         let here = Access {
             database: new.database(),
-            owner: new.user(),
+            objects: vec![SharedObject::database_of(new.user())],
             roles: existing
                 .map(|name| Role {
                     name,
