@@ -12,9 +12,7 @@ use crate::logical::dormancy;
 use crate::node::catalog::{self, Node};
 use crate::node::identity;
 use crate::node::local::{local_node, reject_in_recovery};
-use crate::node::peer::handshake::{
-    FORMAT, Request, Response, WriterStatus, invalid, merge, one_database_error,
-};
+use crate::node::peer::handshake::{FORMAT, Request, Response, WriterStatus, invalid, merge};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, xact};
 use crate::shmem;
@@ -32,9 +30,6 @@ pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
     }
     pg_ha_model::require_release("the calling node", &request.version)?;
     let further_database = shmem::databases::own_registration().map(|further| further.name);
-    if further_database.is_some() && !request.knows_databases {
-        return Err(one_database_error("The calling node", "0.2.0 or older"));
-    }
     let local = local_node()?;
     let mut added = Vec::new();
     if !request.nodes.is_empty() || !request.forget.is_empty() {

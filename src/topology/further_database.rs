@@ -15,7 +15,7 @@ use crate::logical::catalog::{conflict_rules, origins};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::identity::{self, Identity};
-use crate::node::peer::{dsn_checks, handshake};
+use crate::node::peer::dsn_checks;
 use crate::node::state_dir::Lock;
 use crate::node::{capacity, group_members};
 use crate::pg::error::{Report, SqlResult, quoted_list};
@@ -23,7 +23,7 @@ use crate::pg::slot::logical;
 use crate::pg::{random, server, spi, xact};
 use crate::shmem::databases::{self, Registration};
 use crate::shmem::layout::MAX_SLOTS;
-use crate::{guc, shmem, status};
+use crate::{guc, shmem};
 
 /// The server's identity, if the server is a node in another database than this one.
 pub(crate) fn server_identity() -> SqlResult<Option<Identity>> {
@@ -82,7 +82,6 @@ pub(crate) fn database_check(other_groups: usize) -> SqlResult<()> {
 
 /// `streams`: the slots, walsenders and origins that the database needs.
 fn require_room(streams: usize, workers: usize) -> SqlResult<()> {
-    require_current_nodes()?;
     checks::require_room_for_database(&capacity::read()?, streams, workers)?;
     let (detail, hint) = if databases::further().len() >= databases::room() {
         let detail = format!(
@@ -106,26 +105,6 @@ fn require_room(streams: usize, workers: usize) -> SqlResult<()> {
     Err(Report::new(Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, message)
         .detail(detail)
         .hint(hint))
-}
-
-/// Fails if a node's release replicates only one database. An older member would stop replicating the database as
-/// primary, and an older peer would not keep role DDL in order.
-fn require_current_nodes() -> SqlResult<()> {
-    for node in status::nodes() {
-        if let Some(version) = node
-            .extension_version
-            .filter(|version| handshake::has_one_database(version))
-        {
-            return Err(handshake::one_database_error(
-                &format!("Node \"{}\"", node.node_name),
-                &version,
-            ));
-        }
-    }
-    match catalog::extension_version()?.filter(|version| handshake::has_one_database(version)) {
-        Some(version) => Err(handshake::one_database_error("This database", &version)),
-        None => Ok(()),
-    }
 }
 
 /// Fails unless this database can become a node of this name. Returns the members as the first database has them.

@@ -57,7 +57,7 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     let mut members = member::discover(&mut nodes, first.name())?;
     drop(first);
     if let Some(own_group) = &own_group {
-        require_new_database(own_group, &members, &nodes)?;
+        require_new_database(own_group, &nodes)?;
     }
     let warnings = check(&mut members, &nodes)?;
     let wanted_id = match &own_group {
@@ -257,12 +257,9 @@ fn try_reserve(
     Ok(true)
 }
 
-/// Refuses a cluster that a further database cannot join: one that has an older release, has this server already, or has
-/// another node with the name or id of a member.
-fn require_new_database(own_group: &[Node], members: &[GroupConnection], nodes: &[Node]) -> SqlResult<()> {
-    members
-        .iter()
-        .try_for_each(|member| member.response.require_several_databases())?;
+/// Refuses a cluster that a further database cannot join: one that has this server already, or another node with the name
+/// or id of a member.
+fn require_new_database(own_group: &[Node], nodes: &[Node]) -> SqlResult<()> {
     // Any salt stands for the one that the database will get.
     let future = own_group
         .iter()

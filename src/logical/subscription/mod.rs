@@ -388,9 +388,6 @@ fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: 
         ))
         .hint("Upgrade the older node. Versions one release apart are compatible."));
     }
-    if shmem::databases::is_further() {
-        response.require_several_databases()?;
-    }
     if response.encoding != server::encoding() {
         return Err(Report::new(
             Code::ERRCODE_FEATURE_NOT_SUPPORTED,

@@ -41,7 +41,7 @@ pub(crate) struct Request {
     /// Uids of nodes that an earlier call added and that must be removed, because the caller aborted.
     #[serde(default)]
     pub(crate) forget: Vec<String>,
-    /// The caller runs release 0.3.0 or later, and so names the slots of a further database apart.
+    /// Always sent as true. Otherwise a further database of [`Release::PREVIOUS`] would refuse the caller.
     #[serde(default)]
     pub(crate) knows_databases: bool,
     /// The version of the caller's library. [`Release::PREVIOUS`] sends none.
@@ -112,37 +112,7 @@ pub(crate) struct Response {
     pub(crate) further_database: Option<String>,
 }
 
-/// Whether a version of pg_ha replicates only one database of a server.
-pub(crate) fn has_one_database(version: &str) -> bool {
-    Release::V0_3.is_newer_than(version)
-}
-
-/// The refusal of a further database because of such a node. `who` begins a sentence.
-pub(crate) fn one_database_error(who: &str, version: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot replicate several databases of a server together with an older release",
-    )
-    .detail(format!("{who} has pg_ha {version}."))
-    .hint("Install version 0.3.0 or later on every node, and run ALTER EXTENSION pg_ha UPDATE.")
-}
-
 impl Response {
-    /// Refuses a peer that cannot take part in a further database.
-    pub(crate) fn require_several_databases(&self) -> SqlResult<()> {
-        match self
-            .node
-            .as_ref()
-            .filter(|_| has_one_database(&self.extension_version))
-        {
-            Some(node) => Err(one_database_error(
-                &format!("Node \"{}\"", node.node_name),
-                &self.extension_version,
-            )),
-            None => Ok(()),
-        }
-    }
-
     /// The node that bootstrapped the responding node's group.
     pub(crate) fn bootstrap_node(&self) -> Option<&Node> {
         let origin = self.origin?;

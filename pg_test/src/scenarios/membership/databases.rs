@@ -3,25 +3,15 @@
 use anyhow::Result;
 
 use crate::harness::cluster::Plan;
-use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
-use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "databases_peers",
-        "a further database gets another database's rows, or loses its own in a crash",
-        peers,
-    ),
-    Scenario::new(
-        "databases_beside_release",
-        "a further database is accepted beside 0.2.0, or is refused after the update",
-        beside_release,
-    )
-    .needs(&[Need::Release("0.2.0")])
-    .full_only(),
-];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "databases_peers",
+    "a further database gets another database's rows, or loses its own in a crash",
+    peers,
+)];
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY); SELECT ha.repset_add_table('default', 't')";
 const IDS: &str = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM t";
@@ -91,36 +81,4 @@ fn peers(stage: &Stage) -> Result<()> {
     two.eventually(IDS, "1 2")?;
     two.on("east").eventually(IDS, "11 12")?;
     one.on("west").eventually(IDS, "21 22")
-}
-
-fn beside_release(stage: &Stage) -> Result<()> {
-    let plan = Plan::nodes(2).private_copies(Some(release_files("0.2.0")?));
-    let cluster = stage.mesh(plan, TABLE)?;
-    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let update = |node: &Node| {
-        node.install
-            .replace_extension(&stage.install.extension_files()?)?;
-        node.restart()?;
-        node.exec("ALTER EXTENSION pg_ha UPDATE")?;
-        create_database(node, "wiki")?;
-        cluster.wait_replicating()
-    };
-    update(one)?;
-    // A provider tells its version with its first change.
-    two.exec("INSERT INTO t VALUES (0)")?;
-    one.eventually(IDS, "0")?;
-    one.rejects(
-        "SELECT ha.database_check()",
-        &["0A000"],
-        &["\"n2\" has pg_ha 0.2.0"],
-    )?;
-    one.on("wiki")
-        .rejects(&node_create(one, "wiki"), &["0A000"], &["\"n2\" has pg_ha 0.2.0"])?;
-    one.exec("INSERT INTO t VALUES (1)")?;
-    two.eventually(IDS, "0 1")?;
-
-    update(two)?;
-    replicate(one, two, "wiki")?;
-    one.on("wiki").exec("INSERT INTO t VALUES (2)")?;
-    two.on("wiki").eventually(IDS, "2")
 }
