@@ -12,10 +12,9 @@ pub struct Applicant {
     pub name: String,
     pub id: i32,
     pub system_identifier: String,
-    /// Its release and its catalog have write sets.
+    /// Both are always true. Otherwise `Release::PREVIOUS` would refuse the applicant.
     #[serde(default)]
     pub knows_write_sets: bool,
-    /// They have the consistency level synchronous, and residency rules.
     #[serde(default)]
     pub knows_synchronous: bool,
     /// Where a group can ask how the join stands. An applicant that gives it also sends [`Request::Confirm`].
@@ -76,8 +75,7 @@ pub enum Request {
     TakeTurn { applicant: Applicant },
     /// Gives up the turn and keeps the reservation.
     YieldTurn { name: String },
-    /// Promises not to end the join, whose node is about to take writes. Only for a group with
-    /// [`Description::watches_joins`].
+    /// Promises not to end the join, whose node is about to take writes.
     Confirm { name: String },
     /// Gives up the turn and the reservation.
     Release { name: String },
@@ -96,8 +94,6 @@ pub enum Request {
     /// Advances the local sequences past these values. Cycling ones take their positions instead.
     AdvanceSequences {
         values: Vec<SequenceValue>,
-        /// Releases before 0.4.0 ignore them.
-        #[serde(default)]
         cycling: Vec<SequencePosition>,
     },
     /// Accepts writes and serves its own routers' clients again, as the group `from` moves its clients here.
@@ -171,7 +167,7 @@ pub struct Description {
     pub joins: Vec<Join>,
     pub parted: Vec<Parted>,
     pub capacity: Capacity,
-    /// The rest is missing from the answers of 0.4.0. It ends a join whose node has failed or is gone.
+    /// Always true. Otherwise `Release::PREVIOUS` would not send [`Request::Confirm`].
     pub watches_joins: bool,
     /// Its own join has failed, or cannot reach a group.
     pub is_stalled: bool,
@@ -317,7 +313,6 @@ pub struct Inventory {
     pub set_sequences: Vec<SetSequence>,
     #[serde(default)]
     pub access: crate::roles::Access,
-    /// The rest is missing from the answers of 0.2.0.
     #[serde(default)]
     pub unreplicated: Vec<UnreplicatedTable>,
     #[serde(default)]
@@ -325,7 +320,7 @@ pub struct Inventory {
     /// How the database sorts and classifies text, as options of CREATE DATABASE.
     #[serde(default)]
     pub locale: Option<String>,
-    /// The rest is missing from the answers of 0.3.0. These configuration tables of extensions are in a replication set.
+    /// These configuration tables of extensions are in a replication set.
     #[serde(default)]
     pub replicated_configuration: Vec<UnreplicatedTable>,
     /// The extensions that have tables or sequences, in the order of their creation.

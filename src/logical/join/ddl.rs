@@ -41,11 +41,7 @@ pub(super) fn suspend(source: &mut GroupConnection, joiner: &str) -> SqlResult<P
             false => source.with_timeout(WAKING, suspend)?,
         },
         mode: source.value("SELECT ha.schema_mode()", &[])?,
-        // Catalogs before 0.4.0 lack the column.
-        woken_by_join: source.value(
-            "SELECT to_jsonb(s) ->> 'woken_by_join' FROM ha.schema_state s",
-            &[],
-        )? == "true",
+        woken_by_join: source.value("SELECT woken_by_join::text FROM ha.schema_state", &[])? == "true",
     })
 }
 

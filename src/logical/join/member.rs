@@ -6,7 +6,6 @@ use pg_ha_join::plan;
 use pg_ha_join::request::{Description, Provider, Request};
 use pg_ha_join::step::sqlstate_in;
 use pg_ha_model::Epoch;
-use pg_ha_model::Release;
 use pgrx::PgSqlErrorCode as Code;
 use serde::de::DeserializeOwned;
 
@@ -98,21 +97,13 @@ impl GroupConnection {
             response: found.response,
             about: Description::default(),
         };
-        let Some(node) = &member.response.node else {
+        if member.response.node.is_none() {
             return Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("{} is not a node", member.peer.name()),
             )
             .detail("The database has the extension, but no node was created in it.")
             .hint("Run in that database: SELECT ha.cluster_create('<name>', '<dsn>');"));
-        };
-        if Release::V0_2.is_newer_than(&member.response.extension_version) {
-            return Err(Report::new(
-                Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("node \"{}\" does not support joining and parting", node.node_name),
-            )
-            .detail("Its extension pg_ha has version 0.1.0.")
-            .hint("Install the current version on every node, and run ALTER EXTENSION pg_ha UPDATE."));
         }
         member.peer.set_timeout(request_timeout())?;
         member.refresh()?;

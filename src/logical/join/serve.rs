@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pg_ha_join::request::{Applicant, Description, Request};
 use pg_ha_join::step::Step;
+use pg_ha_model::require_node_release;
 use pg_ha_replication::consistency::token::Token;
 use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
@@ -29,7 +30,7 @@ use crate::node::catalog::{self, Node};
 use crate::node::local::{require_origin, require_updated_primary};
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::libpq::{FirstValue, InterruptMode};
+use crate::pg::libpq::InterruptMode;
 use crate::pg::{bgworker, latch, server, spi, xact};
 use crate::shmem;
 use crate::topology::options;
@@ -157,13 +158,20 @@ fn require_reachable(applicant: &Applicant, dsn: &str, local: &Node) -> SqlResul
     let found = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)
         .and_then(|mut peer| {
             peer.query(
-                "SELECT system_identifier::text FROM pg_catalog.pg_control_system()",
+                "SELECT system_identifier::text, (SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'pg_ha') \
+                   FROM pg_catalog.pg_control_system()",
                 &[],
             )
         })
         .map_err(|error| Report::from(error).prefixed(&context))?;
-    if found.value().as_ref() == Some(&applicant.system_identifier) {
-        return Ok(());
+    if let Some([Some(identifier), catalog]) = found.first().map(Vec::as_slice)
+        && *identifier == applicant.system_identifier
+    {
+        // The handshake would refuse it only after its copy.
+        return Ok(require_node_release(
+            &applicant.name,
+            catalog.as_deref().unwrap_or_default(),
+        )?);
     }
     Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, context)
         .detail("From there, the connection string leads to another server.")
@@ -177,34 +185,9 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
         name,
         id,
         system_identifier,
-        knows_write_sets,
-        knows_synchronous,
         dsn,
+        ..
     } = applicant;
-    if !knows_synchronous && write_sets::is_database_synchronous() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("node \"{name}\" cannot join a cluster that has the consistency synchronous"),
-        )
-        .detail("Its version of pg_ha would acknowledge commits that other groups cannot read yet.")
-        .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
-    }
-    if !knows_synchronous && residency::has_rules() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("node \"{name}\" cannot join a cluster that has residency rules"),
-        )
-        .detail("Its version of pg_ha would copy and send private rows.")
-        .hint("Install version 0.4.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
-    }
-    if !knows_write_sets && !write_sets::latest().is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("node \"{name}\" cannot join a cluster that has strict tables"),
-        )
-        .detail("Its version of pg_ha would write to them without their token.")
-        .hint("Install version 0.3.0 or later there, and run ALTER EXTENSION pg_ha UPDATE."));
-    }
     options::node_name(name)?;
     options::node_id(*id)?;
     catalog::lock()?;

@@ -316,7 +316,7 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
     }
     let name = attempt.local.node_name.clone();
     let confirm = Request::Confirm { name };
-    for member in members.iter_mut().filter(|member| member.about.watches_joins) {
+    for member in &mut members {
         member.send(&confirm)?;
     }
     attempt.keep(members);

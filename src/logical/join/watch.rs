@@ -152,7 +152,7 @@ fn revoke(name: &str) -> SqlResult<bool> {
 /// Gives groups that were dormant before a join a moment to become so again.
 pub(super) fn await_reversion(members: &mut [GroupConnection]) {
     let started = Instant::now();
-    for member in members.iter_mut().filter(|member| member.about.watches_joins) {
+    for member in members {
         while member.refresh().is_ok() && member.about.is_reverting && started.elapsed() < REVERSION_WAIT {
             latch::pause(Duration::from_millis(50));
         }

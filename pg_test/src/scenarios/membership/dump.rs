@@ -283,6 +283,18 @@ fn previous_release(stage: &Stage) -> Result<()> {
     one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
     join(&cluster, 2, 1)?;
     two.expect("SELECT object, difference FROM ha.schema_diff()", "(no rows)")?;
+    // That release also runs on older catalogs, with which it could not replicate after its copy.
+    let third = cluster.node(3)?;
+    third.on("postgres").exec("CREATE DATABASE stale")?;
+    third.on("stale").exec("CREATE EXTENSION pg_ha VERSION '0.5.0'")?;
+    let call = format!(
+        "SELECT ha.node_join({}, 'n3', {})",
+        literal(&two.dsn()),
+        literal(&third.on("stale").dsn())
+    );
+    third
+        .on("stale")
+        .rejects(&call, &["55000"], &["\"n3\" runs pg_ha 0.5.0"])?;
     join(&cluster, 3, 2)?;
     let facts = "SELECT datdba::regrole, has_database_privilege('app', oid, 'CREATE'), pg_has_role('app', 'owner', 'MEMBER'),
                         (TABLE t) FROM pg_database WHERE datname = 'demo'";
