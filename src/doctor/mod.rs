@@ -44,7 +44,6 @@ use std::time::Duration;
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::origin::forwarding;
-use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::{dormancy, origins, tombstones};
@@ -472,16 +471,6 @@ fn peer_checks(node: &Node, known: &[Node]) -> Vec<Check> {
                      SELECT ha.node_drop({})",
                     pgrx::spi::quote_literal(&node.node_name)
                 ),
-            ));
-            checks.push(Check::new(
-                name("protocol"),
-                answer.protocol_min <= PROTOCOL_MAX && answer.protocol_max >= PROTOCOL_MIN,
-                format!(
-                    "{} to {} (pg_ha {})",
-                    answer.protocol_min, answer.protocol_max, answer.extension_version
-                ),
-                format!("{PROTOCOL_MIN} to {PROTOCOL_MAX}"),
-                "Upgrade the older node. Versions one release apart are compatible.",
             ));
             checks.extend(other_groups::duplicates(&answer, known));
         }

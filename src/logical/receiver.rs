@@ -20,8 +20,7 @@ use pg_ha_model::conninfo::is_secret;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{Conninfo, Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
-use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
-use pg_ha_replication::protocol::negotiate::PluginOptions;
+use pg_ha_replication::protocol::plugin_options::PluginOptions;
 use pgrx::prelude::*;
 
 use super::catalog::origins;
@@ -188,8 +187,6 @@ fn stream(
     );
     walsender_pid.store(connection.walsender_pid(), Relaxed);
     let options = PluginOptions {
-        proto_min: PROTOCOL_MIN,
-        proto_max: PROTOCOL_MAX,
         server_version_num: pg::server::version_number(),
         extension_version: env!("CARGO_PKG_VERSION").to_owned(),
         node_id: local.origin().map_err(|error| StreamEnd::Catalog(error.into()))?,

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
+use pg_ha_replication::protocol::codec::PROTOCOL;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::Value;
 
@@ -56,8 +56,8 @@ pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
     }
     let response = Response {
         format: FORMAT,
-        protocol_min: PROTOCOL_MIN,
-        protocol_max: PROTOCOL_MAX,
+        protocol_min: PROTOCOL,
+        protocol_max: PROTOCOL,
         extension_version: catalog::extension_version()?.unwrap_or_default(),
         server_version_num: server::version_number(),
         encoding: server::encoding(),

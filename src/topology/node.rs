@@ -672,6 +672,6 @@ pub(crate) fn node_info() -> SqlResult<NodeInfo> {
         node: require_local_node()?,
         dbname: server::database_name(server::database_oid()).unwrap_or_default(),
         extension_version: catalog::extension_version()?.unwrap_or_default(),
-        protocol_version: i32::from(pg_ha_replication::protocol::codec::PROTOCOL_MAX),
+        protocol_version: i32::from(pg_ha_replication::protocol::codec::PROTOCOL),
     })
 }

@@ -14,7 +14,7 @@ use pg_ha_replication::protocol::validate::{StreamCheck, StreamError};
 const HELLO: Hello<'_> = Hello {
     protocol: 1,
     server_version_num: 150_020,
-    extension_version: "0.1.0",
+    extension_version: "1.0.0",
     node_id: NodeId::MIN,
     node_name: "n1",
     system_identifier: 1,

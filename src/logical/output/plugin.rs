@@ -26,7 +26,7 @@ use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::logical::catalog::row_filter::{self, FilterResult};
 use crate::node::peer::handshake::{MEMBERS_MESSAGE, reveal_members_message};
-use crate::pg::error::{Report, or_raise};
+use crate::pg::error::Report;
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
 use crate::pg::{bgworker, compat, permissions, pinned_settings};
@@ -437,7 +437,6 @@ unsafe extern "C-unwind" fn message(
             return;
         }
         let prefix = prefix.to_string_lossy();
-        or_raise(plugin.session.require_understood(&prefix, content));
         let has_passwords = plugin.serves_node && prefix == MEMBERS_MESSAGE;
         let revealed = has_passwords.then(|| reveal_members_message(content)).flatten();
         let content = revealed.as_deref().unwrap_or(content);

@@ -9,14 +9,13 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pg_ha_model::Release;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::Tombstone;
 use pg_ha_replication::origin::forwarding::{ForwardOrigins, Route};
 use pg_ha_replication::protocol::codec::{
     self, EncodeError, Encoder, List, Mark, OldKind, RelationColumn, ReplicaIdentity, Seen,
 };
-use pg_ha_replication::protocol::negotiate::{self, PluginOptions, ProviderVersions};
+use pg_ha_replication::protocol::plugin_options::PluginOptions;
 use pgrx::PgSqlErrorCode;
 
 pub(crate) use super::relation::ColumnForm;
@@ -63,7 +62,7 @@ pub(crate) struct Transaction {
 /// One START_REPLICATION.
 pub(crate) struct Session {
     options: PluginOptions,
-    negotiated: negotiate::Negotiated,
+    binary: bool,
     node_id: NodeId,
     node_name: String,
     converts_text: bool,
@@ -168,20 +167,9 @@ impl Session {
             ))
             .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."));
         }
-        let negotiated = negotiate::negotiate(
-            &options,
-            &ProviderVersions::of_this_build(server::version_number()),
-        )
-        .map_err(|error| {
-            invalid(format!(
-                "could not start streaming to node \"{}\": {error}",
-                options.node_name
-            ))
-            .hint("Install the same or adjacent versions of pg_ha on both servers.")
-        })?;
         Ok(Session {
+            binary: options.allows_binary(server::version_number()),
             options,
-            negotiated,
             node_id,
             node_name: local.node_name.as_str().to_owned(),
             converts_text,
@@ -222,7 +210,7 @@ impl Session {
 
     /// Values may take PostgreSQL's binary form.
     pub(crate) fn binary(&self) -> bool {
-        self.negotiated.binary
+        self.binary
     }
 
     /// Text has to be converted from the server's to the session's encoding.
@@ -420,25 +408,6 @@ impl Session {
         Ok(true)
     }
 
-    /// Fails for DDL that is meant for a subscriber of version 0.1, which would ignore it.
-    pub(crate) fn require_understood(&self, prefix: &str, content: &[u8]) -> Result<(), Report> {
-        let is_meant = |entry: ddl_log::Entry| entry.runs_in(&self.options.replication_sets);
-        if prefix != ddl_log::ENTRY_MESSAGE
-            || !Release::V0_2.is_newer_than(&self.options.extension_version)
-            || !serde_json::from_slice(content).is_ok_and(is_meant)
-        {
-            return Ok(());
-        }
-        Err(Report::new(
-            pgrx::PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot send DDL to node \"{}\"", self.options.node_name),
-        )
-        .detail(format!("It runs pg_ha {}.", self.options.extension_version))
-        .hint(
-            "Upgrade that node, or remove the set \"ddl_sql\" from its subscription and run the DDL there.",
-        ))
-    }
-
     /// A logical message; true if it was one of ours and was written.
     pub(crate) fn message(
         &mut self,
@@ -506,7 +475,7 @@ impl Session {
         }
         self.hello_sent = true;
         self.encoder.hello(&codec::Hello {
-            protocol: self.negotiated.protocol,
+            protocol: codec::PROTOCOL,
             server_version_num: server::version_number(),
             extension_version: env!("CARGO_PKG_VERSION"),
             node_id: self.node_id,

@@ -23,7 +23,6 @@ use std::collections::HashMap;
 use pg_ha_join::step::Step;
 use pg_ha_model::slot_name::fingerprint;
 use pg_ha_replication::dump_script::column_order;
-use pg_ha_replication::protocol::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
 use pg_ha_replication::subscription_options::SubscriptionOptions;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
@@ -373,20 +372,6 @@ fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: 
             local.group_name
         ))
         .hint("Pass the connection string of another node."));
-    }
-    if response.protocol_min > PROTOCOL_MAX || response.protocol_max < PROTOCOL_MIN {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!(
-                "node \"{}\" runs an incompatible version of pg_ha",
-                provider.node_name
-            ),
-        )
-        .detail(format!(
-            "Its version {} supports protocols {} to {}. This node supports {PROTOCOL_MIN} to {PROTOCOL_MAX}.",
-            response.extension_version, response.protocol_min, response.protocol_max
-        ))
-        .hint("Upgrade the older node. Versions one release apart are compatible."));
     }
     if response.encoding != server::encoding() {
         return Err(Report::new(

@@ -9,8 +9,8 @@ use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{Outcome, Tombstone};
 use pg_ha_replication::origin::dedup;
-use pg_ha_replication::protocol::codec::{Decoder, Message, PROTOCOL_MAX, PROTOCOL_MIN, Truncate};
-use pg_ha_replication::protocol::negotiate::PluginOptions;
+use pg_ha_replication::protocol::codec::{Decoder, Message, Truncate};
+use pg_ha_replication::protocol::plugin_options::PluginOptions;
 use pg_ha_replication::protocol::validate::StreamCheck;
 
 use super::provider::SnapshotInfo;
@@ -220,8 +220,6 @@ impl<'w> CatchUp<'w> {
     fn options(&self) -> Result<PluginOptions, Failure> {
         let local = shmem::local_node().ok_or(Failure::Canceled)?;
         Ok(PluginOptions {
-            proto_min: PROTOCOL_MIN,
-            proto_max: PROTOCOL_MAX,
             server_version_num: server::version_number(),
             extension_version: env!("CARGO_PKG_VERSION").to_owned(),
             node_id: self.work.here,

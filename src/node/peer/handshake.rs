@@ -88,6 +88,7 @@ impl WriterStatus {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Response {
     pub(crate) format: u32,
+    /// Only [`Release::PREVIOUS`] reads these two.
     pub(crate) protocol_min: u16,
     pub(crate) protocol_max: u16,
     /// The version of its catalog. Its library is at least as new.

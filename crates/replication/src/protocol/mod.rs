@@ -1,5 +1,5 @@
 //! The change-stream protocol: its encoding, the valid order of messages, and version negotiation.
 
 pub mod codec;
-pub mod negotiate;
+pub mod plugin_options;
 pub mod validate;

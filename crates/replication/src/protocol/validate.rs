@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use pg_ha_model::{Lsn, PgTimestamp};
 use thiserror::Error;
 
-use super::codec::{Begin, Commit, Hello, Message, OldKind, PROTOCOL_MAX, PROTOCOL_MIN, Relation, Tuple};
+use super::codec::{Begin, Commit, Hello, Message, OldKind, PROTOCOL, Relation, Tuple};
 
 /// The most relations of one session: an upper bound on memory (some 16 MiB), far above any real database.
 pub const MAX_RELATIONS: usize = 1 << 20;
@@ -26,9 +26,7 @@ pub enum StreamError {
     #[error("change stream: duplicate Hello message")]
     HelloRepeated,
     /// A protocol version that this code does not speak.
-    #[error(
-        "change stream: unsupported protocol version {found}, this server supports {PROTOCOL_MIN} to {PROTOCOL_MAX}"
-    )]
+    #[error("change stream: unsupported protocol version {found}, this server supports {PROTOCOL}")]
     Protocol {
         /// The version in Hello.
         found: u16,
@@ -232,7 +230,7 @@ impl StreamCheck {
 
     fn check_hello(&mut self, message: &Message<'_>) -> Result<(), StreamError> {
         match message {
-            Message::Hello(Hello { protocol, .. }) if !(PROTOCOL_MIN..=PROTOCOL_MAX).contains(protocol) => {
+            Message::Hello(Hello { protocol, .. }) if *protocol != PROTOCOL => {
                 Err(StreamError::Protocol { found: *protocol })
             }
             Message::Hello(_) => {

@@ -79,7 +79,7 @@ pub struct Hello<'a> {
     pub protocol: u16,
     /// The provider's server_version_num, e.g. 150020.
     pub server_version_num: u32,
-    /// The provider's extension version, e.g. `0.1.0`.
+    /// The provider's version of pg_ha.
     pub extension_version: &'a str,
     /// The provider's node.
     pub node_id: NodeId,

@@ -61,7 +61,7 @@
 //!
 //! # Versions
 //!
-//! The two ends agree on a version before the first frame (see [`super::negotiate`]). Within a version nothing changes
+//! [`Hello`] names the version, and a subscriber refuses any other than [`PROTOCOL`]. Within a version nothing changes
 //! but tags from 0x80 on: those messages are optional, and a decoder that does not know one skips it. Any other
 //! unknown tag, unknown code or left-over byte is an error.
 //!
@@ -93,10 +93,8 @@ pub use note::{PreImageKind, PreImageMessage};
 pub use relay::Relay;
 pub use tuple::{Column, Columns, Tuple};
 
-/// The lowest protocol version this code speaks.
-pub const PROTOCOL_MIN: u16 = 1;
-/// The highest protocol version this code speaks.
-pub const PROTOCOL_MAX: u16 = 1;
+/// The version of the protocol.
+pub const PROTOCOL: u16 = 1;
 /// The most columns of a relation or tuple: PostgreSQL's MaxTupleAttributeNumber.
 pub const MAX_COLUMNS: u16 = 1664;
 /// The longest message body in bytes: PostgreSQL's MaxAllocSize, 1 GiB - 1.

@@ -1,5 +1,4 @@
-//! Negotiation: the options that a subscriber passes to the provider's output plugin, and the choice of protocol
-//! version.
+//! The options that a subscriber passes to the provider's output plugin.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -8,7 +7,7 @@ use pg_ha_model::sql::quote_identifier;
 use pg_ha_model::{Lsn, NodeId, NodeNameError, validate_node_name};
 use thiserror::Error;
 
-use super::codec::{PROTOCOL_MAX, PROTOCOL_MIN};
+use super::codec::PROTOCOL;
 
 /// Why options were refused.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -44,37 +43,14 @@ pub enum OptionError {
     /// A node name that no node can have.
     #[error("pg_ha output plugin option \"node_name\": {0}")]
     NodeName(#[from] NodeNameError),
-    /// No protocol version that both ends speak.
-    #[error(
-        "no common pg_ha protocol version: the subscriber \"{node_name}\" (pg_ha {extension_version}) supports \
-         {theirs_min} to {theirs_max}, the provider supports {ours_min} to {ours_max}"
-    )]
-    NoCommonProtocol {
-        /// The subscriber's node.
-        node_name: String,
-        /// The subscriber's extension version.
-        extension_version: String,
-        /// The subscriber's lowest version.
-        theirs_min: u16,
-        /// The subscriber's highest version.
-        theirs_max: u16,
-        /// The provider's lowest version.
-        ours_min: u16,
-        /// The provider's highest version.
-        ours_max: u16,
-    },
 }
 
 /// The options of START_REPLICATION, from the subscriber.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluginOptions {
-    /// The lowest protocol version it speaks.
-    pub proto_min: u16,
-    /// The highest protocol version it speaks.
-    pub proto_max: u16,
     /// Its server_version_num, e.g. 150020.
     pub server_version_num: u32,
-    /// Its extension version, e.g. `0.1.0`.
+    /// The version of its library.
     pub extension_version: String,
     /// Its node.
     pub node_id: NodeId,
@@ -100,8 +76,9 @@ impl PluginOptions {
     /// The options as START_REPLICATION takes them, in a fixed order. Values still need quoting as SQL literals.
     pub fn to_pairs(&self) -> Vec<(String, String)> {
         [
-            ("proto_min", self.proto_min.to_string()),
-            ("proto_max", self.proto_max.to_string()),
+            // `Release::PREVIOUS` requires these two.
+            ("proto_min", PROTOCOL.to_string()),
+            ("proto_max", PROTOCOL.to_string()),
             ("server_version_num", self.server_version_num.to_string()),
             ("extension_version", self.extension_version.clone()),
             ("node_id", self.node_id.to_string()),
@@ -117,6 +94,12 @@ impl PluginOptions {
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
+    }
+
+    /// Whether a provider of this server_version_num may send values in their type's binary form: both servers are of one
+    /// major version.
+    pub fn allows_binary(&self, server_version_num: u32) -> bool {
+        self.server_version_num / 10_000 == server_version_num / 10_000
     }
 
     /// Reads what [`Self::to_pairs`] wrote, in any order; the last three may be absent. An unknown option is an
@@ -135,8 +118,8 @@ impl PluginOptions {
             }
         }
         let [
-            proto_min,
-            proto_max,
+            _proto_min,
+            _proto_max,
             version_num,
             version,
             node_id,
@@ -149,16 +132,6 @@ impl PluginOptions {
             streaming,
             two_phase,
         ] = given;
-        let proto_min: u16 = number("proto_min", proto_min)?;
-        let proto_max: u16 = number("proto_max", proto_max)?;
-        if proto_min > proto_max {
-            let (found, wanted) = (proto_max.to_string(), "a version not below proto_min");
-            return Err(OptionError::Invalid {
-                name: "proto_max",
-                found,
-                wanted,
-            });
-        }
         let id = number("node_id", node_id)?;
         let node_id = NodeId::new(id).map_err(|_| OptionError::Invalid {
             name: "node_id",
@@ -168,8 +141,6 @@ impl PluginOptions {
         let node_name = text("node_name", node_name)?;
         validate_node_name(&node_name)?;
         Ok(PluginOptions {
-            proto_min,
-            proto_max,
             server_version_num: number("server_version_num", version_num)?,
             extension_version: text("extension_version", version)?,
             node_id,
@@ -200,54 +171,6 @@ const NAMES: [&str; 13] = [
     "streaming",
     "two_phase",
 ];
-
-/// The versions that the provider supports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProviderVersions {
-    /// The lowest protocol version.
-    pub proto_min: u16,
-    /// The highest protocol version.
-    pub proto_max: u16,
-    /// Its server_version_num, e.g. 160014.
-    pub server_version_num: u32,
-}
-
-impl ProviderVersions {
-    /// This code's protocol versions on a server of this server_version_num.
-    pub fn of_this_build(server_version_num: u32) -> ProviderVersions {
-        ProviderVersions {
-            proto_min: PROTOCOL_MIN,
-            proto_max: PROTOCOL_MAX,
-            server_version_num,
-        }
-    }
-}
-
-/// The result of the negotiation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Negotiated {
-    /// The protocol version: the highest that both speak.
-    pub protocol: u16,
-    /// Whether values without a plain form may go in their type's binary form: both servers are of one major version.
-    pub binary: bool,
-}
-
-/// Agrees with a subscriber, on the provider.
-pub fn negotiate(subscriber: &PluginOptions, provider: &ProviderVersions) -> Result<Negotiated, OptionError> {
-    let protocol = subscriber.proto_max.min(provider.proto_max);
-    if protocol < subscriber.proto_min.max(provider.proto_min) {
-        return Err(OptionError::NoCommonProtocol {
-            node_name: subscriber.node_name.clone(),
-            extension_version: subscriber.extension_version.clone(),
-            theirs_min: subscriber.proto_min,
-            theirs_max: subscriber.proto_max,
-            ours_min: provider.proto_min,
-            ours_max: provider.proto_max,
-        });
-    }
-    let binary = subscriber.server_version_num / 10_000 == provider.server_version_num / 10_000;
-    Ok(Negotiated { protocol, binary })
-}
 
 fn required<'p>(name: &'static str, value: Option<&'p str>) -> Result<&'p str, OptionError> {
     value.ok_or(OptionError::Missing { name })
@@ -368,10 +291,8 @@ mod tests {
 
     fn sample() -> PluginOptions {
         PluginOptions {
-            proto_min: 1,
-            proto_max: 1,
             server_version_num: 150_020,
-            extension_version: "0.1.0".to_owned(),
+            extension_version: env!("CARGO_PKG_VERSION").to_owned(),
             node_id: NodeId::MAX,
             node_name: "n2".to_owned(),
             provider_uid: "0d1f2b1e-9708-4273-bf33-fd8f7ff1d790".to_owned(),
@@ -415,11 +336,10 @@ mod tests {
         );
         assert!(text(with("streaming", "on")).contains("expected true or false"));
         assert_eq!(
-            text(with("proto_max", "x")),
-            "invalid value \"x\" for pg_ha output plugin option \"proto_max\": expected a number in range"
+            text(with("node_id", "x")),
+            "invalid value \"x\" for pg_ha output plugin option \"node_id\": expected a number in range"
         );
-        assert!(text(with("proto_max", "+1")).contains("proto_max"));
-        assert!(text(with("proto_max", "0")).contains("not below proto_min"));
+        assert!(text(with("node_id", "+1")).contains("node_id"));
         assert!(text(with("node_id", "1024")).contains("1 to 1023"));
         assert!(text(with("node_name", "a\nb")).contains("control character U+000A"));
         assert!(text(with("encoding", "")).contains("not empty"));
@@ -429,8 +349,10 @@ mod tests {
         pairs.push(pairs[0].clone());
         assert_eq!(read(&pairs), Err(OptionError::Repeated { name: "proto_min" }));
         assert_eq!(
-            read(&pairs[1..11]),
-            Err(OptionError::Missing { name: "proto_min" })
+            read(&pairs[3..11]),
+            Err(OptionError::Missing {
+                name: "server_version_num"
+            })
         );
         assert_eq!(
             read(&pairs[..10]),
@@ -455,45 +377,9 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_common_version_is_taken() {
-        let mut subscriber = PluginOptions {
-            proto_min: 2,
-            proto_max: 4,
-            ..sample()
-        };
-        let mut provider = ProviderVersions {
-            proto_min: 1,
-            proto_max: 3,
-            server_version_num: 150_001,
-        };
-        assert_eq!(
-            negotiate(&subscriber, &provider),
-            Ok(Negotiated {
-                protocol: 3,
-                binary: true
-            })
-        );
-        provider = ProviderVersions {
-            proto_min: 3,
-            proto_max: 9,
-            server_version_num: 160_000,
-        };
-        assert_eq!(
-            negotiate(&subscriber, &provider),
-            Ok(Negotiated {
-                protocol: 4,
-                binary: false
-            })
-        );
-        subscriber.proto_max = 2;
-        assert_eq!(
-            negotiate(&subscriber, &provider).unwrap_err().to_string(),
-            "no common pg_ha protocol version: the subscriber \"n2\" (pg_ha 0.1.0) supports 2 to 2, the provider supports 3 to 9"
-        );
-        assert_eq!(
-            negotiate(&sample(), &ProviderVersions::of_this_build(180_000)).map(|agreed| agreed.protocol),
-            Ok(1)
-        );
+    fn values_are_binary_within_one_major_version() {
+        assert!(sample().allows_binary(150_001));
+        assert!(!sample().allows_binary(160_000));
     }
 
     proptest! {
