@@ -79,7 +79,7 @@ fn behind(stage: &Stage) -> Result<()> {
         .with("max_prepared_transactions", "5")
         .node(2, |spec| spec.environment = ahead);
     let cluster = prepare(stage, plan)?;
-    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     one.exec("INSERT INTO t SELECT g, 'n1' FROM generate_series(1, 9) g")?;
     one.exec("BEGIN; INSERT INTO t VALUES (50, 'prepared'); PREPARE TRANSACTION 'p'")?;
     cluster.sync_all()?;
