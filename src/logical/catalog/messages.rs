@@ -58,7 +58,7 @@ pub(crate) struct WatermarkMessage {
     pub(crate) settled: i64,
     /// How far it has applied each origin, by node id; without a time: not known yet.
     pub(crate) applied: BTreeMap<u16, Option<i64>>,
-    /// No transaction in its quarantine is newer; 0: it is empty. Releases before 0.7.0 do not say.
+    /// No transaction in its quarantine is newer; 0: it is empty. Old messages in unsent WAL do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) gap_end: Option<i64>,
     /// While it has such transactions: up to when each origin's are applied or quarantined, by node id.
