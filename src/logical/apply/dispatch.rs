@@ -273,6 +273,8 @@ impl Dispatcher {
                     view.server_version_num = hello.server_version_num;
                     view.extension_version.set(version);
                 });
+                pg_ha_model::require_node_release(hello.node_name, version)
+                    .map_err(|error| ApplierError::Bookkeeping(error.into()))?;
             }
             Message::Begin(begin) => self.begin(begin)?,
             Message::Commit(commit) => self.commit(commit, progress)?,

@@ -171,7 +171,7 @@ pub(super) fn probe(subscription: &PlannedSubscription) -> Probed {
         return Probed::NoPrimary;
     };
     let search = || {
-        find_primary::primary(
+        find_primary::provider(
             &now.dsn,
             &members,
             now.epoch,
@@ -198,7 +198,7 @@ fn find(
     loop {
         let search = || {
             let (first, past) = (&subscription.dsn, subscription.epoch);
-            find_primary::primary(first, members, past, InterruptMode::Interruptible, MEMBER_TIMEOUT)
+            find_primary::provider(first, members, past, InterruptMode::Interruptible, MEMBER_TIMEOUT)
         };
         let found = bgworker::catch(search).map_err(|caught| StreamEnd::Lost(caught.into()))?;
         shared.contact.note_attempt(found.is_ok());

@@ -45,8 +45,21 @@ pub(crate) fn with_member_address(own: &str, member: &str) -> Option<String> {
 }
 
 /// Queries `first`, then `members` and the members that they report, each for at most `timeout`. A primary of an epoch
-/// older than `min_epoch` is skipped.
+/// older than `min_epoch` is skipped. One whose catalog is outdated is refused.
 pub(crate) fn primary(
+    first: &str,
+    members: &[Node],
+    min_epoch: Epoch,
+    interrupts: InterruptMode,
+    timeout: Duration,
+) -> Result<GroupPrimary, FindPrimaryError> {
+    let found = provider(first, members, min_epoch, interrupts, timeout)?;
+    handshake::require_catalog(&found.response).map_err(FindPrimaryError::Rejected)?;
+    Ok(found)
+}
+
+/// [`primary`] for a stream, which works with any catalog. The applier checks the library when the stream begins.
+pub(crate) fn provider(
     first: &str,
     members: &[Node],
     min_epoch: Epoch,
@@ -110,9 +123,10 @@ fn ask(
             _ => FindPrimaryError::Unreachable(report),
         }
     })?;
-    let response = handshake::ask(&mut peer, &Request::default()).map_err(|report| match report.code() {
-        PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE => FindPrimaryError::Unreachable(report),
-        _ => FindPrimaryError::Rejected(report),
-    })?;
+    let response =
+        handshake::ask_any_catalog(&mut peer, &Request::default()).map_err(|report| match report.code() {
+            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE => FindPrimaryError::Unreachable(report),
+            _ => FindPrimaryError::Rejected(report),
+        })?;
     Ok((peer, response))
 }

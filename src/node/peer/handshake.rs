@@ -128,8 +128,15 @@ impl Response {
     }
 }
 
-/// Calls the function on a peer.
+/// Calls the function on a peer. Refuses another group whose catalog is outdated.
 pub(crate) fn ask(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
+    let response = ask_any_catalog(peer, request)?;
+    require_catalog(&response)?;
+    Ok(response)
+}
+
+/// [`ask`] without that refusal.
+pub(super) fn ask_any_catalog(peer: &mut Peer, request: &Request) -> SqlResult<Response> {
     let text = serialize_request(request)?;
     let rows = peer.query("SELECT ha.node_exchange($1::jsonb)::text", &[&text])?;
     parse_response(&rows.value().unwrap_or_default())
@@ -141,16 +148,14 @@ pub(crate) fn probe_sql() -> String {
     format!("SELECT ha.node_exchange({}::jsonb)::text", quote_literal(&text))
 }
 
-/// Parses the function's result. Refuses another group that is too old.
+/// Parses the function's result.
 pub(crate) fn parse_response(text: &str) -> SqlResult<Response> {
-    let response: Response = serde_json::from_str(text).map_err(|error| invalid("response", &error))?;
-    require_catalog(&response)?;
-    Ok(response)
+    serde_json::from_str(text).map_err(|error| invalid("response", &error))
 }
 
-/// Another group needs the catalog of the previous release, whatever its library is. A member of this group has this
-/// server's catalog, and the controller checks its library.
-fn require_catalog(response: &Response) -> SqlResult<()> {
+/// For all but its stream, another group needs the catalog of the previous release, whatever its library is. A member of
+/// this group has this server's catalog, and the controller checks its library.
+pub(super) fn require_catalog(response: &Response) -> SqlResult<()> {
     let Some(node) = &response.node else {
         return Ok(());
     };

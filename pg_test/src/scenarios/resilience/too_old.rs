@@ -205,7 +205,7 @@ fn groups_refuse_each_other(stage: &Stage, group: &Region, other: &Region) -> Re
     await_stream_error(new, &refusal_of(old))?;
     new.exec("ALTER EXTENSION pg_ha UPDATE")?;
 
-    // The previous library gets its changes, but is still refused as a provider.
+    // With the previous library both streams run. All else waits for its catalog.
     install_previous(old)?;
     other.sync(group)?;
     let printed = command(stage, old, &["restart"]);
@@ -213,7 +213,9 @@ fn groups_refuse_each_other(stage: &Stage, group: &Region, other: &Region) -> Re
         printed.contains("is back"),
         "a restart on an outdated catalog printed {printed}"
     );
-    await_stream_error(new, "run ALTER EXTENSION pg_ha UPDATE there")?;
+    group.sync(other)?;
+    let is_refused = "SELECT count(*) > 0 FROM ha.doctor() WHERE NOT ok AND hint ~ 'run ALTER EXTENSION pg_ha UPDATE there'";
+    new.eventually(is_refused, "t")?;
     other.primary()?.exec("ALTER EXTENSION pg_ha UPDATE")?;
     group.sync(other)
 }
