@@ -15,7 +15,6 @@ mod ddl;
 mod forced_promotion;
 mod group;
 mod import;
-mod install_script;
 mod join;
 mod large_object;
 mod node;

@@ -4,6 +4,7 @@
 
 mod auto_conf;
 pub(crate) mod catalog;
+mod install_script;
 pub(crate) mod outcome;
 pub(crate) mod scripts;
 

@@ -10,18 +10,12 @@ pub struct Release {
 }
 
 impl Release {
-    pub const V0_2: Release = Release { major: 0, minor: 2 };
-    pub const V0_3: Release = Release { major: 0, minor: 3 };
-    pub const V0_4: Release = Release { major: 0, minor: 4 };
-    pub const V0_5: Release = Release { major: 0, minor: 5 };
-    pub const V0_6: Release = Release { major: 0, minor: 6 };
-    pub const V0_7: Release = Release { major: 0, minor: 7 };
     pub const CURRENT: Release = Release { major: 0, minor: 8 };
     /// The oldest release whose programs work with this one. Code that exists for it asks for this name, so that the
     /// next release finds that code.
     pub const PREVIOUS: Release = Release { major: 0, minor: 7 };
 
-    /// The release of a version such as `0.4.1`. None for any other text, such as the empty one of a node that has not
+    /// The release of a version such as `1.4.1`. None for any other text, such as the empty one of a node that has not
     /// answered yet.
     pub fn of(version: &str) -> Option<Release> {
         let mut parts = version.splitn(3, '.');
@@ -70,6 +64,8 @@ impl CatalogState {
 mod tests {
     use super::{CatalogState, Release};
 
+    const THIRD: Release = Release { major: 0, minor: 3 };
+
     #[test]
     fn the_current_release_is_the_version_of_the_crate() {
         assert_eq!(Release::of(env!("CARGO_PKG_VERSION")), Some(Release::CURRENT));
@@ -90,9 +86,9 @@ mod tests {
 
     #[test]
     fn releases_are_ordered_by_number() {
-        assert!(Release::V0_3.is_newer_than("0.2.0") && Release::V0_3.is_newer_than("0.1.17"));
+        assert!(THIRD.is_newer_than("0.2.0") && THIRD.is_newer_than("0.1.17"));
         for version in ["0.3.0", "0.3.1-rc1", "0.10.0", "1.0.0"] {
-            assert!(!Release::V0_3.is_newer_than(version), "{version}");
+            assert!(!THIRD.is_newer_than(version), "{version}");
         }
     }
 
@@ -100,7 +96,7 @@ mod tests {
     fn an_unknown_version_is_not_taken_for_an_old_one() {
         for version in ["", "0", "0.", ".2.0", "0.x.0", "-1.2.0", "0.99999.0", "devel"] {
             assert_eq!(Release::of(version), None, "{version}");
-            assert!(!Release::V0_5.is_newer_than(version), "{version}");
+            assert!(!THIRD.is_newer_than(version), "{version}");
         }
     }
 }

@@ -47,8 +47,6 @@ pub(crate) enum PeerError {
     Local { peer: String, message: String },
 }
 
-impl PeerError {}
-
 /// An open connection to a peer.
 pub(crate) struct Peer {
     connection: Connection,

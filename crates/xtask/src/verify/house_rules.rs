@@ -182,7 +182,7 @@ fn searches_for_words(line: &str) -> bool {
         .any(|bytes| matches!(bytes, [b'a'..=b'z', b' ', b'a'..=b'z']))
 }
 
-fn is_product(name: &str) -> bool {
+pub(super) fn is_product(name: &str) -> bool {
     match name
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next())

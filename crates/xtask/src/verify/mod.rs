@@ -16,6 +16,7 @@ mod program;
 mod progress;
 mod regress;
 pub(crate) mod release;
+mod release_numbers;
 mod report;
 mod run;
 mod scenarios;

@@ -10,8 +10,8 @@ use testkit::results::Test;
 use super::counting::Counting;
 use super::run::{Run, whole};
 use super::{
-    PartOutcome, Tally, house_rules, packages, private_state, program, regress, search_paths, spread_types,
-    upgrades,
+    PartOutcome, Tally, house_rules, packages, private_state, program, regress, release_numbers,
+    search_paths, spread_types, upgrades,
 };
 use crate::docs;
 
@@ -35,6 +35,7 @@ impl Run {
             found.extend(spread_types::check(&repository)?);
             found.extend(packages::check(&repository)?);
             found.extend(upgrades::check(&repository)?);
+            found.extend(release_numbers::check(&repository)?);
             found.extend(docs::check_pages(&repository)?);
             found.extend(docs::site::unlisted_pages(&repository)?);
             found.extend(docs::site::check_first_pages(&repository)?);

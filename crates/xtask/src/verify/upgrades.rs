@@ -16,7 +16,7 @@ const RELEASED: &str = include_str!("released.sha256");
 const RELEASED_DIRECTORIES: &[&str] = &["crates/replication/tests/golden/v1"];
 
 /// The module that embeds the scripts for cargo-pgrx.
-const EMBEDDED: &str = "src/api/install_script.rs";
+const EMBEDDED: &str = "src/migration/install_script.rs";
 
 pub(crate) fn check(repository: &Path) -> Result<Vec<String>> {
     let control =
