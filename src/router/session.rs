@@ -693,19 +693,15 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
         }
         Some(CallEffect::Notifies) => tags::note_notification(),
         Some(CallEffect::AltersProcess) => alter_process(),
-        Some(CallEffect::UsesSequence) => {
-            // Compiled expressions would bypass the wrapper.
-            if IS_COMPILED.load(Relaxed) {
-                large_object::disable_jit();
-            }
-        }
+        // Compiled expressions would bypass the wrapper.
+        Some(CallEffect::UsesSequence) if IS_COMPILED.load(Relaxed) => large_object::disable_jit(),
         Some(CallEffect::TakesLock) => {
             note(LOCKS);
             report_pin(Pin::AdvisoryLock);
         }
         Some(CallEffect::ReleasesLock) => note(LOCKS),
         Some(CallEffect::Unknown) => Function::find(function).into_iter().for_each(extension_called),
-        None => {}
+        Some(CallEffect::UsesSequence) | None => {}
     }
 }
 
