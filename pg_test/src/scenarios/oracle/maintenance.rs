@@ -325,9 +325,12 @@ fn stuck_release(stage: &Stage) -> Result<()> {
         "SELECT last_error ~ 'could not (read block|open file)' FROM ha.status_subscriptions",
         "t",
     )?;
-    one.stop(Stop::Fast)?;
-    one.install.replace_extension(&stage.install.extension_files()?)?;
-    one.start()?;
+    cluster.on_all(|node| node.stop(Stop::Fast))?;
+    for node in [one, two] {
+        node.install
+            .replace_extension(&stage.install.extension_files()?)?;
+        node.start()?;
+    }
     two.eventually("SELECT string_agg(id::text, ' ' ORDER BY id) FROM t", "1 2")
 }
 
