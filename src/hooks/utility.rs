@@ -4,6 +4,7 @@ mod database;
 mod import_role;
 mod log_old_value;
 mod own_triggers;
+mod preload;
 mod restored_rows;
 mod routine;
 mod tablespace;
@@ -62,6 +63,7 @@ const FEATURES: &[Feature] = &[
     own_triggers::before_utility,
     database::before_utility,
     tablespace::before_utility,
+    preload::before_utility,
     |statement| sequence::before_utility(statement, ddl::is_replaying()),
     large_object::capture::before_utility,
     large_object::wrappers::before_utility,

@@ -176,18 +176,28 @@ pub(crate) struct Files {
 
 /// Parses the configuration files without applying them. Needs no database and no privilege.
 pub(crate) fn read_files() -> Files {
-    let mut files = Files::default();
     let auto = server::data_directory().join("postgresql.auto.conf");
     let auto = CString::new(auto.into_os_string().into_encoded_bytes()).unwrap_or_default();
+    read_main_file_and(Some(&auto))
+}
+
+/// What [`read_files`] would find after `ALTER SYSTEM RESET ALL`.
+pub(crate) fn read_files_without_auto_conf() -> Files {
+    read_main_file_and(None)
+}
+
+fn read_main_file_and(optional: Option<&CStr>) -> Files {
+    let mut files = Files::default();
     // SAFETY: below ERROR the parser records errors in the list and raises nothing. The list lives in a memory context
     // that is deleted after everything was copied out of it.
     unsafe {
         PgMemoryContexts::new("pg_ha configuration files").switch_to(|_| {
             let (mut item, mut tail) = (null_mut(), null_mut());
-            for (file, required) in [
-                (pg_sys::ConfigFileName.cast_const(), true),
-                (auto.as_ptr(), false),
-            ] {
+            let main = (pg_sys::ConfigFileName.cast_const(), true);
+            for (file, required) in [main]
+                .into_iter()
+                .chain(optional.map(|file| (file.as_ptr(), false)))
+            {
                 let level = pg_sys::DEBUG3.cast_signed();
                 pg_sys::ParseConfigFile(file, required, null(), 0, 0, level, &raw mut item, &raw mut tail);
             }

@@ -53,6 +53,7 @@ parse_nodes! {
     AlterRoleSetStmt: T_AlterRoleSetStmt,
     AlterSeqStmt: T_AlterSeqStmt,
     AlterSubscriptionStmt: T_AlterSubscriptionStmt,
+    AlterSystemStmt: T_AlterSystemStmt,
     AlterTableStmt: T_AlterTableStmt,
     CommentStmt: T_CommentStmt,
     CopyStmt: T_CopyStmt,

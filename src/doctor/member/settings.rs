@@ -88,7 +88,7 @@ fn is_known_as_delayed() -> bool {
         && me.is_some_and(|me| entries::get(&Entries::member_key(me.node, DELAYED)).is_some())
 }
 
-/// Whether the server would still be this member after a restart. `ALTER SYSTEM RESET ALL` can change that.
+/// Whether the server would still be this member after a restart.
 fn next_start(files: &Files) -> Check {
     let mut changes = Vec::new();
     for name in [
@@ -102,7 +102,7 @@ fn next_start(files: &Files) -> Check {
         let text = name.to_string_lossy();
         let next = files.values.get(&*text).map_or("", String::as_str);
         let harmless = match &*text {
-            "shared_preload_libraries" => next.contains("pg_ha"),
+            "shared_preload_libraries" => pg_ha_model::parameter::needs::names_pg_ha(next),
             _ => next == config::configured_value(name),
         };
         if !harmless {

@@ -42,6 +42,8 @@ pub(crate) struct ServiceOptions {
 /// The drop-ins on users' hosts name these, and their options.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Hook {
+    /// `ExecStartPre` of Debian's and PGDG's units
+    Start,
     /// `ExecStop` of the server's unit
     Stop,
     /// `ExecCondition` of apt-daily-upgrade.service
@@ -181,9 +183,19 @@ pub(crate) fn remove(options: &ServiceOptions) -> Result<()> {
 /// apt's unit runs its hook as root, and so does the server's with a drop-in of an earlier release.
 pub(crate) fn hook(hook: Hook, options: &ServiceOptions) -> Result<()> {
     match hook {
+        Hook::Start => start_hook(options),
         Hook::Stop => stop_hook(options),
         Hook::Upgrade => upgrade_hook(options),
     }
+}
+
+fn start_hook(options: &ServiceOptions) -> Result<()> {
+    options.user.drop_root()?;
+    if let Err(error) = options.open()?.require_library() {
+        output::step(&error.to_string());
+        std::process::exit(drop_in::REFUSE_START)
+    }
+    Ok(())
 }
 
 fn stop_hook(options: &ServiceOptions) -> Result<()> {

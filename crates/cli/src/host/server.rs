@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use pg_ha_model::parameter::needs::names_pg_ha;
+
 use super::programs::{self, Programs, Watchdog};
 use super::{container, debian, directory, machine};
 use crate::terminal::error::{Context, Error, Result};
@@ -147,6 +149,30 @@ impl Server {
             })
     }
 
+    /// Fails if this is a member of a group that would start without pg_ha, and so without its fence.
+    pub(crate) fn require_library(&self) -> Result<()> {
+        let list = self.setting("shared_preload_libraries");
+        // The server reports an error in the files by itself.
+        let Some(list) = list.filter(|list| !names_pg_ha(list)) else {
+            return Ok(());
+        };
+        let state = self.state_directory();
+        if !state.join("member").exists() {
+            return Ok(());
+        }
+        Err(Error::new("cannot start a member without pg_ha")
+            .detail(format!(
+                "Its shared_preload_libraries is '{list}', so it could accept commits beside another primary."
+            ))
+            .hint(format!(
+                "Add pg_ha to the last line that sets it, in \"{}\" or in \"{}\". If the server has left its group for \
+                 good, remove \"{}\" instead.",
+                self.data_directory.join("postgresql.auto.conf").display(),
+                self.configuration_file().display(),
+                state.display()
+            )))
+    }
+
     /// Writes the settings of one start in a container, and fails if the server rejects them.
     pub(crate) fn write_container_settings(&self, text: &str) -> Result<()> {
         container::write_settings(&self.configuration_file(), text)?;
@@ -262,6 +288,7 @@ impl Server {
         if let Ok(settings) = std::env::var(container::SETTINGS_VARIABLE) {
             return self.start_in_container(pg_ctl, &settings);
         }
+        self.require_library()?;
         let log = self.log();
         let offset = fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let started = match &self.debian {
@@ -288,6 +315,7 @@ impl Server {
     /// error as the log.
     fn start_in_container(&self, mut pg_ctl: Command, settings: &str) -> Result<()> {
         self.write_container_settings(settings)?;
+        self.require_library()?;
         let _watchdog = Watchdog::over(&mut pg_ctl)?;
         let status = pg_ctl.stdout(io::stderr()).status();
         match status.context(|| "could not run pg_ctl".to_owned())?.success() {
@@ -298,7 +326,7 @@ impl Server {
 
     /// Becomes the server, for a service manager or a container. Returns only if that fails.
     pub(crate) fn exec(&self) -> Error {
-        if let Err(error) = self.disown_lock_files() {
+        if let Err(error) = self.require_library().and_then(|()| self.disown_lock_files()) {
             return error;
         }
         Error::new(format!("could not run postgres: {}", self.postgres().exec()))

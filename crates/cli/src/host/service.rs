@@ -88,6 +88,7 @@ fn describe(server: &Server) -> DropIn {
 
 /// Starts a server that is down, and waits until it accepts connections.
 pub(crate) fn start_unit(server: &Server, name: &str) -> Result<()> {
+    server.require_library()?;
     server.disown_lock_files()?;
     let started = split::ask(&Request::Start(name.to_owned())).and_then(|()| await_launch(server));
     started.map_err(|error| {

@@ -36,6 +36,7 @@ mod red_hat;
 mod repeated;
 mod residency;
 mod run;
+mod safeguards;
 mod second_site;
 mod secrets;
 mod service;
@@ -80,6 +81,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     parameters::SCENARIOS,
     minor_upgrade::SCENARIOS,
     run::SCENARIOS,
+    safeguards::SCENARIOS,
     members::SCENARIOS,
     dry_run::SCENARIOS,
     access::SCENARIOS,

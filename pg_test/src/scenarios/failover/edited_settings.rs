@@ -180,16 +180,14 @@ fn doctor(stage: &Stage) -> Result<()> {
             "SET synchronous_standby_names = 'mine'",
             "synchronous_standby_names",
         ),
-        (
-            "SET shared_preload_libraries = 'auto_explain'",
-            "configuration at the next start",
-        ),
         ("SET ha.node_name = 'other'", "configuration at the next start"),
     ] {
         alter(one, &["RESET ALL", clause])?;
         one.eventually(FINDINGS, finding)?;
     }
     alter(one, &["RESET ALL"])?;
+    one.write_file("postgresql.auto.conf", "shared_preload_libraries = 'pg_hat'\n")?;
+    one.eventually(FINDINGS, "configuration at the next start")?;
     for broken in ["work_mme = '4MB'\n", "work_mem = '4MB\n"] {
         one.write_file("postgresql.auto.conf", broken)?;
         one.eventually(FINDINGS, "configuration files")?;

@@ -169,6 +169,7 @@ fn configure(member: &Member, volume: &Volume) -> Result<bool> {
 }
 
 fn start_server(member: &Member, volume: &Volume) -> Result<Child> {
+    volume.server().require_library()?;
     log(&format!("starting node \"{}\"", member.name));
     Child::spawn(volume.server().postgres().stdin(Stdio::null()))
 }

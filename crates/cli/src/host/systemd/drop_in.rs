@@ -23,6 +23,8 @@ const HEADING: &str =
 const RECORD: &str = "# pg_ha: ";
 /// The exit status by which the hook skips an unattended upgrade. No failure has it.
 pub(crate) const SKIP_UPGRADE: i32 = 75;
+/// The one by which it keeps the server from starting.
+pub(crate) const REFUSE_START: i32 = 78;
 
 /// A server under its unit, as the drop-ins describe it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,17 +135,21 @@ impl DropIn {
         let timeout = timeout.unwrap_or_default();
         // The prefix belongs inside the quotes.
         let hook = program.replacen('"', "\"-", 1);
+        let check = format!(
+            "# Refuses a member that would not load pg_ha, and fails for no other reason.\n\
+             ExecStartPre=/bin/sh -c '\"$$@\"; test $$? != {REFUSE_START}' sh {program} service-hook start --user {user} {server}\n"
+        );
         let particular = match self.unit {
             Unit::Debian { .. } => "# If the server still runs then, a fast shutdown.\n\
                  ExecStop=-/bin/sh -c 'test -z \"$$MAINPID\" || pg_ctlcluster --skip-systemctl-redirect -m fast %i stop'\n\
                  # The unit ignores the server's exit status. This tells a crash from a shutdown.\n\
                  ExecStopPost=/bin/sh -c 'test \"$$EXIT_STATUS\" = 0'\n"
-                .to_owned(),
+                .to_owned() + &check,
             Unit::Pgdg { .. } => "# After an interrupted rewind the data directory fails the unit's check. The server repairs it.\n\
                  ExecStartPre=\n\
                  # Longer than the wait for a turn.\n\
                  TimeoutStopSec=1h\n"
-                .to_owned(),
+                .to_owned() + &check,
             Unit::Own => format!("ExecStart=\nExecStart={program} start --foreground {server}\n"),
         };
         format!(
@@ -206,6 +212,18 @@ mod tests {
                     --pgdata \"/srv/100%%n of o'clock\" --turn-timeout 90";
         assert!(text.lines().any(|line| line == stop), "{text}");
         assert_eq!(DropIn::parse(&text), Some(drop_in));
+    }
+
+    #[test]
+    fn a_unit_that_starts_the_server_by_itself_asks_first() {
+        let cluster = "main".to_owned();
+        for unit in [Unit::Debian { major: 15, cluster }, Unit::Pgdg { major: 15 }] {
+            let text = DropIn { unit, ..own("/a") }.unit_text("/usr/bin/pg_ha");
+            let last = text.lines().rfind(|line| line.starts_with("ExecStartPre="));
+            let wanted = "ExecStartPre=/bin/sh -c '\"$$@\"; test $$? != 78' sh \"/usr/bin/pg_ha\" service-hook start \
+                          --user postgres --pgdata \"/a\"";
+            assert_eq!(last, Some(wanted));
+        }
     }
 
     #[test]

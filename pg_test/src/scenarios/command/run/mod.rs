@@ -83,7 +83,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("command_run_pgbackrest", "an empty database is founded beside a full pgBackRest repository", founding::pgbackrest).needs(&[Need::BackupTools]).run_by(POSTGRES).full_only(),
     Scenario::new("command_run_remains", "an empty database is founded beside the data or the backups of an old one", founding::remains).full_only(),
     Scenario::new("command_run_habits", "quoted initdb arguments, a configuration file or a restart in an init script fail", founding::habits).full_only(),
-    Scenario::new("command_run_plain", "two empty containers do not become a group, or lose a row when they restart", plain),
+    Scenario::new("command_run_plain", "two empty containers do not become a group, lose a row when they restart, or start without pg_ha", plain),
 ];
 
 const MEMBERS: &str = "SELECT string_agg(node_name, ' ' ORDER BY node_name) FROM ha.status \
@@ -99,7 +99,16 @@ fn plain(stage: &Stage) -> Result<()> {
         all.start(&peers, &peers, &[])?;
         all.await_ready(&peers)?;
         all.sql(2, "INSERT INTO orders VALUES (2)")?;
-        all.roll(&[2], &peers, &[])?;
+        all.stop(&[2])?;
+        let file = all.volume(2).join("data/postgresql.auto.conf");
+        let original = fs::read_to_string(&file)?;
+        fs::write(&file, format!("{original}shared_preload_libraries = ''\n"))?;
+        all.start(&[2], &peers, &[])?;
+        all.await_log(2, "cannot start a member without pg_ha")?;
+        all.kill(2)?;
+        fs::write(&file, original)?;
+        all.start(&[2], &peers, &[])?;
+        all.await_ready(&peers)?;
         all.await_value(2, MEMBERS, "n1 n2")?;
         all.await_local(2, "SELECT sum(id) FROM orders", "3")
     })
