@@ -17,7 +17,7 @@ use crate::setup::destination::{self, Destination};
 use crate::setup::local::Local;
 use crate::setup::options::{ServerOptions, parse_object_name};
 use crate::setup::sharded::coordinator;
-use crate::setup::{backups, member};
+use crate::setup::{backups, checksums, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -44,6 +44,9 @@ pub(crate) struct InitOptions {
     /// Make no certificates; nodes then connect in clear text, unless the server has a certificate of its own
     #[arg(long)]
     no_tls: bool,
+    /// Do not turn on data checksums for an adopted server
+    #[arg(long)]
+    no_checksums: bool,
     /// Make the group the coordinator of a sharded cluster; Citus must be installed
     #[arg(long, conflicts_with = "consistency")]
     sharded: bool,
@@ -121,6 +124,9 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
             }
         },
     )?;
+    if !options.no_checksums {
+        checksums::enable_if_quick(&local)?;
+    }
     local.start()?;
     let what = format!(
         "create what is missing of database \"{}\", its owner and the superuser's password",

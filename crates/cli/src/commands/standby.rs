@@ -12,6 +12,7 @@ use crate::cluster::{citus, node, residency};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::server::Server;
 use crate::host::{hba, machine, programs, settings};
+use crate::setup::checksums;
 use crate::setup::destination::{self, Destination};
 use crate::setup::from_backup::Repository;
 use crate::setup::local::Local;
@@ -120,6 +121,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
             },
         )?;
     }
+    checksums::match_primary(&local, source.connection())?;
     local.start()?;
     common.step("wait until it streams", || {
         member::wait_for_member(&mut source.session, &local.server()?, &common.name)

@@ -5,6 +5,7 @@
 
 mod adoption;
 pub(crate) mod backups;
+pub(crate) mod checksums;
 pub(crate) mod destination;
 pub(crate) mod failover_only;
 pub(crate) mod from_backup;

@@ -220,6 +220,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "adoption",
             "destination",
             "local",
+            "checksums",
             "source",
             "failover_only",
             "from_backup",

@@ -210,6 +210,11 @@ fn founder_command(member: &Member, volume: &Volume) -> Result<Command> {
             command.env(container::SUPERUSER_VARIABLE, &member.superuser.name);
             command.arg("init").arg(format!("--dbname={}", member.database));
             command.args(member.loads_citus().then_some("--sharded"));
+            let declines = member
+                .initdb_arguments
+                .iter()
+                .any(|word| word == "--no-data-checksums");
+            command.args(declines.then_some("--no-checksums"));
         }
     }
     Ok(command)
