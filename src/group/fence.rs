@@ -139,13 +139,13 @@ pub(crate) fn require_open_to_read() {
     }
 }
 
-/// Raises if a statement must not write, rather than leave the decision to its commit. For [`writes`].
-fn require_open_to_write() {
+/// Raises if the fence has been closed for so long that a statement should fail rather than wait or go on.
+pub(crate) fn require_no_lasting(act: &str) {
     if !is_exempt()
         && shmem::area().is_some_and(|area| fence::has_lasted(&area.fence))
         && let Some(reason) = why_closed()
     {
-        fenced_error("write", reason).raise();
+        fenced_error(act, reason).raise();
     }
 }
 

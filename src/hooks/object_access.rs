@@ -17,6 +17,7 @@ use crate::logical::consistency::{admission, redirect};
 use crate::logical::ddl::observed::Access;
 use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
+use crate::logical::output::polling;
 use crate::logical::residency::{labels, reads, restore};
 use crate::logical::{ddl, sequence};
 use crate::pg::error::or_raise;
@@ -96,6 +97,9 @@ fn each_watcher(function: pg_sys::Oid, mut run: impl FnMut(fn(pg_sys::Oid))) {
     }
     if consumers::watches(function) {
         run(|_| consumers::wrap_advance());
+    }
+    if polling::watches(function) {
+        run(|_| polling::wrap());
     }
     if reads::watches(function) {
         run(reads::function_called);

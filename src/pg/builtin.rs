@@ -33,7 +33,7 @@ pub(crate) mod large_object {
 }
 
 /// The functions that may get a wrapper. Keep the table in `SECURITY.md` true.
-const WRAPPED: [u32; 21] = [
+const WRAPPED: [u32; 25] = [
     // In a router's backends, whose session state follows their clients.
     pg_sys::F_NEXTVAL,
     pg_sys::F_SETVAL_REGCLASS_INT8,
@@ -44,6 +44,11 @@ const WRAPPED: [u32; 21] = [
     pg_sys::F_SET_CONFIG,
     // In a walsender that calls it.
     pg_sys::F_PG_REPLICATION_SLOT_ADVANCE,
+    // In a backend of a group's member that calls one.
+    pg_sys::F_PG_LOGICAL_SLOT_GET_CHANGES,
+    pg_sys::F_PG_LOGICAL_SLOT_GET_BINARY_CHANGES,
+    pg_sys::F_PG_LOGICAL_SLOT_PEEK_CHANGES,
+    pg_sys::F_PG_LOGICAL_SLOT_PEEK_BINARY_CHANGES,
     // In backends of a database with strict tables, from PostgreSQL 19 on.
     pg_sys::F_RI_FKEY_CHECK_INS,
     pg_sys::F_RI_FKEY_CHECK_UPD,

@@ -78,6 +78,6 @@ pub(super) fn before_utility(statement: &Statement) {
 fn note_or_reject() {
     if !server::in_recovery() && !bgworker::is_own() {
         HAS_TRIED.store(true, Relaxed);
-        fence::require_open_to_write();
+        fence::require_no_lasting("write");
     }
 }

@@ -212,22 +212,31 @@ fn released(position: u64) -> u64 {
     }
 }
 
+pub(super) fn is_released(position: u64) -> bool {
+    released(position) >= position
+}
+
+/// The pause within a wait that has begun at this time.
+pub(super) fn poll_interval(since: Instant) -> Duration {
+    if since.elapsed() < FAST_POLL_PERIOD {
+        FAST_POLL
+    } else {
+        SLOW_POLL
+    }
+}
+
 /// Waits until standbys have everything before `position`. Ends with the session, the server, and whenever the group
 /// stops asking for it.
 fn wait_for(position: u64) {
-    if released(position) >= position {
+    if is_released(position) {
         return;
     }
     flush_corked();
     let since = Instant::now();
     let mut last_keepalive = since;
     let _entry = HeldSenderGuard::new(position);
-    while released(position) < position {
-        latch::wait(if since.elapsed() < FAST_POLL_PERIOD {
-            FAST_POLL
-        } else {
-            SLOW_POLL
-        });
+    while !is_released(position) {
+        latch::wait(poll_interval(since));
         end_if_abandoned();
         if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL {
             last_keepalive = Instant::now();

@@ -9,6 +9,7 @@ pub(crate) mod holdback;
 mod origin_filter;
 pub(crate) mod origin_progress;
 mod plugin;
+pub(crate) mod polling;
 pub(crate) mod publication;
 mod relation;
 pub(crate) mod session;

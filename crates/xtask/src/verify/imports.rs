@@ -59,7 +59,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         ],
     ),
     ("migration", &[BASE, &[CATALOG, "group", "logical::ddl"]]),
-    ("logical::output", &[BASE, &[CATALOG, "group::consumers"]]),
+    (
+        "logical::output",
+        &[BASE, &[CATALOG, "group::consumers", "group::fence"]],
+    ),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (
         APPLY,

@@ -37,6 +37,7 @@ pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod sites;
 pub(crate) mod slot_sync;
+pub(crate) mod sql_consumers;
 pub(crate) mod stale_data;
 pub(crate) mod stalls;
 pub(crate) mod torn_record;
@@ -57,6 +58,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     away::SCENARIOS,
     slot_sync::SCENARIOS,
     consumers::SCENARIOS,
+    sql_consumers::SCENARIOS,
     reports::SCENARIOS,
     regions::SCENARIOS,
     sites::relays::SCENARIOS,

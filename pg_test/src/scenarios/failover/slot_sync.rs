@@ -641,7 +641,7 @@ fn young_standby(stage: &Stage) -> Result<()> {
 }
 
 fn beyond_fork(stage: &Stage) -> Result<()> {
-    let group = group::start(stage, group::plan(3))?;
+    let group = group::start(stage, group::plan(3).with("ha.hold_back_subscribers", "off"))?;
     let old = group.node(1)?;
     old.exec("SELECT ha.config_set('sync_policy', 'async')")?;
     old.eventually("SELECT current_setting('synchronous_standby_names') = ''", "t")?;
