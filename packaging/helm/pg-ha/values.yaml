@@ -142,8 +142,9 @@ stop:
   # How long the clients' transactions, and then the handover, may each take.
   timeoutSeconds: 20
 
-# required: never two members on one Kubernetes node. preferred: only where there is no other.
-antiAffinity: preferred
+# required: never two members on one Kubernetes node. preferred: only where there is no other, as
+# in a test cluster. The loss of that node then loses the data.
+antiAffinity: required
 # More rules, as in a pod's affinity.
 affinity: {}
 nodeSelector: {}

@@ -24,6 +24,7 @@ mod record;
 mod registration;
 mod remains;
 mod restart_check;
+mod roll_call;
 mod router;
 mod set_up;
 mod sites;
@@ -183,6 +184,7 @@ fn supervise(
 ) -> Result<()> {
     let verdict = monitor::start(member, volume, shared);
     reconciler::start(member, volume);
+    roll_call::start(member, volume);
     let ended = |status| match status {
         0 => Ok(()),
         _ => Err(Error::new(format!("the server has exited with status {status}")).hint("Its log is above.")),

@@ -63,14 +63,19 @@ impl SharedState {
     }
 }
 
-/// Answers on the member's own port from now on. The host `*` means every address.
-pub(super) fn serve(host: &str, port: u16, shared: &SharedState) -> Result<()> {
+/// The host `*` means every address.
+pub(super) fn bind(host: &str, port: u16) -> Result<TcpListener> {
     let listener = match host {
         // The first takes IPv4 too, and fails on a machine without IPv6.
         "*" => TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port))),
         host => TcpListener::bind((host, port)),
     };
-    let listener = listener.context(|| format!("could not listen on port {port}"))?;
+    listener.context(|| format!("could not listen on port {port}"))
+}
+
+/// Answers on the member's own port from now on.
+pub(super) fn serve(host: &str, port: u16, shared: &SharedState) -> Result<()> {
+    let listener = bind(host, port)?;
     let (shared, open) = (shared.clone(), Arc::new(AtomicUsize::new(0)));
     thread::spawn(move || {
         for client in listener.incoming() {

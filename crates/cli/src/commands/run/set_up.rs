@@ -9,7 +9,7 @@ use super::log::{self, log};
 use super::member::{Address, Founding, Member, Role};
 use super::peers::{self, SharedState};
 use super::volume::{self, Volume};
-use super::{certificate, configuration, copy, founder, notices, record, remains, sites};
+use super::{certificate, configuration, copy, founder, notices, record, remains, roll_call, sites};
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::host::{container, machine, password};
 use crate::terminal::error::{Context, Error, Result};
@@ -136,6 +136,7 @@ fn finish(member: &Member, volume: &Volume, shared: &SharedState) -> Result<()> 
     volume
         .record
         .set(record::ADDRESS, Some(&member.address.to_string()))?;
+    roll_call::forget_caller(volume);
     volume.end_set_up()?;
     publish(member, volume, shared, Stage::Member)
 }
@@ -177,17 +178,19 @@ fn found_on_empty_volumes(member: &Member, volume: &Volume, own: &PeerState, ans
             return Decision::Refuse(error);
         }
     }
-    let Some(backups) = &member.backups else {
-        return Decision::CreateGroup;
-    };
-    match remains::in_backups(volume, backups) {
-        Ok(false) => Decision::CreateGroup,
-        Ok(true) => Decision::Refuse(remains::used_location(backups)),
-        Err(error) => Decision::Wait(format!(
-            "the backup location may hold a cluster, and cannot be read: {}",
-            log::describe(&error)
-        )),
+    if let Some(backups) = &member.backups {
+        match remains::in_backups(volume, backups) {
+            Ok(false) => {}
+            Ok(true) => return Decision::Refuse(remains::used_location(backups)),
+            Err(error) => {
+                return Decision::Wait(format!(
+                    "the backup location may hold a cluster, and cannot be read: {}",
+                    log::describe(&error)
+                ));
+            }
+        }
     }
+    roll_call::require_silence(member, volume).map_or_else(Decision::Refuse, |()| Decision::CreateGroup)
 }
 
 /// The set-up command of the group's first member, with the arguments that only it has.

@@ -46,6 +46,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2)
     .full_only(),
     Scenario::new(
+        "command_run_lost_site",
+        "a first site that has lost its volumes founds an empty group while the second site runs",
+        sites::lost_first_site,
+    )
+    .full_only(),
+    Scenario::new(
         "command_run_restore",
         "containers that have lost all volumes start empty beside their backups, or cannot take a restored one",
         restore,

@@ -218,8 +218,12 @@ const EFFECTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        r#"affinity={"nodeAffinity":{"a":1}},antiAffinity="required""#,
+        r#"affinity={"nodeAffinity":{"a":1}}"#,
         &[r#"{"nodeAffinity":{"a":1},"podAntiAffinity":{"requiredDuring"#],
+    ),
+    (
+        r#"antiAffinity="preferred""#,
+        &[r#"{"podAntiAffinity":{"preferredDuring"#],
     ),
     (
         r#"standbyOf="east-0.east-members.east,east-1",auth.existingSecret="east",failoverScope="region""#,

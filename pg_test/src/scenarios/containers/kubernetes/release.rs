@@ -111,6 +111,8 @@ impl<'a> Release<'a> {
             "--namespace",
             namespace,
             "--values=values.json",
+            // The cluster has one node.
+            "--set=antiAffinity=preferred",
             "--set-string",
         ]);
         run(helm.arg(format!("image.repository={REPOSITORY},image.tag={TAG}")))?;
