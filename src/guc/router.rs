@@ -21,7 +21,7 @@ static PIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 static THREADS: GucSetting<i32> = GucSetting::<i32>::new(1);
 static DEFER_BEGIN: GucSetting<i32> = GucSetting::<i32>::new(2);
 static WAIT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(120_000);
-static REFUSE_AFTER: GucSetting<i32> = GucSetting::<i32>::new(0);
+static REFUSE_AFTER: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
 static MAX_LAG: GucSetting<i32> = GucSetting::<i32>::new(16 * 1024);
 static SPLIT_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -223,7 +223,7 @@ fn define_pools() {
     );
     GucRegistry::define_int_guc(
         c"ha.router_refuse_after",
-        c"Sets the time without a majority after which the router refuses logins on its read-write port.",
+        c"Sets the time without a majority after which the router refuses clients.",
         c"Drivers then try their next host. 0 means never.",
         &REFUSE_AFTER,
         0,

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use pg_ha_router_api::lease;
 use pg_ha_router_api::status::Status;
 use pg_ha_router_api::topology::{Role, Topology};
-use pg_ha_routing::balance;
 
 use crate::host::{Host, lock};
 use crate::system::{self, SharedWord};
@@ -109,8 +108,8 @@ impl Contact {
             cut_off(&mut topology);
         }
         match (host.topology().is_cut_off, topology.is_cut_off) {
-            (false, true) => host.log("refusing clients of the read-write port: cut off from the group"),
-            (true, false) => host.log("accepting clients of the read-write port again"),
+            (false, true) => host.log("refusing clients: cut off from the group"),
+            (true, false) => host.log("accepting clients again"),
             _ => {}
         }
         host.set_topology(topology)
@@ -136,11 +135,8 @@ fn cut_off(topology: &mut Topology) {
     }
     topology.is_cut_off = true;
     let primary = topology.primary.take();
-    let has_readers = topology.members.iter().any(balance::takes_reads);
     for member in &mut topology.members {
         member.reachable &= Some(member.id) != primary;
-        // The read port goes on with the rows that are here.
-        member.readable |= member.id == local && member.role != Role::Witness && !has_readers;
     }
 }
 

@@ -83,7 +83,7 @@ pub struct Config {
     pub wait_timeout_ms: u64,
     /// `ha.router_defer_begin`: how long an answered `BEGIN` waits for a request; 0: the server answers it.
     pub defer_begin_ms: u64,
-    /// `ha.router_refuse_after`: how long the read-write port takes clients without a majority; 0: no limit.
+    /// `ha.router_refuse_after`: how long the router takes clients without a majority; 0: no limit.
     pub refuse_after_ms: u64,
     /// `ha.router_idle_timeout`: when an unused backend is closed; 0: never.
     pub idle_timeout_ms: u64,

@@ -26,6 +26,8 @@ const CURRENT: Duration = Duration::from_secs(3);
 const AGREEMENT: Duration = Duration::from_secs(1);
 /// The same for an address at which a server is known to listen. A login there may just be slow.
 const SLOW_AGREEMENT: Duration = Duration::from_secs(10);
+/// For so long without a primary, a standby that reaches no majority still gets reads. Nobody knows how far it lags.
+const ISOLATED_READS: Duration = Duration::from_secs(10);
 /// Without a login the router cannot tell whether a server is still unfit.
 const UNFIT_FOR: Duration = Duration::from_secs(60);
 
@@ -121,6 +123,8 @@ pub struct Discovery {
     answered_since: Option<u64>,
     /// The servers that a client has waited for, and until when that counts.
     suspected: BTreeMap<u32, u64>,
+    /// When its clients last had a primary.
+    served_at: Option<u64>,
     topology: Topology,
 }
 
@@ -394,8 +398,10 @@ impl Discovery {
             let own = self.views.get(&server).filter(|seen| seen.is_within(FRESH, now));
             if let Some(own) = own.and_then(|seen| seen.view.topology.local_member()) {
                 member.drain = own.drain;
-                // Without a majority the read port goes on with the rows that are there, as a member's own does.
-                member.readable |= lacks_readers && own.role == Role::Standby && own.state == "isolated";
+                if own.role == Role::Standby && own.state == "isolated" {
+                    let is_recent = self.served_at.is_some_and(|at| now < at + micros(ISOLATED_READS));
+                    member.readable = is_recent && (member.readable || lacks_readers);
+                }
             } else if endpoint.as_ref().is_none_or(is_down) {
                 (member.reachable, member.readable) = (false, false);
             }
@@ -417,6 +423,13 @@ impl Discovery {
         self.destination = self.choose(destination.as_ref(), |view| is_destination(&home, view), now);
 
         let mut topology = self.localize(&home, &[], now);
+        if topology
+            .primary
+            .and_then(|id| topology.member(id))
+            .is_some_and(|primary| primary.reachable)
+        {
+            self.served_at = Some(now);
+        }
         if let Some(mut to) = topology.moved.as_ref().map(|moved| moved.to.clone()) {
             match &self.destination {
                 Some(view) => to = self.localize(view, &to.members, now),

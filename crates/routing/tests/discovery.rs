@@ -88,16 +88,20 @@ fn a_standby_that_misses_the_primary_has_the_router_ask_that() {
 }
 
 #[test]
-fn a_standby_that_is_left_alone_still_gets_reads() {
+fn a_standby_that_is_left_alone_gets_reads_for_a_while() {
     let mut discovery = given("a1");
     answer(&mut discovery, "a1", view("a", 1, (1, 1), Some(1)), 0);
     fail(&mut discovery, "a1", Fault::Down, 0);
-    for (state, wanted) in [("catching up", None), ("isolated", Some(3))] {
+    for (state, seconds, wanted) in [
+        ("catching up", 2, None),
+        ("isolated", 2, Some(3)),
+        ("isolated", 11, None),
+    ] {
         let mut alone = view("a", 3, (1, 1), None);
         for member in &mut alone.topology.members {
             (member.state, member.weight) = (state.to_owned(), 100);
         }
-        answer(&mut discovery, "a3", alone, 2 * SECOND);
+        answer(&mut discovery, "a3", alone, seconds * SECOND);
         let chosen = balance::choose(discovery.topology(), Demand::default(), 0, |_| true);
         assert_eq!(chosen.map(|member| member.id), wanted);
     }

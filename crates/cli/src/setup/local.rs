@@ -206,11 +206,7 @@ impl<'a> Local<'a> {
             settings.set(name, &value);
         }
         // A server that has loaded the library reports its default, 0 or off, as if the user had chosen it.
-        for (name, default) in [
-            ("ha.min_free_space", "4GB"),
-            ("ha.router_refuse_after", "10s"),
-            ("ha.router_retry", "on"),
-        ] {
+        for (name, default) in [("ha.min_free_space", "4GB"), ("ha.router_retry", "on")] {
             let given = self
                 .chosen
                 .get(name)

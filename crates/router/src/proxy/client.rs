@@ -119,6 +119,7 @@ impl Client {
     pub(super) fn is_due(&self, is_rerouted: bool, context: &Context) -> bool {
         self.state.wait().is_some()
             || (is_rerouted && self.state.checkout().is_some())
+            || queue::is_cut_off(self, context)
             || loss::waits_in_vain(self, context)
             || eviction::has_idled_out(self, context.now)
             || eviction::is_dismissed(self, context)

@@ -232,7 +232,7 @@ impl Login {
         }
     }
 
-    /// Whether `ha.router_refuse_after` applies to it.
+    /// Whether `ha.router_refuse_after` limits its wait for the router's own server.
     fn wants_primary(&self) -> bool {
         !self.peer.is_read_only && self.startup.database != CONSOLE_DATABASE
     }
@@ -381,7 +381,9 @@ impl Login {
             Packet::Startup(startup) => {
                 startup.negotiate(out);
                 self.startup = startup;
-                if self.wants_primary() && context.topology.serving(&self.startup.database).is_cut_off {
+                if self.startup.database != CONSOLE_DATABASE
+                    && context.topology.serving(&self.startup.database).is_cut_off
+                {
                     return Err(login::cut_off());
                 }
                 match context.authority.begin_login(

@@ -1,6 +1,7 @@
 //! The router: logins, pooled sessions, changes of primary, and reads on standbys.
 
 mod budgets;
+mod cut_off_reads;
 mod deferred_begin;
 mod differential;
 mod directory;
@@ -56,6 +57,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     job_queues::SCENARIOS,
     listener_switchover::SCENARIOS,
     release::SCENARIOS,
+    cut_off_reads::SCENARIOS,
     unconfirmed::SCENARIOS,
     wagtail::SCENARIOS,
     upgrade::SCENARIOS,

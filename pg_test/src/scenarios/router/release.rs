@@ -77,7 +77,7 @@ fn ensure_in_time(fault: Instant) -> Result<()> {
 }
 
 fn cut(stage: &Stage) -> Result<()> {
-    let plan = routed(group::plan(3)).with("ha.router_refuse_after", "10s");
+    let plan = routed(group::plan(3));
     let cluster = group::start(stage, plan.in_namespaces())?;
     let (old, other, network) = (cluster.node(1)?, cluster.node(2)?, cluster.network()?);
     let open = |node: &Node, port: u16, database: &str| {
@@ -138,12 +138,13 @@ fn cut(stage: &Stage) -> Result<()> {
         "the router refused after {waited:?}"
     );
     let hello = startup(0, &[("user", "postgres"), ("database", &cluster.database)]);
-    let refusal = in_namespace(network.namespace(1)?, || Wire::open(old.router_port()))?.ask(&[&hello])?;
-    ensure!(
-        refusal.tags == "E" && refusal.lines == ["ERROR 57P03"],
-        "a login got {refusal:?}"
-    );
-    client(old, old.router_read_port())?.check(ROWS, "none")?;
+    for port in [old.router_port(), old.router_read_port()] {
+        let refusal = in_namespace(network.namespace(1)?, || Wire::open(port))?.ask(&[&hello])?;
+        ensure!(
+            refusal.tags == "E" && refusal.lines == ["ERROR 57P03"],
+            "a login got {refusal:?}"
+        );
+    }
     open(old, old.router_port(), "pgbouncer")?.run("SHOW POOLS")?;
 
     let new = group::other_primary(&cluster, old)?;
@@ -255,6 +256,7 @@ fn stalled_controller(stage: &Stage) -> Result<()> {
 fn frozen_member(stage: &Stage) -> Result<()> {
     let cluster = start_strict(stage)?;
     let (primary, standby, entry) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    super::reconfigure(entry, &[("ha.router_refuse_after", "0")])?;
     let mut reader = wait::until("a read goes to the other standby", TIMEOUT, || {
         let mut reader = Wire::connect(entry.router_read_port(), "postgres", &cluster.database, &[])?;
         reader.run("BEGIN")?;

@@ -43,7 +43,7 @@ fn split_read(client: &Client, request: &[u8], now: u64) -> Option<ReadRequest> 
 pub(super) fn choose_subpool(client: &Client, request: &[u8], context: &mut Context) -> Option<SubpoolKey> {
     let (pool, is_split) = (client.pool.id, split_read(client, request, context.now).is_some());
     let topology = context.topology.serving(&client.pool.database);
-    if client.peer.is_read_only || is_split && !topology.is_cut_off {
+    if (client.peer.is_read_only || is_split) && !topology.is_cut_off {
         let demand = Demand {
             max_lag: context.config.max_lag_bytes,
             position: required_position(client),
@@ -172,14 +172,22 @@ pub(super) fn on_failure(
     Ok(())
 }
 
+/// Whether a router that is cut off sends this client away. One that keeps a backend of the read port would read ever older
+/// rows.
+pub(super) fn is_cut_off(client: &Client, context: &Context) -> bool {
+    let keeps_reader = client.peer.is_read_only && client.state.checkout().is_some();
+    (keeps_reader || client.state.wait().is_some())
+        && context.topology.serving(&client.pool.database).is_cut_off
+}
+
 /// Ends a wait that has lasted too long, or whose server is no longer the one to wait for.
 pub(super) fn check_wait(client: &mut Client, is_rerouted: bool, context: &mut Context) -> Result<(), End> {
+    if is_cut_off(client, context) {
+        return Err(login::cut_off().into());
+    }
     let Some(wait) = client.state.wait() else {
         return Ok(());
     };
-    if !client.peer.is_read_only && context.topology.serving(&client.pool.database).is_cut_off {
-        return Err(login::cut_off().into());
-    }
     let limit = context.config.wait_timeout_ms * 1000;
     if limit > 0 && !client.has_no_request() && context.now >= wait.since + limit {
         let error = wait_timeout(client, wait, context);

@@ -231,9 +231,5 @@ fn add_second_group(members: &Members) -> Result<()> {
     cluster.subscribe(1, 4)?;
     cluster.subscribe(4, 1)?;
     groups.iter().try_for_each(Region::wait_copied)?;
-    for node in members.outsiders() {
-        node.configure(&[("ha.router_refuse_after", "10s")])?;
-        node.exec("SELECT pg_reload_conf()")?;
-    }
     cluster.node(1)?.exec("SELECT ha.set_schema_mode('automatic')")
 }

@@ -46,9 +46,6 @@ impl Members {
             "SELECT count(*) FROM ha.explain_failover() WHERE reason LIKE '%acknowledged commits may be%'";
         for node in members.with_data() {
             wait_for(node, uncovered, "0")?;
-            // As `pg_ha init` sets it.
-            node.configure(&[("ha.router_refuse_after", "10s")])?;
-            node.exec("SELECT pg_reload_conf()")?;
         }
         Ok(members)
     }

@@ -364,7 +364,9 @@ fn cut_off(stage: &Stage) -> Result<()> {
         routers: true,
         ..Layout::new(1, 1)
     };
-    let sites = Sites::start_with(stage, layout, |plan| plan.with("ha.http", "on"))?;
+    let sites = Sites::start_with(stage, layout, |plan| {
+        plan.with("ha.http", "on").with("ha.router_refuse_after", "0")
+    })?;
     let (primary, relay) = (sites.primary()?, wait_cascade(&sites)?);
     primary.exec("SELECT pg_create_logical_replication_slot('consumer', 'test_decoding')")?;
     let mut command = primary.client("pg_recvlogical");

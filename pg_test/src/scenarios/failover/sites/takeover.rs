@@ -131,10 +131,8 @@ fn health(node: &Node, path: &str) -> Result<String> {
 /// Checks that a router does not refuse and accept its clients in turns.
 fn expect_steady_router(node: &Node) -> Result<()> {
     let changes = || -> Result<usize> {
-        Ok(node
-            .log_since(0)?
-            .matches("clients of the read-write port")
-            .count())
+        let log = node.log_since(0)?;
+        Ok(log.matches("refusing clients").count() + log.matches("accepting clients").count())
     };
     let before = changes()?;
     wait::holds("the router is steady", Duration::from_secs(10), || {
