@@ -1,4 +1,4 @@
-//! Takeover: what a forced promotion does under `failover_scope = region` before it starts a generation.
+//! Takeover: what a forced promotion does before it starts a generation.
 //!
 //! The *claimant* sends its claim to all members, at each heartbeat. A member objects, or *supports* that one claim: it
 //! detaches and answers with the end of its WAL. The claimant fetches from the most advanced supporter. Nothing of this is
@@ -6,7 +6,7 @@
 
 pub(crate) mod message;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pg_ha_model::group::{GroupState, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId};
@@ -43,8 +43,6 @@ struct Claim {
     answers: BTreeMap<NodeId, (Millis, Answer)>,
     /// What this server has received and replayed, and when that last changed.
     progress: (WalEnd, Lsn, Millis),
-    /// The members from which no WAL came.
-    given_up: BTreeSet<NodeId>,
     /// The claimant to which this one has yielded.
     yielded_to: Option<NodeId>,
 }
@@ -183,15 +181,18 @@ impl Takeover {
     }
 
     fn check_claim(&self, view: &MemberView, claim: &Claim) -> Result<bool, Refusal> {
-        if let Some(objection) = claim
+        let is_late = view.now.since(claim.since) > STEP_TIMEOUT;
+        let is_stuck = view.now.since(claim.progress.2) > STEP_TIMEOUT;
+        let mut is_complete = true;
+        match claim
             .yielded_to
             .map(Objection::Rival)
             .or(self.objection(view, view.me))
         {
-            return Err(Refusal::Objects(view.me, objection));
+            Some(objection) if may_pass(view, objection) && !is_late => is_complete = false,
+            Some(objection) => return Err(Refusal::Objects(view.me, objection)),
+            None => {}
         }
-        let is_late = view.now.since(claim.since) > STEP_TIMEOUT;
-        let mut is_complete = true;
         // An objection stays when its member falls silent: that may have joined a rival's generation.
         for (node, (_, answer)) in &claim.answers {
             match *answer {
@@ -199,6 +200,7 @@ impl Takeover {
                 Answer::Objects(Objection::Rival(rival)) if rival < view.me && !is_late => {
                     is_complete = false
                 }
+                Answer::Objects(objection) if may_pass(view, objection) && !is_late => is_complete = false,
                 Answer::Objects(objection) => return Err(Refusal::Objects(*node, objection)),
                 Answer::Detaching | Answer::Detached(_) => {}
             }
@@ -207,6 +209,10 @@ impl Takeover {
             let answer = claim.answers.get(&node);
             match answer.filter(|(sent, _)| view.now.since(*sent) < view.lease()) {
                 Some((_, Answer::Detached(_))) => {}
+                Some(_) if is_late && is_stuck && is_ahead(view, node) => {
+                    return Err(Refusal::CannotFetch(node));
+                }
+                Some(_) if is_ahead(view, node) => is_complete = false,
                 // It may be replaying for long. It keeps its WAL, and lists its commits later.
                 Some(_) => is_complete &= is_late,
                 None if is_late && answer.is_none() => return Err(Refusal::NoAnswer(node)),
@@ -214,13 +220,13 @@ impl Takeover {
             }
         }
         if let Some(source) = self.claim_source(view) {
-            return match can_fetch(view, source) {
-                true => Ok(false),
-                false => Err(Refusal::CannotFetch(source.0)),
-            };
+            if is_stuck || !can_fetch(view, source) {
+                return Err(Refusal::CannotFetch(source.0));
+            }
+            return Ok(false);
         }
         let is_still = view.server.role == ServerRole::Primary || view.is_detached();
-        if !is_still && view.now.since(claim.progress.2) > STEP_TIMEOUT {
+        if !is_still && is_stuck {
             return Err(Refusal::ServerNotReady);
         }
         Ok(is_complete && is_still)
@@ -255,7 +261,7 @@ impl Takeover {
     fn claim_source(&self, view: &MemberView) -> Option<(NodeId, WalEnd)> {
         let claim = self.claim.as_ref()?;
         let end_of = |node: NodeId| match claim.answers.get(&node)? {
-            (_, Answer::Detached(end)) if !claim.given_up.contains(&node) => Some((node, (*end)?)),
+            (_, Answer::Detached(end)) => Some((node, (*end)?)),
             _ => None,
         };
         most_advanced(view, view.reachable().filter_map(end_of))
@@ -327,22 +333,16 @@ impl Takeover {
         }
     }
 
-    /// Repeats this member's claim, and gives up a source from which nothing comes.
+    /// Repeats this member's claim, and notes its progress.
     pub(crate) fn step(&mut self, view: &MemberView, outbox: &mut Outbox) {
-        let (source, heartbeat, now) = (self.source(view), view.heartbeat(), view.now);
+        let heartbeat = view.heartbeat();
+        let now = view.now;
         let (Some(claim), Some(state)) = (&mut self.claim, &view.state) else {
             return;
         };
-        let (end, replayed, at) = claim.progress;
+        let (end, replayed, _) = claim.progress;
         if (end, replayed) != (view.server.end, view.server.replayed) {
             claim.progress = (view.server.end, view.server.replayed, now);
-        } else if let Some(source) = source.filter(|_| now.since(at) > STEP_TIMEOUT) {
-            claim.given_up.insert(source);
-            claim.progress.2 = now;
-            let name = member_names(state, &[source]);
-            outbox.log_once(format!(
-                "could not fetch WAL from member {name}; taking over without it"
-            ));
         }
         if claim.yielded_to.is_none() && claim.last_sent.is_none_or(|last| now.since(last) >= heartbeat) {
             claim.last_sent = Some(now);
@@ -352,6 +352,22 @@ impl Takeover {
             }
         }
     }
+}
+
+/// Whether a claimant waits for an objection to end. A single member that is forced has found that the group needs it, and the
+/// others may only be slower to see that. A takeover by a region is not even begun before that.
+fn may_pass(view: &MemberView, objection: Objection) -> bool {
+    !view.takes_over_by_region()
+        && matches!(
+            objection,
+            Objection::Starting | Objection::HearsPrimary | Objection::HasQuorum
+        )
+}
+
+fn is_ahead(view: &MemberView, node: NodeId) -> bool {
+    view.peers
+        .get(&node)
+        .is_some_and(|peer| peer.status.end > Some(view.server.end))
 }
 
 fn most_advanced(

@@ -1,5 +1,6 @@
-//! Forced promotion. `ha.promote(force => true)` starts a new generation in which this member is the only voter. Under
-//! `failover_scope = region` the other members are asked first, and stay members. `ha.explain_promotion` is its dry run.
+//! Forced promotion. `ha.promote(force => true)` starts a new generation in which this member is the only voter. It first
+//! fetches what the members within reach have. Under `failover_scope = region` the others stay members.
+//! `ha.explain_promotion` is its dry run.
 
 use pg_ha_consensus::force;
 use pg_ha_model::group::{GroupState, Member, MemberKind, WalEnd};
@@ -78,11 +79,7 @@ pub fn explain(local: &MemberLoop, is_forcing: bool) -> Result<Vec<(&'static str
     }
     if !local.is_witness() {
         let others = Others::of(local, state);
-        let source = local
-            .rules()
-            .takeover_plan()
-            .source
-            .filter(|_| local.view().takes_over_by_region());
+        let source = local.rules().takeover_plan().source;
         let source = source.and_then(|(node, end)| Some((state.members.get(&node)?, end)));
         rows.extend(
             steps(local, &others, source)
@@ -145,7 +142,11 @@ fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, 
             .detail("It has not reached a consistent state yet, or is being restarted.")
             .hint("Try again in a moment.")
     } else {
-        return Ok(Vec::new());
+        let refusals = local.rules().takeover_plan().refusals.into_iter();
+        let unfetchable = refusals.filter(|refusal| matches!(refusal, Refusal::CannotFetch(_)));
+        return Ok(unfetchable
+            .map(|refusal| takeover_error(refusal, state))
+            .collect());
     };
     Ok(vec![obstacle])
 }
@@ -161,21 +162,23 @@ pub(super) fn takeover_error(refusal: Refusal, state: &GroupState) -> RequestErr
 
 /// The other members, as a forced promotion treats them.
 struct Others<'a> {
-    /// Those that take part in a takeover.
+    /// Those that are asked for their WAL.
     reached: Vec<&'a Member>,
     rest: Vec<&'a Member>,
+    /// Those that were reached follow the new primary by themselves.
+    do_follow: bool,
 }
 
 impl<'a> Others<'a> {
     fn of(local: &MemberLoop, state: &'a GroupState) -> Others<'a> {
-        let view = local.view();
-        let reachable: Vec<NodeId> = match view.takes_over_by_region() {
-            true => local.rules().takeover_plan().reachable,
-            false => Vec::new(),
-        };
+        let reachable = local.rules().takeover_plan().reachable;
         let others = state.members.values().filter(|member| member.id != local.id());
         let (reached, rest) = others.partition(|member| reachable.contains(&member.id.node));
-        Others { reached, rest }
+        Others {
+            reached,
+            rest,
+            do_follow: local.view().takes_over_by_region(),
+        }
     }
 
     /// Those that may have later commits.
@@ -186,7 +189,7 @@ impl<'a> Others<'a> {
 
     /// What the sync settings do to the commits of the new primary.
     fn sync_warning(&self, me: NodeId, state: &GroupState) -> Option<String> {
-        let follows = |node| self.reached.iter().any(|member| member.id.node == node);
+        let follows = |node| self.do_follow && self.reached.iter().any(|member| member.id.node == node);
         match shortfall(state, me, follows) {
             Some(shortfall) => Some(describe_shortfall("Afterwards", &shortfall)),
             None => shortfall(state, me, |_| false).map(|first| {
@@ -253,7 +256,7 @@ fn outcome(local: &MemberLoop) -> Result<String, RequestError> {
     let state = local.state().ok_or_else(no_member)?;
     let others = Others::of(local, state);
     let mut sentences = vec![describe_loss(local, None, &others)?];
-    if local.view().takes_over_by_region() {
+    if others.do_follow {
         let reached = &others.reached;
         sentences
             .extend((!reached.is_empty()).then(|| format!("These members follow it: {}.", names(reached))));
@@ -265,21 +268,22 @@ fn outcome(local: &MemberLoop) -> Result<String, RequestError> {
 
 fn steps(local: &MemberLoop, others: &Others<'_>, source: Option<(&Member, WalEnd)>) -> Vec<String> {
     let list = |members: &[&Member]| (!members.is_empty()).then(|| names(members));
-    let (reached, rest) = (list(&others.reached), list(&others.rest));
-    let afterwards = match local.view().takes_over_by_region() {
-        true => "when they return. The last one that has lost commits waits for ha.rejoin()",
-        false => "when ha.rejoin() is called for each",
+    let reached = list(&others.reached);
+    let (followers, rest, afterwards) = if others.do_follow {
+        let afterwards = "when they return. The last one that has lost commits waits for ha.rejoin()";
+        (reached.clone(), list(&others.rest), afterwards)
+    } else {
+        let all = [others.reached.as_slice(), &others.rest].concat();
+        (None, list(&all), "when ha.rejoin() is called for each")
     };
     let own = local.name();
     [
-        reached
-            .as_ref()
-            .map(|names| format!("Ask {names} whether they hear a primary, and detach them.")),
+        reached.map(|names| format!("Ask {names} whether they hear a primary, and detach them.")),
         source.map(|(member, end)| format!("Fetch the WAL up to {end} from \"{}\".", member.name)),
         Some(format!(
             "Start a new generation of the group, and promote \"{own}\"."
         )),
-        reached.map(|names| format!("Readmit {names}.")),
+        followers.map(|names| format!("Readmit {names}.")),
         rest.map(|names| format!("Readmit {names} {afterwards}.")),
     ]
     .into_iter()

@@ -17,7 +17,7 @@ pub enum Plan {
     Propose(Command, Goal),
     /// The goal is on its way already.
     Await(Goal),
-    /// This member starts a generation, under `failover_scope = region` after its claim has succeeded.
+    /// This member starts a generation, after its claim has succeeded.
     Force,
 }
 

@@ -111,7 +111,7 @@ impl Requests {
                 if member.view().awaits_other_region() {
                     member.rules_mut().release_site();
                     self.released_at = Some(now);
-                } else if member.view().takes_over_by_region() {
+                } else {
                     member.rules_mut().begin_takeover();
                 }
                 self.forcing = Some(id);
@@ -232,7 +232,6 @@ fn step_claim(member: &MemberLoop, id: RequestId, is_awaited: bool) -> Option<Pr
         (Some(TakeoverProgress::Waiting), Some(_)) => return None,
         (Some(TakeoverProgress::Refused(refusal)), Some(state)) => Err(force::takeover_error(refusal, state)),
         (Some(TakeoverProgress::Ready), Some(_)) => NewGeneration::of(member),
-        (None, Some(_)) if !member.view().takes_over_by_region() => NewGeneration::of(member),
         _ => Err(refused("cannot promote this server now")
             .detail("Its membership has changed meanwhile.")
             .hint("See ha.status.")),

@@ -8,6 +8,7 @@ pub(crate) mod drain;
 pub(crate) mod edited_settings;
 pub(crate) mod failing_primary;
 pub(crate) mod fence;
+pub(crate) mod forced_fetch;
 pub(crate) mod frozen_store;
 pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
@@ -81,6 +82,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     planned_stop::SCENARIOS,
     delayed_standby::SCENARIOS,
     requests::SCENARIOS,
+    forced_fetch::SCENARIOS,
     incomplete_rewind::SCENARIOS,
     torn_record::SCENARIOS,
     rebuild::SCENARIOS,
