@@ -6,10 +6,10 @@ use pg_ha_model::group::{GroupState, SettingError, SettingInfo};
 /// Its row in `ha.config`.
 pub const SETTING: SettingInfo = SettingInfo {
     name: "isolated_start_delay",
-    default: "10s",
+    default: FOR_EVER,
     description: "How long a restarted site that reaches no other region refuses writes, 0 to 24h, or -1 for ever (failover_scope = region).",
 };
-/// Its entry, which is absent at the default.
+/// Its entry, which is absent until it is set. The default is stored too, since the previous release has another.
 pub const KEY: &str = "settings.isolated_start_delay";
 
 const FOR_EVER: &str = "-1";
@@ -28,7 +28,7 @@ pub(crate) fn of(state: &GroupState) -> Option<Millis> {
 }
 
 /// The entry's value for what a user has given.
-pub(crate) fn parse(given: &str) -> Result<Option<String>, SettingError> {
+pub(crate) fn parse(given: &str) -> Result<String, SettingError> {
     let (name, value) = (SETTING.name, given.to_owned());
     let shown = match millis(given) {
         _ if given.trim() == FOR_EVER => FOR_EVER.to_owned(),
@@ -55,7 +55,7 @@ pub(crate) fn parse(given: &str) -> Result<Option<String>, SettingError> {
             });
         }
     };
-    Ok(Some(shown).filter(|shown| shown != SETTING.default))
+    Ok(shown)
 }
 
 fn millis(text: &str) -> Option<u64> {
@@ -79,13 +79,13 @@ mod tests {
             (" 90 s", "90s"),
             ("120s", "2min"),
             ("1500", "1500ms"),
+            ("10000", "10s"),
             ("0s", "0"),
             ("24h", "24h"),
         ] {
-            assert_eq!(parse(given), Ok(Some(stored.to_owned())));
+            assert_eq!(parse(given), Ok(stored.to_owned()));
             assert_eq!(millis(stored), millis(given));
         }
-        assert_eq!(parse("10000"), Ok(None));
         for given in [
             "",
             "-2",

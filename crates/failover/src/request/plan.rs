@@ -101,7 +101,7 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
         }
     };
     if name == start_delay::SETTING.name {
-        let value = start_delay::parse(&value).map_err(invalid)?;
+        let value = Some(start_delay::parse(&value).map_err(invalid)?);
         let expected = state.entries.get(start_delay::KEY).map(str::to_owned);
         return set_entry(member, start_delay::KEY.to_owned(), expected, value);
     }

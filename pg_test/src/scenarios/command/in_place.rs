@@ -425,7 +425,7 @@ fn strict(stage: &Stage) -> Result<()> {
         hosts.run(1, POSTGRES, "pg_ha database add wiki")?;
         for sql in [
             "SELECT ha.node_set(node_name, 'region', CASE node_name WHEN 'n3' THEN 'far' ELSE 'home' END) FROM ha.nodes",
-            "SELECT ha.config_set('failover_scope', 'region'), ha.config_set('isolated_start_delay', '-1')",
+            "SELECT ha.config_set('failover_scope', 'region')",
             "SELECT ha.config_set('sync_strict', 'on'), ha.cluster_create()",
         ] {
             hosts.sql(1, "shop", sql)?;

@@ -287,11 +287,7 @@ fn expect_refusal(node: &Node, words: &str) -> Result<()> {
 fn start_delay(stage: &Stage) -> Result<()> {
     let sites = Sites::start(stage, layout(1, 1))?;
     let (old, new) = (sites.node("e1")?, sites.node("w1")?);
-    let setting = "SELECT value FROM ha.config WHERE option = 'isolated_start_delay'";
     let waits = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%isolated_start_delay = -1%'";
-    old.expect(setting, "10s")?;
-    old.exec("SELECT ha.config_set('isolated_start_delay', '-1')")?;
-    new.eventually(setting, "-1")?;
 
     // The other site has not taken over, which only an operator can know.
     sites.cut();
@@ -309,17 +305,13 @@ fn start_delay(stage: &Stage) -> Result<()> {
     sites.kill(EAST)?;
     force(new)?;
     sites.restart(EAST)?;
-    wait::holds(
-        "the old site waits for longer than the default",
-        Duration::from_secs(13),
-        || {
-            ensure_rows!(
-                old.exec("INSERT INTO acknowledged VALUES (-2)").is_err(),
-                "e1 has acknowledged a commit"
-            );
-            Ok(())
-        },
-    )?;
+    wait::holds("the old site waits", Duration::from_secs(13), || {
+        ensure_rows!(
+            old.exec("INSERT INTO acknowledged VALUES (-2)").is_err(),
+            "e1 has acknowledged a commit"
+        );
+        Ok(())
+    })?;
     sites.heal();
     ensure!(sites.wait_steady()?.number == new.number, "e1 is primary again");
     old.eventually("SELECT id FROM acknowledged", "-1")
