@@ -6,6 +6,7 @@ use pgrx::{JsonB, name, pg_extern};
 
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
+use crate::group::fence::reads;
 use crate::group::tablespace;
 use crate::logical::dormancy::{self, explain, step};
 use crate::node::peer::exchange::{Exchange, Topic};
@@ -89,7 +90,7 @@ fn node_exchange(nodes: Option<Json>) -> Json {
     Json(or_raise(match Exchange::of(request) {
         Exchange::Handshake(request) => exchange::node_exchange(request),
         Exchange::Question(topic, question) => match topic {
-            Topic::Findings => doctor::group::respond(&question),
+            Topic::Findings => reads::for_diagnosis(|| doctor::group::respond(&question)),
             Topic::Profile => doctor::takeover::respond(),
             Topic::Tablespace => tablespace::respond(&question),
         }

@@ -7,6 +7,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::{name, pg_extern};
 
 use crate::doctor;
+use crate::group::fence::reads;
 use crate::group::wal_space;
 use crate::node::{lost_slot, redaction};
 use crate::pg::error::or_raise;
@@ -24,16 +25,20 @@ fn doctor() -> TableIterator<
         name!(hint, Option<Text>),
     ),
 > {
-    TableIterator::new(or_raise(doctor::doctor()).into_iter().map(|check| {
-        let hint = (!check.hint.is_empty()).then_some(check.hint);
-        (
-            Text(check.name),
-            check.ok,
-            Text(check.found),
-            Text(check.wanted),
-            hint.map(Text),
-        )
-    }))
+    TableIterator::new(
+        or_raise(reads::for_diagnosis(doctor::doctor))
+            .into_iter()
+            .map(|check| {
+                let hint = (!check.hint.is_empty()).then_some(check.hint);
+                (
+                    Text(check.name),
+                    check.ok,
+                    Text(check.found),
+                    Text(check.wanted),
+                    hint.map(Text),
+                )
+            }),
+    )
 }
 
 #[pg_extern(sql = false)]

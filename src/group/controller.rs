@@ -529,6 +529,7 @@ impl Controller {
 
     /// Processes the entries that Raft has applied.
     fn process_applied(&mut self, applied: &[Applied]) {
+        self.publish_majority();
         let Some(local) = &mut self.view.local else { return };
         for decided in applied {
             applied_events::record_event(decided, &mut self.names);

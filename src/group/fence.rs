@@ -130,7 +130,7 @@ fn fenced_error(act: &str, reason: ClosedReason) -> Report {
 }
 
 /// Raises if sessions must not read. For [`reads`].
-pub(crate) fn require_open_to_read() {
+fn require_open_to_read() {
     if is_exempt() {
         return;
     }

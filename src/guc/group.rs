@@ -9,7 +9,7 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use super::{milliseconds, text};
 use crate::pg::config;
 
-static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
+static FENCE_READS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static FAILOVER_ONLY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static RESTART_METHOD: GucSetting<RestartMethod> = GucSetting::<RestartMethod>::new(RestartMethod::exec);
 static RESTART_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
@@ -35,7 +35,7 @@ pub(super) fn define() {
     define_failover_only();
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
-        c"Rejects reads of user tables on a primary that cannot reach a quorum of its group.",
+        c"Rejects reads of user tables on a primary that the other members may have replaced.",
         c"Another member may have become primary and have newer rows. Standbys are always readable.",
         &FENCE_READS,
         GucContext::Suset,

@@ -52,7 +52,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         .unwrap_or(standard_ExecutorStart);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server.
     unsafe {
-        if reads::is_on() {
+        if reads::must_check() {
             reads::reject_query(query);
         }
         if own_snapshot::must_renew() {

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::group::consumers;
-use crate::group::fence::{notifications, sequences};
+use crate::group::fence::{self, notifications, sequences};
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::catalog::residency_labels;
 use crate::logical::consistency::{admission, redirect};
@@ -82,6 +82,7 @@ fn each_watcher(function: pg_sys::Oid, mut run: impl FnMut(fn(pg_sys::Oid))) {
         });
     } else if wrappers::is_reader(function) {
         run(|function| {
+            fence::reads::reject_reads();
             admission::before_large_object_read();
             wrappers::function_called(function);
         });

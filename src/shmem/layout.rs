@@ -198,6 +198,8 @@ pub(crate) struct Fence {
     pub(crate) reason: AtomicU32,
     /// 1 while every commit has to wait for standbys, whatever its session says.
     pub(crate) commits_wait: AtomicU32,
+    /// 1 if the other members cannot choose a primary without this one.
+    pub(crate) is_in_every_majority: AtomicU32,
 }
 
 /// The local group, for `ha.status` and error messages; written by the controller alone.

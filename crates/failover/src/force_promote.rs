@@ -1,5 +1,6 @@
 //! Forced promotion: when an operator must promote without a quorum, and what that may lose.
 
+use pg_ha_model::NodeId;
 use pg_ha_model::group::{GroupState, PrimaryState, WalEnd};
 
 use crate::candidate::Obstacle;
@@ -101,7 +102,7 @@ pub(crate) fn loss(view: &MemberView, has_stale_data: bool, unapplied: &[GroupSt
     // A member with stale data lacks even commits that it acknowledged itself.
     let reliable = view.reliable_end().is_some() && !has_stale_data;
     let proves = |state: &GroupState| {
-        is_in_every_majority(view, state) && here >= state.floor && is_in_every_commit(view, state)
+        is_in_every_majority(state, view.me) && here >= state.floor && is_in_every_commit(view, state)
     };
     if reliable && view.state.as_ref().is_some_and(proves) && unapplied.iter().all(proves) {
         Loss::Nothing
@@ -112,8 +113,8 @@ pub(crate) fn loss(view: &MemberView, has_stale_data: bool, unapplied: &[GroupSt
 
 /// Whether the group can decide nothing without this member. Otherwise its log may be stale: the others may have
 /// changed the sync rule or the primary since.
-fn is_in_every_majority(view: &MemberView, state: &GroupState) -> bool {
-    state.voters().filter(|member| member.id.node != view.me).count() < state.majority()
+pub fn is_in_every_majority(state: &GroupState, me: NodeId) -> bool {
+    state.voters().filter(|member| member.id.node != me).count() < state.majority()
 }
 
 /// Whether no sync rule of this state acknowledges a commit that this member lacks.

@@ -29,7 +29,7 @@ mod controller;
 pub mod diverged_wal;
 mod event;
 mod fence;
-mod force_promote;
+pub mod force_promote;
 mod handover;
 pub mod health;
 mod heartbeat;

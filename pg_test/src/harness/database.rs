@@ -19,24 +19,29 @@ impl Database<'_> {
     }
 
     pub(crate) fn session(self) -> Result<Session> {
+        self.connect("")
+    }
+
+    fn connect(self, options: &str) -> Result<Session> {
         let node = self.node;
         Session::connect_with(
             &node.directory,
             node.port,
             self.name,
             &node.name,
-            &node.session_options(),
+            &format!("{options} {}", node.session_options()),
         )
     }
 
-    /// Asks in a session of its own, or in one that is kept while something is waited for.
+    /// Asks in a session of its own, or in one that is kept while something is waited for. Unlike a client, it can see what a
+    /// fenced server has.
     fn with_session<T>(self, action: impl FnOnce(&mut Session) -> Result<T>) -> Result<T> {
         // An open session would wait for a frozen server without end.
         let kept =
             SessionCacheGuard::take(&self.node.directory, self.name).filter(|_| !self.node.is_frozen());
         let mut session = match kept {
             Some(session) => session,
-            None => self.session()?,
+            None => self.connect("-c ha.fence_reads=off")?,
         };
         let answer = action(&mut session)?;
         SessionCacheGuard::put(&self.node.directory, self.name, session);

@@ -3,6 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::force_promote::is_in_every_majority;
 use pg_ha_failover::member::Output;
 use pg_ha_failover::progress::STALL_TIME;
 use pg_ha_failover::rejoin::RejoinMethod;
@@ -104,6 +105,21 @@ impl Controller {
             .is_some_and(|local| local.state().is_none_or(governs_commits) && !local.is_witness())
     }
 
+    /// Tells the backends whether reads can be stale while the fence is closed.
+    pub(super) fn publish_majority(&self) {
+        let local = self.view.local.as_ref();
+        let is_needed = local.is_some_and(|local| {
+            local
+                .state()
+                .is_some_and(|state| is_in_every_majority(state, local.me.node))
+        });
+        if let Some(area) = shmem::area() {
+            area.fence
+                .is_in_every_majority
+                .store(u32::from(is_needed), std::sync::atomic::Ordering::Release);
+        }
+    }
+
     pub(super) fn open_fence(&mut self, until: Millis) {
         let Some(area) = shmem::area() else { return };
         let epoch = self.view.state().map(|state| state.epoch);
@@ -136,6 +152,7 @@ impl Controller {
 
     fn close_fence(&mut self, reason: FenceReason) {
         self.routers.listeners.withdraw_opening();
+        self.publish_majority();
         let Some(area) = shmem::area() else { return };
         if !self.is_fenced_group() {
             fence::open(&area.fence);

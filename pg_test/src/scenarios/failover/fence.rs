@@ -5,12 +5,13 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
 
 use crate::harness::cluster::Cluster;
-use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::sql::{self, ServerError, Session};
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{group, process};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -21,11 +22,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "group_fence_reads",
-        "where stale reads are forbidden, a primary that reaches no quorum allows them, or hides its own \
-         status",
+        "a primary that may have been replaced answers with stale rows, or hides its own status",
         reads,
     )
     .weight(2)
+    .full_only(),
+    Scenario::new(
+        "group_fence_pair_reads",
+        "a primary that nobody can replace refuses reads while its standby is down",
+        reads_in_pair,
+    )
     .full_only(),
     Scenario::new(
         "group_fence_cancel",
@@ -70,11 +76,8 @@ fn fence(stage: &Stage) -> Result<()> {
     refused(&mut idle, "CREATE TABLE another (id int)")?;
     refused(&mut idle, "DELETE FROM acknowledged WHERE id = -5")?;
     refused(&mut idle, "CREATE TABLE IF NOT EXISTS acknowledged ()")?;
-    // Reads continue, and new sessions see the fence at once.
-    ensure!(
-        idle.number(COMMITTED)? == 0,
-        "something was committed on a fenced server"
-    );
+    primary.expect(COMMITTED, "0")?;
+    // New sessions see the fence at once.
     let mut late = primary.session()?;
     for setting in ["transaction_read_only", "default_transaction_read_only"] {
         let shown = late.text(&format!("SHOW {setting}"))?;
@@ -215,25 +218,62 @@ fn on_standbys(cluster: &Cluster, primary: &Node, work: impl Fn(&Node) -> Result
         .try_for_each(work)
 }
 
-fn reads(stage: &Stage) -> Result<()> {
-    let cluster = group::start(stage, group::plan(3).with("ha.fence_reads", "on"))?;
-    let primary = group::primary(&cluster)?;
-    let mut session = primary.session()?;
-    session.exec("PREPARE question AS SELECT count(*) FROM acknowledged")?;
-    session.exec("EXECUTE question")?;
-    on_standbys(&cluster, primary, Node::freeze)?;
+fn await_fence(session: &mut Session) -> Result<()> {
     wait::until("the primary is fenced", TIMEOUT, || {
         let shown = session.text("SHOW transaction_read_only")?;
         Ok(Probe::when(shown == "on", shown))
+    })
+}
+
+/// Neither member of a pair can replace the other.
+fn reads_in_pair(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let primary = cluster.node(1)?;
+    cluster.node(2)?.kill_server()?;
+    let mut session = primary.session()?;
+    await_fence(&mut session)?;
+    session.exec("SELECT count(*) FROM acknowledged")?;
+    primary.restart()?;
+    primary.session()?.exec("SELECT count(*) FROM acknowledged")
+}
+
+fn reads(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3))?;
+    let primary = group::primary(&cluster)?;
+    let mut session = primary.session()?;
+    session.exec("PREPARE question AS SELECT count(*) FROM acknowledged")?;
+    session.exec("SELECT lo_create(7); CREATE VIEW own_name AS SELECT current_user")?;
+    // A short fence only delays a read.
+    let controller = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'pg_ha controller'";
+    let controller = session.text(controller)?.parse()?;
+    session.exec("SELECT ha.pause()")?;
+    process::signal(controller, Signal::SIGSTOP);
+    await_fence(&mut session)?;
+    let pid = session.number("SELECT pg_backend_pid()")?;
+    thread::scope(|scope| {
+        let read = scope.spawn(|| session.exec("EXECUTE question"));
+        let state = format!("SELECT state FROM pg_stat_activity WHERE pid = {pid}");
+        let waits = wait::until("the read waits", TIMEOUT / 20, || {
+            Ok(Probe::when(primary.text(&state)? == "active", "it does not"))
+        });
+        process::signal(controller, Signal::SIGCONT);
+        waits.and(read.join().ok().context("the session panicked")?)
     })?;
+
+    on_standbys(&cluster, primary, Node::freeze)?;
+    await_fence(&mut session)?;
     for question in [
         "SELECT count(*) FROM acknowledged",
         "EXECUTE question",
         "COPY acknowledged TO '/dev/null'",
+        "SELECT lo_get(7)",
     ] {
         refused(&mut session, question)?;
     }
-    ensure!(session.number("SELECT count(*) FROM pg_class")? > 0);
+    ensure!(session.number("SELECT count(*) FROM pg_class, own_name")? > 0);
+    ensure!(session.number("SELECT count(*) FROM ha.doctor() WHERE NOT ok")? > 0);
+    let refusals = "SELECT count(*) FROM ha.doctor() WHERE found LIKE '%cannot read%'";
+    ensure!(session.number(refusals)? == 0, "the doctor is fenced");
     let state = session.text("SELECT state FROM ha.status WHERE is_local")?;
     ensure!(state == "fenced", "ha.status says {state}");
     // A session can allow reads explicitly.

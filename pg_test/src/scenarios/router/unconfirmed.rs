@@ -200,6 +200,7 @@ fn killed(stage: &Stage) -> Result<()> {
     // Recovery has made the row visible, but the server does not claim to be a primary.
     let mut retry = wait::until("the server has recovered", TIMEOUT, || {
         let mut client = direct(&cluster, old)?;
+        client.run("SET ha.fence_reads = off")?;
         let rows = client.run(ORDERS)?;
         Ok(if rows == "1" {
             Probe::Ready(client)

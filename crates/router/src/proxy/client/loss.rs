@@ -16,7 +16,7 @@ use super::{hold, queue};
 use crate::proxy::context::Context;
 use crate::proxy::mail::{Eviction, Mail};
 
-/// A fenced server still answers reads and rejects commits. A backend that does so is not given up.
+/// A fenced server may still answer reads, and rejects commits. A backend that does so is not given up.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// Whether it waits for an answer from a server that has been fenced, deposed or out of reach for too long. A client
