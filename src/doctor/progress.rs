@@ -73,6 +73,7 @@ pub(super) fn own() -> Vec<Check> {
 
 /// The finding on a primary whose commits stop, or have too few copies.
 pub(super) fn commits() -> Option<Check> {
+    const STALLED: &str = "all commits wait, because the synchronous standbys are stalled";
     let area = shmem::area().filter(|_| !server::in_recovery())?;
     let notice = request::call_controller(&Request::ExplainCommits, LOCAL_TIMEOUT).ok();
     let notice: Option<CommitNotice> = notice.and_then(|notice| serde_json::from_value(notice).ok());
@@ -83,10 +84,13 @@ pub(super) fn commits() -> Option<Check> {
             format!("refused: {}", reason.detail()),
             "The findings on the other members name those that this one needs.".to_owned(),
         ),
+        (None, Some(notice)) if are_stalled && notice.stops => (
+            format!("{STALLED}; {}", notice.found),
+            format!("The findings on the standbys have the cause. {}", notice.hint),
+        ),
         (None, _) if are_stalled => (
-            "all commits wait, because the synchronous standbys are stalled".to_owned(),
-            "They go on without those standbys after 10 s, unless sync_strict is on. The findings on the \
-             standbys have the cause."
+            STALLED.to_owned(),
+            "They go on without those standbys after 10 s. The findings on the standbys have the cause."
                 .to_owned(),
         ),
         (None, notice) => return too_few_standbys(notice?),

@@ -64,6 +64,7 @@ pub mod start_delay;
 pub mod state_table;
 pub mod stop;
 pub mod stream_owner;
+pub mod strictness;
 pub mod switchover;
 pub mod sync_set;
 mod takeover;

@@ -17,14 +17,16 @@ fn is_stateless(view: &MemberView, id: MemberId, state: &GroupState) -> bool {
         .is_some_and(|reported_at| view.now.since(*reported_at) < max_age)
 }
 
-/// The group's state with such members marked `nosync`, for choosing the sync set.
+/// The group's state with such members as the learners that they will be, for choosing the sync set.
 pub(crate) fn without_stateless<'s>(view: &MemberView, state: &'s GroupState) -> Cow<'s, GroupState> {
     if view.stateless.is_empty() {
         return Cow::Borrowed(state);
     }
     let mut seen = state.clone();
     for member in seen.members.values_mut() {
-        member.nosync |= is_stateless(view, member.id, state);
+        if is_stateless(view, member.id, state) {
+            member.raft_role = RaftRole::Learner;
+        }
     }
     Cow::Owned(seen)
 }

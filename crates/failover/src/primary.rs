@@ -16,6 +16,7 @@ use crate::restart::expected_standbys;
 use crate::retirement::is_retired;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
+use crate::strictness::record_streams;
 use crate::sync_set::{SyncStep, desired, is_strict, is_well_placed, step, strict_enough};
 use crate::turn::leaving_sync_set;
 use crate::view::MemberView;
@@ -78,7 +79,10 @@ impl Primary {
             TargetAction::Lead if view.state.as_ref().is_some_and(is_retired) => {}
             // Standbys that are ahead of this server cannot stream from it. Until they have sent their positions, the
             // rules that cover their commits must stay.
-            TargetAction::Lead if check == DataCheck::Passed => self.maintain_sync_set(view, outbox),
+            TargetAction::Lead if check == DataCheck::Passed => {
+                self.maintain_sync_set(view, outbox);
+                record_standbys(view, outbox);
+            }
             TargetAction::Switchover => switch_over(view, outbox),
             _ => {}
         }
@@ -296,6 +300,28 @@ impl Primary {
         if wanted != rule && !is_useless && view.now.since(view.since) > grace {
             outbox.propose(view, Command::AmendChoice { epoch, rule: wanted });
         }
+    }
+}
+
+/// Records the members that stream, from here or from a relay, for `sync_strict = auto`.
+fn record_standbys(view: &MemberView, outbox: &mut Outbox) {
+    let Some(state) = &view.state else { return };
+    let streams = |node: &NodeId| {
+        view.server.standbys.iter().any(|standby| standby.node == *node)
+            || view
+                .status(*node, view.lease())
+                .is_some_and(|status| status.streams && status.epoch == state.epoch)
+    };
+    let standbys = Vec::from_iter(
+        state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != view.me)
+            .filter(streams),
+    );
+    for command in record_streams(state, view.me, &standbys) {
+        outbox.propose(view, command);
     }
 }
 

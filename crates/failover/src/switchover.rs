@@ -10,7 +10,7 @@ use crate::candidate::{FailoverView, member_names};
 use crate::message::ServerRole;
 use crate::readiness::region_obstacle;
 use crate::state_table::Condition;
-use crate::sync_set::{desired, is_strict};
+use crate::sync_set::{desired, least_standbys};
 use crate::view::MemberView;
 
 /// How long a switchover waits for copies of logical slots. The target may have to fetch their WAL.
@@ -244,11 +244,11 @@ fn obstacle(failover: &FailoverView<'_>, node: NodeId) -> Option<String> {
 /// return as a standby.
 pub(crate) fn cannot_leave(failover: &FailoverView<'_>, primary: NodeId) -> Option<String> {
     let found = failover.impairments.get(&primary).filter(|found| found.stalled)?;
-    let settings = &failover.state.settings;
     let mut others = desired(failover.state, primary, &failover.peers.keys().copied().collect()).standbys;
     others.retain(|node| failover.is_fresh(*node) && obstacle(failover, *node).is_none());
     // One of them becomes the primary.
-    let is_needed = is_strict(failover.state) && others.len() <= settings.sync_count as usize;
+    let least = least_standbys(failover.state, primary);
+    let is_needed = least > 0 && others.len() <= least;
     (is_needed || failover.could_fail_over(primary).is_err()).then(|| {
         format!(
             "the other members cannot go on unless the primary restarts, and {}",

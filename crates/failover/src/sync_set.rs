@@ -7,13 +7,12 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{
-    FailoverScope, GroupState, MemberKind, PrimaryState, SyncPolicy, SyncRegion, SyncRule,
-};
+use pg_ha_model::group::{FailoverScope, GroupState, Member, PrimaryState, SyncPolicy, SyncRegion, SyncRule};
 use pg_ha_model::marker::COMMITS_STOP;
 use pg_ha_model::{Lsn, NodeId, text};
 
 use crate::retirement::is_retired;
+use crate::strictness::{Strictness, could_confirm, last_resort};
 
 /// A primary's next step in changing its sync set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +30,7 @@ pub enum SyncStep {
 }
 
 /// The rule that fits: all standbys that stream and may be waited for, and as many of them as the group asks for.
-/// Under `sync_strict` those that do not stream are named too, where there would be too few.
+/// Under `sync_strict` those that do not stream are named too, where there would be too few; under `auto`, none.
 ///
 /// Under `sync_region = other`, standbys in the primary's region only fill in for missing ones, and not at all under
 /// `sync_strict`. Under `failover_scope = region`, only they count, also while another region votes for a switch.
@@ -54,6 +53,11 @@ pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>
         // With more of them than are missing, a commit could do without the standbys in other regions.
         let most = if named.is_empty() { usize::MAX } else { missing };
         named.extend(misplaced.into_iter().filter(streams).take(most));
+    }
+    if named.is_empty() {
+        let mut absent = last_resort(state, primary);
+        absent.retain(|node| state.members.get(node).is_some_and(Member::data_voter));
+        return SyncRule::of(settings.sync_policy, primary, &absent, 1);
     }
     SyncRule::of(settings.sync_policy, primary, &named, settings.sync_count)
 }
@@ -86,7 +90,8 @@ pub(crate) fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
         let is_able = belongs_in(state, rule, standby);
         let others = rule.standbys.iter().filter(|node| **node != standby).count();
         // Under `sync_strict` the rule may name absent standbys.
-        let is_named = state.settings.sync_strict && others < rule.standbys.len();
+        let is_named = (state.settings.sync_strict || last_resort(state, rule.primary).contains(&standby))
+            && others < rule.standbys.len();
         is_able && (others < state.settings.sync_count as usize || is_named)
     })
 }
@@ -134,6 +139,15 @@ pub(crate) fn is_strict(state: &GroupState) -> bool {
     state.settings.sync_strict && state.settings.sync_policy != SyncPolicy::Async
 }
 
+/// With how few standbys this primary's commits go on.
+pub(crate) fn least_standbys(state: &GroupState, primary: NodeId) -> usize {
+    if is_strict(state) {
+        state.settings.sync_count as usize
+    } else {
+        usize::from(!last_resort(state, primary).is_empty())
+    }
+}
+
 /// Whether the group decides about this primary's commits. Otherwise it stands alone, and its administrator does. A
 /// forced promotion that leaves it without standbys does not end what `sync_strict` promises.
 pub fn governs_commits(state: &GroupState) -> bool {
@@ -160,26 +174,25 @@ pub(crate) fn shortfall(
     present: impl Fn(NodeId) -> bool,
 ) -> Option<Shortfall> {
     let settings = &state.settings;
-    let available = state
+    let able = state
         .members
         .values()
-        .filter(|member| member.kind == MemberKind::Data && !member.nosync)
-        .map(|member| member.id.node)
-        .filter(|node| {
-            *node != primary
-                && present(*node)
-                && !state.is_delayed(*node)
-                && is_well_placed(state, primary, *node)
-        })
+        .filter(|member| could_confirm(state, primary, member));
+    let confirming = Vec::from_iter(able.map(|member| member.id.node).filter(|node| present(*node)));
+    let available = confirming
+        .iter()
+        .filter(|node| is_well_placed(state, primary, **node))
         .count();
     if settings.sync_policy == SyncPolicy::Async || available >= settings.sync_count as usize {
         return None;
     }
-    let effect = if settings.sync_strict {
-        format!("{COMMITS_STOP}, because sync_strict is on")
+    let stops = settings.sync_strict || confirming.is_empty() && !last_resort(state, primary).is_empty();
+    let effect = if stops {
+        COMMITS_STOP
     } else {
-        "commits go on without the missing copies, because sync_strict is off".to_owned()
+        "commits go on without the missing copies"
     };
+    let strictness = Strictness::of(state).as_str();
     let place = match (state.failover_scope(), state.sync_region()) {
         (FailoverScope::Region, _) => " in the primary's region (failover_scope = region)",
         (_, SyncRegion::Other) => " outside the primary's region (sync_region = other)",
@@ -192,8 +205,10 @@ pub(crate) fn shortfall(
         format!("only {available}")
     };
     Some(Shortfall {
-        stops: settings.sync_strict,
-        text: format!("{effect}: sync_count asks for {wanted}{place}, and {found} can confirm them"),
+        stops,
+        text: format!(
+            "{effect}, because sync_strict is {strictness}: sync_count asks for {wanted}{place}, and {found} can confirm them"
+        ),
     })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pg_ha_consensus::Applied;
-use pg_ha_failover::start_delay;
+use pg_ha_failover::{start_delay, strictness};
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, SettingInfo, StepState};
 
@@ -105,6 +105,20 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
             "paused",
             format!("automatic failover is {}", if *paused { "off" } else { "on" }),
         ),
+        // A request for auto removes the entry. The group then sets it by itself, as at its founding.
+        Command::SetEntry { key, value, .. }
+            if key == strictness::KEY && value.as_deref() != Some(strictness::AUTO) =>
+        {
+            let SettingInfo { name, default, .. } = strictness::SETTING;
+            (
+                "setting_changed",
+                format!("{name} is {}", value.as_deref().unwrap_or(default)),
+            )
+        }
+        // The entry says what it is then.
+        Command::SetSetting { name, value } if name == strictness::SETTING.name && value == "off" => {
+            ("setting_changed", format!("{name} is no longer on"))
+        }
         Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
         Command::SetEntry { key, value, .. } if key == start_delay::KEY => {
             let SettingInfo { name, default, .. } = start_delay::SETTING;

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::ServerRole;
 use pg_ha_failover::retirement::is_retired;
+use pg_ha_failover::{ServerRole, strictness};
 use pg_ha_model::group::{Command, DELAYED, Entries};
+use pg_ha_model::{NodeId, Release};
 
 use super::Controller;
 use super::log_throttle::log_once;
@@ -51,6 +52,32 @@ impl Controller {
         self.proposed_entries
             .insert(key.to_owned(), (command.clone(), Instant::now()));
         self.with_core(|core| core.propose(command));
+    }
+
+    /// Whether every other member is known to run a later release than the previous one.
+    pub(super) fn are_all_upgraded(&self) -> bool {
+        let Some(local) = &self.view.local else {
+            return false;
+        };
+        let is_upgraded = |node: &NodeId| {
+            let peer = self.view.peer_status.get(node);
+            *node == local.me.node
+                || peer.and_then(|peer| Release::of(&peer.member_status.extension_version))
+                    > Some(Release::PREVIOUS)
+        };
+        local
+            .state()
+            .is_some_and(|state| state.members.keys().all(is_upgraded))
+    }
+
+    /// Lets `sync_strict = auto` act once all members know it.
+    pub(super) fn maintain_strictness(&mut self) {
+        let is_due = self.view.status.role == ServerRole::Primary
+            && self.view.state().is_some_and(strictness::awaits_auto)
+            && self.are_all_upgraded();
+        if is_due {
+            self.propose_entry(strictness::KEY, Some(strictness::AUTO.to_owned()));
+        }
     }
 
     /// Tells the group whether this member is a delayed standby.

@@ -121,6 +121,7 @@ impl Controller {
         self.role.step(&self.view);
         self.renewal.step(&self.view);
         self.maintain_delayed_mark();
+        self.maintain_strictness();
         if self.maintenance.archive.step(&self.view) {
             self.poll_fast();
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::request::{
     Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, force, no_member, plan,
 };
-use pg_ha_failover::{commits, start_delay};
+use pg_ha_failover::{commits, start_delay, strictness};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SETTINGS};
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::{Value, json};
@@ -164,7 +164,7 @@ impl Controller {
             Request::ExplainPromotion => Answer(json!(force::explain(core?, is_forcing)?)),
             Request::Explain(faults) => Answer(self.candidates(faults)?),
             Request::ExplainCommits => Answer(json!(commits::notice(core?.view()))),
-            Request::Settings => Answer(settings(state?)),
+            Request::Settings => Answer(settings(state?, self.are_all_upgraded())),
             Request::History => Answer(history(state?)),
             Request::Members => Answer(self.member_infos()?),
             Request::GroupStatus => Answer(json!(self.group_status())),
@@ -271,8 +271,17 @@ fn set_member(state: &GroupState, node_id: u32, option: &str, value: &str) -> Re
     plan::set_member(state, member.id.node, option, value).map(Handling::Submit)
 }
 
-fn settings(state: &GroupState) -> Value {
-    let values = SETTINGS.map(|info| (info, state.settings.get(info.name)));
+fn settings(state: &GroupState, are_all_upgraded: bool) -> Value {
+    let values = SETTINGS.map(|info| {
+        if info.name == strictness::SETTING.name {
+            (
+                strictness::SETTING,
+                Some(strictness::shown(state, are_all_upgraded).to_owned()),
+            )
+        } else {
+            (info, state.settings.get(info.name))
+        }
+    });
     let delay = (start_delay::SETTING, Some(start_delay::shown(state).to_owned()));
     let rows = values.into_iter().chain([delay]);
     rows.map(|(info, value)| json!((info.name, value, info.default, info.description)))

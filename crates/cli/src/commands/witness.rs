@@ -44,5 +44,17 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     if common.dry_run {
         return Ok(());
     }
-    member::show_group(&source.session)
+    member::show_group(&source.session)?;
+    let commits_alone = "SELECT FROM ha.status WHERE role <> 'witness' AND group_name = $1 HAVING count(*) = 2 \
+                            AND NOT EXISTS (SELECT FROM ha.config WHERE (option, value) = ('sync_strict', 'on'))";
+    if source
+        .connection()
+        .exists(commits_alone, &[&source.session.group])?
+    {
+        say!(
+            "\nWhile one of the two members with data is down, the other commits alone, and only its disk has those commits.\n\
+             To have commits wait instead, add a standby, or run: SELECT ha.config_set('sync_strict', 'on')"
+        );
+    }
+    Ok(())
 }

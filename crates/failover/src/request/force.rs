@@ -189,6 +189,9 @@ impl<'a> Others<'a> {
 
     /// What the sync settings do to the commits of the new primary.
     fn sync_warning(&self, me: NodeId, state: &GroupState) -> Option<String> {
+        let mut next = state.clone();
+        next.epoch.generation = state.epoch.generation.saturating_add(1);
+        let state = &next;
         let follows = |node| self.do_follow && self.reached.iter().any(|member| member.id.node == node);
         match shortfall(state, me, follows) {
             Some(shortfall) => Some(describe_shortfall("Afterwards", &shortfall)),

@@ -7,6 +7,7 @@ use pg_ha_model::group::{
 use pg_ha_model::{Epoch, NodeId};
 
 use super::reply::Reply;
+use crate::strictness::Strictness;
 
 /// How a request that has passed its checks is carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub enum Goal {
     Changed { node: NodeId, change: MemberChange },
     /// A setting has this value.
     Setting { name: String, value: String },
+    /// `sync_strict` has this value, which can take several commands.
+    Strictness(Strictness),
     /// Automatic failover is paused, or is not.
     Paused(bool),
     /// The entry no longer has the `expected` value. The response says whether it has the new one.
@@ -73,6 +76,7 @@ pub(super) fn reached(goal: &Goal, state: &GroupState) -> Option<Reply> {
             .settings
             .with(name, value)
             .is_ok_and(|settings| settings == state.settings),
+        Goal::Strictness(value) => value.next_command(state).is_none(),
         Goal::Paused(paused) => state.paused == *paused,
         Goal::Entry { key, expected, value } => {
             let found = state.entries.get(key);

@@ -295,6 +295,11 @@ impl Pending {
 
     pub(super) fn step(&mut self, situation: Situation<'_>) -> Step {
         let Situation { now, state, .. } = situation;
+        if let Goal::Strictness(value) = self.goal {
+            let next = value.next_command(state);
+            self.proposed_at.take_if(|_| next != self.command);
+            self.command = next;
+        }
         let switchover = self.command.as_ref().and_then(switchover_of);
         if let Some(reply) = reached(&self.goal, state) {
             let Some((_, target)) = switchover else {

@@ -17,6 +17,7 @@ use crate::rejoin::nearby::nearby_source;
 use crate::restart::{self, Limits, can_spare};
 use crate::returning::readmit_command;
 use crate::start_delay;
+use crate::strictness::{self, Strictness};
 
 fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
     let found = state.members.values().find(|member| member.name == name);
@@ -100,6 +101,13 @@ pub fn set_setting(member: &MemberLoop, name: String, value: String) -> Result<P
                 .hint("SELECT * FROM ha.config shows the settings and their valid values."),
         }
     };
+    if name == strictness::SETTING.name {
+        let value = Strictness::parse(&value).map_err(invalid)?;
+        let first = value.next_command(state);
+        return Ok(first.map_or(Plan::Done(Reply::Flag(true)), |command| {
+            Plan::Propose(command, Goal::Strictness(value))
+        }));
+    }
     if name == start_delay::SETTING.name {
         let value = Some(start_delay::parse(&value).map_err(invalid)?);
         let expected = state.entries.get(start_delay::KEY).map(str::to_owned);

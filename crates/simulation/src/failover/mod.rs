@@ -46,6 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_consensus::{Bootstrap, apply, bootstrap, bootstrap_records};
 use pg_ha_failover::Upstream;
+use pg_ha_failover::strictness;
 use pg_ha_model::group::{Command, GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, WalEnd};
 use pg_ha_model::{Lsn, Millis, NodeId, PgTimestamp, Timeline};
 
@@ -224,6 +225,11 @@ fn group(settings: &Settings) -> Result<GroupState, String> {
         value,
     })
     .collect::<Vec<_>>();
+    commands.push(Command::SetEntry {
+        key: strictness::KEY.to_owned(),
+        expected: None,
+        value: Some(strictness::AUTO.to_owned()),
+    });
     for index in 1..settings.data + usize::from(settings.witness) {
         let kind = if index < settings.data {
             MemberKind::Data

@@ -16,7 +16,7 @@ pub struct Settings {
     pub policy: SyncPolicy,
     /// `sync_count`
     pub count: u32,
-    /// `sync_strict`
+    /// `sync_strict` is `on`, and not `auto`.
     pub strict: bool,
     /// For how long faults happen, in milliseconds.
     pub faults_for: u64,

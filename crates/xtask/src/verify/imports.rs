@@ -262,7 +262,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
 /// children that are not named.
 const FAILOVER_LAYERS: &[&str] = &[
     // Rules and values that know no view.
-    "health state_table lease adaptive_lease start_delay retirement sync_set clone_detection stream_owner \
+    "health state_table lease adaptive_lease start_delay retirement strictness sync_set clone_detection stream_owner \
      recovery_commands profile diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
     // Observations, and the view that holds them.
     "progress blocked_port announcements impairment event fence candidate view",

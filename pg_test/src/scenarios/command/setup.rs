@@ -225,7 +225,8 @@ fn maintenance(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
     init(&user, &["--backup-to", "backups"])?;
     user.add("standby", "n2", "n1")?;
-    user.add("witness", "w", "n2")?;
+    let said = user.add("witness", "w", "n2")?;
+    ensure!(said.contains("commits alone"), "pg_ha witness has said: {said}");
     user.wait_for("w", &["status"], "witness running")?;
     user.run("w", &["doctor"])?;
     let superuser = |name| Ok::<_, anyhow::Error>(format!("{} dbname=shop", user.dsn(name)?));

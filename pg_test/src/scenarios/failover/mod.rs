@@ -14,6 +14,7 @@ pub(crate) mod health;
 pub(crate) mod incomplete_rewind;
 pub(crate) mod interrupted;
 pub(crate) mod least_privilege;
+pub(crate) mod lone_commits;
 pub(crate) mod membership;
 pub(crate) mod no_false_failover;
 pub(crate) mod operator_actions;
@@ -76,6 +77,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     membership::SCENARIOS,
     stale_data::SCENARIOS,
     stalls::SCENARIOS,
+    lone_commits::SCENARIOS,
     region_preference::SCENARIOS,
     restart::SCENARIOS,
     rolling_restart::SCENARIOS,

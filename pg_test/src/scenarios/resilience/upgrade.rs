@@ -207,6 +207,11 @@ fn finish(stage: &Stage, writers: Vec<Writer>) -> Result<BTreeSet<i64>> {
 }
 
 fn check_end(regions: &[Region], acknowledged: &BTreeSet<i64>, settings: &BTreeSet<String>) -> Result<()> {
+    let new_defaults =
+        "SELECT value FROM ha.config WHERE option IN ('isolated_start_delay', 'sync_strict') ORDER BY option";
+    for region in regions {
+        region.primary()?.eventually(new_defaults, "-1\nauto")?;
+    }
     for region in regions {
         region.check(acknowledged)?;
         ensure_rows!(region.sum()? == regions[0].sum()?, "the regions differ");

@@ -261,9 +261,10 @@ impl Case {
             let streams = |failure: Failure| failure.streams() && !restarts;
             let standbys = reached()
                 .filter(|node| *node != primary && has_data(*node) && failure(*node).is_none_or(streams));
-            let needed = match self.settings.strict && self.settings.policy != SyncPolicy::Async {
-                true => self.settings.count as usize,
-                false => 0,
+            let needed = match self.settings.policy {
+                SyncPolicy::Async => 0,
+                _ if self.settings.strict => self.settings.count as usize,
+                _ => usize::from(self.settings.data > 2),
             };
             has_data(primary)
                 && failure(primary).is_none_or(Failure::serves)

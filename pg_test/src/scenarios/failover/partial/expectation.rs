@@ -2,7 +2,7 @@
 //! what the servers do.
 
 use super::clients::Route;
-use super::combination::{Combination, During, Fault, Place, Policy};
+use super::combination::{Combination, During, Fault, Layout, Place, Policy};
 
 /// Which members may become the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,9 +51,16 @@ pub(super) fn expect(combination: Combination) -> Expectation {
     };
     Expectation {
         writes,
-        answers: writes || combination.policy != Policy::Strict,
+        answers: writes
+            || !needs_standby(combination)
+            || combination.policy != Policy::Strict && !has_majority(combination, Place::Primary),
         successor,
     }
+}
+
+/// By default only the primary of a pair commits alone.
+fn needs_standby(combination: Combination) -> bool {
+    combination.policy == Policy::Strict || combination.layout != Layout::Pair
 }
 
 /// Whether this member can acknowledge commits: it works, has a majority and the standby that `sync_strict` needs, and
@@ -70,7 +77,7 @@ fn can_write(combination: Combination, primary: Place) -> bool {
         .all(|place| abilities(combination, place).votes && are_connected(combination, primary, place));
     abilities(combination, primary).serves
         && has_majority(combination, primary)
-        && (has_standby || combination.policy != Policy::Strict)
+        && (has_standby || !needs_standby(combination))
         && (is_covered || primary == Place::Primary)
 }
 
@@ -157,14 +164,14 @@ mod tests {
         use Successor::{Anybody, Nobody, Target};
         for (name, writes, answers, successor) in [
             ("walreceiver_standby_sync", true, true, Nobody),
-            ("walreceiver_both", true, true, Nobody),
+            ("walreceiver_both", false, false, Nobody),
             ("walreceiver_both_strict", false, false, Nobody),
             ("startup_standby_late_switchover", true, true, Target),
             ("controller_both", false, true, Anybody),
             ("link_standby_pair", true, true, Nobody),
             ("link_standby_strict_pair", false, false, Nobody),
             ("isolated_primary", true, true, Anybody),
-            ("isolated_primary_reinit", true, true, Anybody),
+            ("isolated_primary_reinit", false, true, Anybody),
             ("firewall_primary", true, true, Anybody),
             ("firewall_standby", true, true, Nobody),
             ("no_connects_primary", true, true, Anybody),

@@ -111,7 +111,7 @@ impl Description {
     /// Whether the new primary must not accept writes before it has standbys.
     pub(super) fn is_strict(&self) -> bool {
         let setting = |name: &str| self.settings.get(name).map(String::as_str);
-        setting("sync_strict").is_some() && setting("sync_policy") != Some("async")
+        setting("sync_strict") == Some("on") && setting("sync_policy") != Some("async")
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pg_ha_backup_policy::config::Config;
-use pg_ha_failover::start_delay;
+use pg_ha_failover::{start_delay, strictness};
 use pg_ha_model::Conninfo;
 use pg_ha_model::sql::quote_identifier;
 use pg_ha_model::text::shell_word;
@@ -28,7 +28,7 @@ use crate::terminal::stall::SILENT_LIMIT;
 
 /// How long the controller and the supervisor may take to act on a change.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-const STRICT: &str = "sync_strict";
+const STRICT: &str = strictness::SETTING.name;
 
 pub(super) fn run(workspace: &Workspace, journal: &Journal) -> Result<()> {
     let layout = &journal.layout;
@@ -61,10 +61,10 @@ pub(super) fn run(workspace: &Workspace, journal: &Journal) -> Result<()> {
     register_standbys(journal, &first)?;
     let is_strict = journal.description.is_strict();
     analyze(&layout.new.programs(), &first, !is_strict);
-    // Last, since no commit would end after it.
-    if let Some(value) = journal.description.settings.get(STRICT) {
-        first.execute("SELECT ha.config_set($1, $2)", &[&STRICT, value])?;
-    }
+    // Last, since no commit would end after "on". With "auto", the standbys count although they have not streamed from here.
+    let value = journal.description.settings.get(STRICT);
+    let value = value.map_or(strictness::AUTO, String::as_str);
+    first.execute("SELECT ha.config_set($1, $2)", &[&STRICT, &value])?;
     drop(first);
     layout.stop(Side::New)
 }
