@@ -45,6 +45,20 @@ BEGIN
 END
 $suspend$;
 
+-- Backups -----------------------------------------------------------------------------------------------------
+
+CREATE OR REPLACE FUNCTION ha.backup_configure(driver text = NULL, location text = NULL, schedule text = 'unchanged',
+                                               retention interval = NULL, verify_schedule text = 'unchanged')
+    RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_configure_wrapper';
+COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text) IS
+    'turns backups on for the group, or changes them. An omitted argument keeps its value; at first, backups are daily, '
+    'verified weekly and kept for 7 days. driver is directory, pgbackrest or command. The schedules are in cron syntax '
+    'and UTC; NULL means on demand only. retention is how far back a restore can go, and is required for a location '
+    'that has backups already. Needs archive_mode, and sets archive_command on all members unless the user has one. It '
+    'runs programs as the server''s user, so grant it as you would superuser. A rollback does not undo it';
+
 -- Imports -----------------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.import_login()

@@ -5,7 +5,7 @@ use pgrx::datum::Interval;
 use pgrx::pg_extern;
 use serde_json::Value;
 
-use super::arguments::{duration, optional, required, text};
+use super::arguments::{duration, optional, required};
 use crate::backup::commands::{self, NewConfig};
 use crate::backup::status;
 use crate::pg::error::or_raise;
@@ -20,10 +20,10 @@ fn backup_configure(
     verify_schedule: Option<Text>,
 ) {
     or_raise(commands::configure(NewConfig {
-        driver: text("driver", driver),
-        location: text("location", location),
+        driver: optional(driver),
+        location: optional(location),
         schedule: optional(schedule),
-        retention: duration(required("retention", retention)),
+        retention: retention.map(duration),
         verify_schedule: optional(verify_schedule),
     }));
 }

@@ -18,6 +18,7 @@ use crate::group::parameters;
 use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::release::has_current_catalog;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::wal::files::archiver;
 use crate::pg::{self, latch, server, spi, wal};
@@ -26,12 +27,18 @@ const MAX_LOCATION_BYTES: usize = 512;
 const MAX_SCHEDULE_BYTES: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The arguments of `ha.backup_configure`.
+/// The default of a schedule's argument, for which NULL means that there is none.
+const UNCHANGED: &str = "unchanged";
+const FIRST_SCHEDULE: &str = "@daily";
+const FIRST_VERIFY_SCHEDULE: &str = "@weekly";
+const FIRST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The arguments of `ha.backup_configure`. An omitted schedule is [`UNCHANGED`], and any other omitted one `None`.
 pub(crate) struct NewConfig {
-    pub(crate) driver: String,
-    pub(crate) location: String,
+    pub(crate) driver: Option<String>,
+    pub(crate) location: Option<String>,
     pub(crate) schedule: Option<String>,
-    pub(crate) retention: Duration,
+    pub(crate) retention: Option<Duration>,
     pub(crate) verify_schedule: Option<String>,
 }
 
@@ -41,6 +48,40 @@ fn invalid(message: impl Into<String>) -> Report {
 
 fn not_ready(message: impl Into<String>) -> Report {
     Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message.into())
+}
+
+fn micros(length: Duration) -> i64 {
+    i64::try_from(length.as_micros()).unwrap_or(i64::MAX)
+}
+
+/// The schedule that follows from an argument, if `present` is the one so far.
+fn new_schedule(argument: &str, given: Option<String>, present: Option<&str>) -> SqlResult<Option<String>> {
+    if given.as_deref() == Some(UNCHANGED) {
+        return Ok(present.map(str::to_owned));
+    }
+    validate_schedule(argument, given.as_deref()).map(|()| given)
+}
+
+/// The previous catalog passes its defaults for omitted arguments, so these cannot count as the caller's choice.
+fn without_previous_defaults(mut new: NewConfig, present: Option<&Config>) -> SqlResult<NewConfig> {
+    if has_current_catalog() {
+        return Ok(new);
+    }
+    let may_be_omitted = new.retention.take_if(|given| *given == FIRST_RETENTION).is_some();
+    let would_reset = present.is_some_and(|present| {
+        may_be_omitted && present.retention != micros(FIRST_RETENTION)
+            || new.schedule.is_none() && present.schedule.is_some()
+    });
+    if would_reset {
+        return Err(
+            not_ready("cannot reset the schedule or the retention before the extension is updated")
+                .detail(
+                    "An omitted argument cannot be told from a schedule of NULL or a retention of 7 days.",
+                )
+                .hint("Pass other values, or run ALTER EXTENSION pg_ha UPDATE."),
+        );
+    }
+    Ok(new)
 }
 
 fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
@@ -90,8 +131,12 @@ fn validate_repository(name: &str, location: String) -> SqlResult<Repository> {
 }
 
 /// Has the driver check and prepare the location. Returns whether standbys can take backups, and its repositories. `old`
-/// is the configuration that has this location already.
-fn initialize(repository: &Repository, old: Option<&Config>) -> SqlResult<(bool, Vec<u32>)> {
+/// is the configuration that has this location already. Without `has_retention`, a new repository must have no backups.
+fn initialize(
+    repository: &Repository,
+    old: Option<&Config>,
+    has_retention: bool,
+) -> SqlResult<(bool, Vec<u32>)> {
     let mut node = LocalNode::read()?;
     let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
     entries::await_controller();
@@ -101,6 +146,7 @@ fn initialize(repository: &Repository, old: Option<&Config>) -> SqlResult<(bool,
         end: pg::current_wal(),
     });
     node.known_repos = old.map(|old| old.repos.clone()).unwrap_or_default();
+    node.spares_backups = !has_retention;
     let mut run = Run::start(repository, &node, Action::Initialize)?;
     loop {
         match run.poll() {
@@ -186,11 +232,28 @@ fn record_archive_start(start: u64) -> SqlResult<()> {
 
 /// Turns backups on for the group, or changes their configuration.
 pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
-    let repository = validate_repository(&new.driver, new.location)?;
-    validate_schedule("schedule", new.schedule.as_deref())?;
-    validate_schedule("verify_schedule", new.verify_schedule.as_deref())?;
-    let retention = new.retention;
-    if retention.is_zero() {
+    let present = Registry::load().config;
+    let present = present.as_ref();
+    let new = without_previous_defaults(new, present)?;
+    let driver = new
+        .driver
+        .or(present.map(|it| it.repository.driver.name().to_owned()));
+    let location = new.location.or(present.map(|it| it.repository.location.clone()));
+    let repository = validate_repository(
+        &driver.ok_or_else(|| Report::null_argument("driver"))?,
+        location.ok_or_else(|| Report::null_argument("location"))?,
+    )?;
+    let schedule = new_schedule(
+        "schedule",
+        new.schedule,
+        present.map_or(Some(FIRST_SCHEDULE), |it| it.schedule.as_deref()),
+    )?;
+    let verify_schedule = new_schedule(
+        "verify_schedule",
+        new.verify_schedule,
+        present.map_or(Some(FIRST_VERIFY_SCHEDULE), |it| it.verify_schedule.as_deref()),
+    )?;
+    if new.retention == Some(Duration::ZERO) {
         return Err(invalid("retention must be positive")
             .detail("The value given is zero or negative.")
             .hint("Pass how far back restores must be able to go."));
@@ -203,15 +266,16 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
             .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart(). Call this again \
                  when the restart is done."));
     }
-    let old = Registry::load().config.filter(|old| old.repository == repository);
-    let (on_standby, repos) = initialize(&repository, old.as_ref())?;
+    let old = present.filter(|old| old.repository == repository);
+    let (on_standby, repos) = initialize(&repository, old, new.retention.is_some())?;
+    let present_retention = present.map_or(micros(FIRST_RETENTION), |it| it.retention);
     let config = Config {
         on_standby,
         repos,
         repository,
-        schedule: new.schedule,
-        verify_schedule: new.verify_schedule,
-        retention: i64::try_from(retention.as_micros()).unwrap_or(i64::MAX),
+        schedule,
+        verify_schedule,
+        retention: new.retention.map_or(present_retention, micros),
         configured_at: backup::now(),
     };
     if Registry::load()

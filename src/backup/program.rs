@@ -52,6 +52,8 @@ pub(crate) struct LocalNode {
     pub(crate) own_wal: Option<OwnWal>,
     /// The repositories that it does use, at a location that is configured again.
     pub(crate) known_repos: Vec<u32>,
+    /// See [`Member::spares_backups`].
+    pub(crate) spares_backups: bool,
 }
 
 impl LocalNode {
@@ -69,6 +71,7 @@ impl LocalNode {
                 ),
                 own_wal: None,
                 known_repos: Vec::new(),
+                spares_backups: false,
             }),
             None => Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -156,6 +159,7 @@ impl Run {
                 files: FILE_SETTINGS.iter().filter_map(file).collect(),
                 own_wal: node.own_wal,
                 known_repos: node.known_repos.clone(),
+                spares_backups: node.spares_backups,
             },
             action,
         };

@@ -65,7 +65,7 @@ fn repository(registry: &Registry, config: &Config, lead: Option<&Lead>) -> Chec
     let mut problems =
         Vec::from_iter(new.map(|repo| format!("repo{repo}: is not set up, and gets no backups")));
     let hint = if !problems.is_empty() {
-        "Call ha.backup_configure() again, with the same arguments."
+        "Call ha.backup_configure() again."
     } else if config.repos.len() > 1 {
         "WAL stays in pg_wal until every repository has it. Repair this one and run SELECT ha.backup_start(). Or remove \
          it from pgBackRest's configuration on all members, and call ha.backup_configure() again."

@@ -93,6 +93,11 @@ pub(crate) trait Store {
     /// The finished backups.
     fn list(&self) -> Result<Vec<Backup>>;
 
+    /// Whether it has any backup, also one that [`Store::list`] leaves out.
+    fn has_backups(&self) -> Result<bool> {
+        Ok(!self.list()?.is_empty())
+    }
+
     /// Those of which the archive has reached the end.
     fn restorable(&self) -> Result<Vec<Backup>> {
         self.list()

@@ -6,7 +6,7 @@ use pg_ha_backup_policy::config::MAX_REPOS;
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::Inventory;
 
-use crate::driver::{self, Order};
+use crate::driver::{self, Order, Store};
 use crate::error::{Context, Error, Result};
 use crate::progress::{self, Progress};
 use crate::survey::{self, Archive};
@@ -23,6 +23,20 @@ pub(crate) fn run(request: &str) -> Result<bool> {
     let failed = |Error { message, hint }| Outcome::Failed { message, hint };
     progress::send(&Message::Done(outcome.unwrap_or_else(failed)));
     Ok(succeeded)
+}
+
+/// A retention that was not chosen for a repository would remove its backups.
+fn require_no_backups(store: &dyn Store, location: &str, member: &Member) -> Result<()> {
+    if !store.has_backups()? {
+        return Ok(());
+    }
+    if let Some(owner) = store.owner()? {
+        owner.admit(location, member)?;
+    }
+    Err(Error::new(format!("location \"{location}\" has backups already, so it needs a stated retention")).hint(
+        "Pass the argument retention to ha.backup_configure(), or set PG_HA_BACKUP_RETENTION in a container. Backups \
+         that it does not need are removed.",
+    ))
 }
 
 /// Checks and prepares each repository. One that the group uses already may be full or down, and must not prevent the
@@ -43,6 +57,9 @@ fn initialize(request: &Request) -> Result<Outcome> {
         let store = driver::open(&request.repository.only(repo))?;
         let mut result = store.initialize(&member).and_then(|allows_standby| {
             on_standby &= allows_standby;
+            if member.spares_backups && !is_known {
+                require_no_backups(&*store, location, &member)?;
+            }
             owner::require(&*store, location, &member)
         });
         if repos.len() > 1 {

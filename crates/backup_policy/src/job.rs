@@ -32,6 +32,9 @@ pub struct Member {
     /// The location's repositories that the group uses already, whatever `own_wal` says. Only for [`Action::Initialize`].
     #[serde(default)]
     pub known_repos: Vec<u32>,
+    /// Nobody has stated a retention, so any other repository must have no backups. Only for [`Action::Initialize`].
+    #[serde(default)]
+    pub spares_backups: bool,
 }
 
 /// The part of a member's history that its group has written. What comes before may be shared with other groups.

@@ -108,7 +108,7 @@ impl Bench<'_> {
         let _repository = cleanup::guard(Resource::Directory(repository));
         let location = literal(&self.inside("repository").to_string_lossy());
         self.sql(&format!(
-            "SELECT ha.backup_configure('{driver}', {location}, verify_schedule => NULL)"
+            "SELECT ha.backup_configure('{driver}', {location}, NULL, verify_schedule => NULL)"
         ))?;
         self.wait_for_archive()?;
         let figures = work(self)?;

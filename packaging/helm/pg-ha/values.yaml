@@ -67,7 +67,8 @@ backup:
   driver: directory
   # Cron syntax, in UTC.
   schedule: "@daily"
-  retention: 7 days
+  # How far back a restore can go. Empty: as before, and at first 7 days. A location that has backups needs a value.
+  retention: ""
   # For directory: a ReadWriteMany claim of yours, or the size and class of the one that the chart makes.
   existingClaim: ""
   size: 50Gi

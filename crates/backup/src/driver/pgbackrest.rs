@@ -411,6 +411,10 @@ impl Store for PgBackRest {
             .collect())
     }
 
+    fn has_backups(&self) -> Result<bool> {
+        Ok(!self.info()?["backup"][0].is_null())
+    }
+
     fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
         let kind = if order.parent.is_some() { "diff" } else { "full" };
         progress.step(&format!("running pgbackrest backup --type={kind}"));

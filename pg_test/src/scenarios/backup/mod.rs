@@ -1,6 +1,7 @@
 //! Backup: the WAL archive of a group, its backups, and restores from them.
 
 pub(crate) mod archive;
+mod defaults;
 mod failover;
 mod fixture;
 mod recovery;
@@ -23,5 +24,6 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     repository::SCENARIOS,
     recovery::SCENARIOS,
     tools::SCENARIOS,
+    defaults::SCENARIOS,
     archive::SCENARIOS,
 ];

@@ -122,7 +122,7 @@ fn full(stage: &Stage, driver: &'static str) -> Result<()> {
 
     // If this one is incremental, only the WAL between it and its full backup can go.
     fs::remove_file(&other_files)?;
-    test.configure("NULL")?;
+    test.configure("NULL, '7 days'")?;
     churn()?;
     if driver == PGBACKREST {
         take_unlisted_backup(&test)?;

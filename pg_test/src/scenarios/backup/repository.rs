@@ -152,7 +152,7 @@ fn owner(stage: &Stage, driver: &'static str) -> Result<()> {
             "has not written its WAL of timeline 1",
         )?;
     }
-    test.configure("NULL")?;
+    test.configure("NULL, '7 days'")?;
     expect_error(configure_as(&mut copy, driver, &test.location), same_data)?;
     test.backup()?;
     test.write(1)?;

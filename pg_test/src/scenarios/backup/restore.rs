@@ -266,7 +266,7 @@ fn locations(stage: &Stage) -> Result<()> {
     let configure = |path: &Path| {
         let path = literal(&test.install.inside(path).display().to_string());
         test.exec(&format!(
-            "SELECT ha.backup_configure('directory', {path}, verify_schedule => NULL)"
+            "SELECT ha.backup_configure('directory', {path}, NULL, verify_schedule => NULL)"
         ))
     };
     expect_error(configure(&test.work.join("missing")), "does not exist")?;
@@ -320,7 +320,7 @@ fn locations(stage: &Stage) -> Result<()> {
     test.exec("SELECT ha.parameter_set('archive_command', 'true')")?;
     test.expect("SHOW archive_command", "true")?;
     test.write(2)?;
-    test.configure("NULL")?;
+    test.configure("NULL, '7 days'")?;
     test.backup()?;
     test.verify("NULL")?;
     test.expect(

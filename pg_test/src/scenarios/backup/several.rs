@@ -205,7 +205,7 @@ fn silent(stage: &Stage) -> Result<()> {
     expect_error(test.wait_for("3"), "Backup 3 in repo2 is not affected")?;
 
     describe(&mut test, &[2], "")?;
-    test.configure("NULL")?;
+    test.configure("NULL, '7 days'")?;
     test.verify("NULL")?;
     test.expect("SELECT DISTINCT repository FROM ha.backups", "repo2")?;
     test.expect_findings("none")?;

@@ -88,7 +88,7 @@ fn rejected(stage: &Stage) -> Result<()> {
     user.sql(
         &admin,
         &format!(
-            "SELECT ha.backup_configure('directory', '{}')",
+            "SELECT ha.backup_configure('directory', '{}', NULL)",
             repository.display()
         ),
     )?;
@@ -187,7 +187,7 @@ fn from_backup(stage: &Stage) -> Result<()> {
     user.sql(
         &admin,
         &format!(
-            "SELECT ha.backup_configure('directory', '{}')",
+            "SELECT ha.backup_configure('directory', '{}', NULL)",
             repository.display()
         ),
     )?;

@@ -3,6 +3,8 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::sql::quote_literal;
+
 use super::log::log;
 use super::member::Backups;
 use super::record::Record;
@@ -31,7 +33,8 @@ impl BackupTask {
         let Some(backups) = declared else {
             return turn_off(record, connection, is_primary);
         };
-        let sql = "SELECT FROM ha.status_archive WHERE (driver, location, schedule, retention) = ($1, $2, $3, $4::interval)";
+        let sql = "SELECT FROM ha.status_archive WHERE (driver, location) = ($1, $2) \
+                      AND ($3::text IS NULL OR schedule = $3) AND ($4::interval IS NULL OR retention = $4::interval)";
         if connection.exists(
             sql,
             &[
@@ -73,13 +76,20 @@ fn configure(connection: &Connection, backups: &Backups) -> Result<()> {
             .create(location);
         created.context(|| format!("could not create directory \"{location}\""))?;
     }
+    let named = [("schedule", schedule), ("retention", retention)];
+    let stated = named.map(|(name, value)| {
+        value
+            .as_ref()
+            .map(|value| format!(", {name} => {}", quote_literal(value)))
+    });
+    let stated = String::from_iter(stated.into_iter().flatten());
     connection.execute(
-        "SELECT ha.backup_configure($1, $2, $3, $4)",
-        &[driver, location, schedule, retention],
+        &format!("SELECT ha.backup_configure($1, $2{stated})"),
+        &[driver, location],
     )?;
-    log(&format!(
-        "backups are scheduled {schedule}, and kept for {retention}"
-    ));
+    let sql = "SELECT format('backups are scheduled %s, and kept for %s', coalesce(schedule, 'on demand'), retention) \
+                 FROM ha.status_archive";
+    log(&connection.value(sql, &[])?.unwrap_or_default());
     Ok(())
 }
 

@@ -77,8 +77,9 @@ pub(super) enum Founding {
 pub(super) struct Backups {
     pub(super) driver: String,
     pub(super) location: String,
-    pub(super) schedule: String,
-    pub(super) retention: String,
+    /// Without these two, the group keeps what it has.
+    pub(super) schedule: Option<String>,
+    pub(super) retention: Option<String>,
 }
 
 /// The backup from which a new group starts.

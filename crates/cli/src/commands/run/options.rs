@@ -51,10 +51,10 @@ pub(crate) struct RunOptions {
     /// directory, pgbackrest or command [env: PG_HA_BACKUP_DRIVER] [default: directory]
     #[arg(long, value_name = "DRIVER")]
     backup_driver: Option<String>,
-    /// When to take backups, in cron's syntax and UTC [env: PG_HA_BACKUP_SCHEDULE] [default: @daily]
+    /// When to take backups, in cron's syntax and UTC [env: PG_HA_BACKUP_SCHEDULE] [default: as before, at first @daily]
     #[arg(long, value_name = "CRON")]
     backup_schedule: Option<String>,
-    /// How far back a restore can go [env: PG_HA_BACKUP_RETENTION] [default: 7 days]
+    /// How far back a restore can go [env: PG_HA_BACKUP_RETENTION] [default: as before, at first 7 days]
     #[arg(long, value_name = "INTERVAL")]
     backup_retention: Option<String>,
     /// Found the group from the backups at this location [env: PG_HA_RESTORE_FROM]
@@ -367,7 +367,6 @@ impl Input<'_> {
 
     fn backups(&self) -> Result<Option<Backups>> {
         let options = self.options;
-        let or = |option, variable, default: &str| self.text(option, variable).unwrap_or(default.to_owned());
         let driver = self.parsed(&options.backup_driver, "PG_HA_BACKUP_DRIVER", parse_driver)?;
         let driver = driver.unwrap_or_else(|| "directory".to_owned());
         let location = self.parsed(&options.backup_to, "PG_HA_BACKUP_TO", |location| {
@@ -376,15 +375,15 @@ impl Input<'_> {
                 false => Err("expected an absolute path".to_owned()),
             }
         })?;
-        let schedule = or(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE", "@daily");
-        if let Err(error) = schedule.parse::<Schedule>() {
+        let schedule = self.text(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE");
+        if let Some(Err(error)) = schedule.as_deref().map(str::parse::<Schedule>) {
             return Err(invalid("PG_HA_BACKUP_SCHEDULE", &error.to_string()));
         }
         Ok(location.map(|location| Backups {
             driver,
             location,
             schedule,
-            retention: or(&options.backup_retention, "PG_HA_BACKUP_RETENTION", "7 days"),
+            retention: self.text(&options.backup_retention, "PG_HA_BACKUP_RETENTION"),
         }))
     }
 

@@ -336,6 +336,19 @@ fn restore(stage: &Stage) -> Result<()> {
         all.start(&[1], &[1], &[("PG_HA_BACKUP_TO", &old)])?;
         all.await_ready(&[1])?;
         all.await_value(1, BACKED_UP, "t")?;
+        // A variable that is not set changes nothing.
+        all.sql(1, "SELECT ha.backup_configure(retention => '30 days')")?;
+        all.stop(&[1])?;
+        all.start(
+            &[1],
+            &[1],
+            &[("PG_HA_BACKUP_TO", &old), ("PG_HA_BACKUP_SCHEDULE", "@hourly")],
+        )?;
+        all.await_value(
+            1,
+            "SELECT schedule, retention FROM ha.status_archive",
+            "@hourly|30 days",
+        )?;
         all.stop(&[1])?;
         fs::remove_dir_all(all.volume(1))?;
         refused(

@@ -170,7 +170,9 @@ impl<'a> Run<'a> {
             let repository = run.work.join(format!("repository{index}"));
             stage.install.private_directory(&repository)?;
             let location = literal(&stage.install.inside(&repository).display().to_string());
-            founder.exec(&format!("SELECT ha.backup_configure('directory', {location})"))?;
+            founder.exec(&format!(
+                "SELECT ha.backup_configure('directory', {location}, NULL)"
+            ))?;
             run.back_up(group)?;
         }
         Ok(run)
