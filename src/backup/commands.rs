@@ -10,7 +10,6 @@ use pg_ha_backup_policy::schedule::Schedule;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::archive;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::backup;
@@ -176,38 +175,42 @@ fn initialize(
     }
 }
 
-/// The archiver's command, unless it is the user's.
-fn own_archive_command() -> Option<String> {
-    let setting = |name| server::setting(name).unwrap_or_default();
+fn archive_command() -> String {
     // A session reads its files again only between statements.
-    let command = parameters::get("archive_command").unwrap_or_else(|| setting("archive_command"));
-    let is_own = command.is_empty() || config::is_own_command(&command);
-    (is_own && setting("archive_library").is_empty()).then_some(command)
+    let command = parameters::get("archive_command").or_else(|| server::setting("archive_command"));
+    command.unwrap_or_default()
 }
 
-/// Makes the members archive into the repository, unless the user has an archiver.
-fn start_archiving(repository: &Repository) -> SqlResult<()> {
-    let wanted = repository.archive_command();
-    let Some(current) = own_archive_command() else {
-        if !archive::feeds(repository) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "archive_command does not store WAL in the backup location",
-            )
-            .detail("It was left unchanged. Each backup includes its own WAL, and restores only to its end.")
-            .hint(format!(
-                "For point-in-time recovery, make archive_command also run: {wanted}"
-            ))
-            .warn();
-        }
+fn users_archiver() -> Option<String> {
+    let library = server::setting("archive_library").unwrap_or_default();
+    config::users_archiver(&archive_command(), &library).map(str::to_owned)
+}
+
+fn require_fed(repository: &Repository) -> SqlResult<()> {
+    if users_archiver().is_none_or(|archiver| repository.is_fed_by(&archiver)) {
         return Ok(());
-    };
-    if current == wanted {
+    }
+    Err(
+        not_ready("the server's archiver does not store WAL in the backup location")
+            .detail("A restore would lack every commit since the last backup.")
+            .hint(repository.feeding_advice()),
+    )
+}
+
+/// Makes the members archive into the repository, which `is_new` to the group. An archiver of the user's stays.
+fn start_archiving(repository: &Repository, is_new: bool) -> SqlResult<()> {
+    let wanted = repository.archive_command();
+    let must_set = users_archiver().is_none() && archive_command() != wanted;
+    if !must_set && !is_new {
         return Ok(());
     }
     // The command refuses to run on a server whose group has no queue.
     record_archive_start(archive_start())?;
-    parameters::set("archive_command", Some(&wanted))?;
+    if must_set {
+        parameters::set("archive_command", Some(&wanted))?;
+    }
+    // It has failed until now, if the user has put that command into their own.
+    archiver::wake();
     // Else the last commits of a quiet server would wait for a full segment.
     if server::setting("archive_timeout").is_some_and(|timeout| timeout == "0") {
         parameters::set("archive_timeout", Some("1min"))?;
@@ -266,6 +269,7 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
             .hint("Run SELECT ha.parameter_set('archive_mode', 'on'), and then SELECT ha.restart(). Call this again \
                  when the restart is done."));
     }
+    require_fed(&repository)?;
     let old = present.filter(|old| old.repository == repository);
     let (on_standby, repos) = initialize(&repository, old, new.retention.is_some())?;
     let present_retention = present.map_or(micros(FIRST_RETENTION), |it| it.retention);
@@ -278,13 +282,10 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
         retention: new.retention.map_or(present_retention, micros),
         configured_at: backup::now(),
     };
-    if Registry::load()
-        .config
-        .is_none_or(|old| old.repository != config.repository)
-    {
+    if old.is_none() {
         registry::clear()?;
     }
-    start_archiving(&config.repository)?;
+    start_archiving(&config.repository, old.is_none())?;
     registry::configure(&config)?;
     let Repository { driver, location, .. } = &config.repository;
     let message = format!("backups go to \"{location}\" with driver {}", driver.name());
@@ -303,7 +304,7 @@ pub(crate) fn disable() -> SqlResult<bool> {
     if Registry::load().config.is_none() {
         return Ok(false);
     }
-    if own_archive_command().is_some() {
+    if users_archiver().is_none() {
         parameters::set("archive_command", Some(DISCARD_COMMAND))?;
     }
     registry::clear()?;

@@ -169,8 +169,8 @@ fn of_group(registry: &Registry, config: &Config) -> Vec<Check> {
             },
             "stores WAL with the backups",
             format!(
-                "A backup then restores only to its own end. Make archive_command also run: {}",
-                config.repository.archive_command()
+                "A backup then restores only to its own end. Correct that, and call ha.backup_configure() again. {}",
+                config.repository.feeding_advice()
             ),
         ),
     ];

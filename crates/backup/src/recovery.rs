@@ -116,6 +116,9 @@ impl Recovery<'_> {
                 Target::Lsn(self.find_restore_point(name, &source.backups, &source.history)?)
             }
         };
+        if target == Target::End && label.is_none() {
+            self.require_later_wal(&source)?;
+        }
         let backup = self.provide(&source, target)?;
         if !needs_point() {
             match self.replay(&source, backup, target, self.stops_at_points)? {
@@ -137,6 +140,36 @@ impl Recovery<'_> {
         };
         let choice = self.search_points(&source, &wanted)?;
         self.replay_to(&source, self.require_point(&source, &wanted, &choice)?)
+    }
+
+    /// Fails if the newest backup carries its own WAL, because the archiver led elsewhere, and the archive ends before it.
+    fn require_later_wal(&self, source: &Source) -> Result<()> {
+        let backup = plan::choose(&source.backups, &source.history, Target::End).map_err(no_backup)?;
+        if !backup.has_wal {
+            return Ok(());
+        }
+        let reaches = |(name, size): (&str, u64)| {
+            Segment::parse(name, size).is_some_and(|newest| {
+                (newest.timeline, newest.number)
+                    >= (backup.timeline, backup.stop_lsn.saturating_sub(1) / size)
+            })
+        };
+        if source
+            .newest
+            .as_deref()
+            .zip(self.store.segment_size()?)
+            .is_some_and(reaches)
+        {
+            return Ok(());
+        }
+        Err(Error::new(format!(
+            "the repository has none of the WAL after its last backup, of {}",
+            time::format(backup.finished_at)
+        ))
+        .hint(format!(
+            "The group's archive_command led elsewhere. To do without all later commits, pass --backup {}.",
+            backup.label
+        )))
     }
 
     /// Recovers to a restore point of a sharded cluster.

@@ -158,6 +158,24 @@ impl Repository {
             archive_command.contains(&self.words()) || archive_command.split_whitespace().any(is_location);
         self.driver != Driver::Directory || archive_command.contains(PROGRAM) && names_location
     }
+
+    /// What to do about an archiver of the user's that does not store WAL here.
+    #[must_use]
+    pub fn feeding_advice(&self) -> String {
+        format!(
+            "Reset archive_command and archive_library. Or keep your command, and put this before it: {} &&",
+            self.archive_command()
+        )
+    }
+}
+
+/// The archiver that these settings give a server, unless it has none or pg_ha's.
+#[must_use]
+pub fn users_archiver<'a>(archive_command: &'a str, archive_library: &'a str) -> Option<&'a str> {
+    if !archive_library.is_empty() {
+        return Some(archive_library);
+    }
+    Some(archive_command).filter(|command| !command.is_empty() && !is_own_command(command))
 }
 
 /// Whether an `archive_command` is one that pg_ha has set, and may therefore replace.

@@ -94,6 +94,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     let has_workers = options.sharded && coordinator::plan(&mut local, &options.dbname)?;
     if let Some(location) = &options.backup_to {
         backups::check(location, &local.destination.path)?;
+        backups::check_archiver(location, &local)?;
         local.choose("archive_mode", "on");
     }
     // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.

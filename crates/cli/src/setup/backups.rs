@@ -3,6 +3,9 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use pg_ha_backup_policy::config::{self, Driver, Repository};
+
+use super::local::Local;
 use super::options::ServerOptions;
 use crate::cluster::connection::Connection;
 use crate::host::{directory, machine};
@@ -16,6 +19,25 @@ pub(crate) fn check(location: &Path, data_directory: &Path) -> Result<()> {
     Err(
         Error::new(format!("cannot write backups to \"{}\"", location.display()))
             .hint("Name a directory outside the data directory that this user can write to."),
+    )
+}
+
+/// Refuses, before anything has changed, a server whose own archiver `ha.backup_configure()` would refuse.
+pub(crate) fn check_archiver(location: &Path, local: &Local<'_>) -> Result<()> {
+    let repository = Repository {
+        driver: Driver::Directory,
+        location: directory::absolute(location)?.display().to_string(),
+        repo: None,
+    };
+    let command = local.configured("archive_command").unwrap_or_default();
+    let library = local.configured("archive_library").unwrap_or_default();
+    if config::users_archiver(&command, &library).is_none_or(|archiver| repository.is_fed_by(archiver)) {
+        return Ok(());
+    }
+    Err(
+        Error::new("the server's archiver does not store WAL in the backup location")
+            .detail("A restore would lack every commit since the last backup.")
+            .hint(repository.feeding_advice()),
     )
 }
 

@@ -124,7 +124,7 @@ impl<'a> Local<'a> {
     }
 
     /// The value that a setting would have without this command's defaults.
-    fn configured(&self, name: &str) -> Option<String> {
+    pub(super) fn configured(&self, name: &str) -> Option<String> {
         let known = self.chosen.get(name).map(str::to_owned);
         known.or_else(|| match &self.destination.server {
             Some(server) => server.setting(name),

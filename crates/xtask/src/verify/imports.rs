@@ -219,11 +219,11 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
         "setup",
         &[
             "options",
-            "backups",
             "adoption",
             "destination",
             "local",
             "checksums",
+            "backups",
             "source",
             "failover_only",
             "from_backup",

@@ -1,6 +1,6 @@
 //! Failure story: a configuration of backups succeeds, and loses backups or WAL that nobody has given up.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::fixture::{Backed, DIRECTORY, PGBACKREST, expect_error, plan};
 use crate::harness::sql::literal;
@@ -18,6 +18,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         |stage| omitted_arguments(stage, PGBACKREST),
     )
     .needs(&[Need::BackupTools])
+    .full_only(),
+    Scenario::new(
+        "backup_own_archiver",
+        "archive_command leads elsewhere, and a restore succeeds without the rows since the backup",
+        own_archiver,
+    )
     .full_only(),
 ];
 
@@ -44,4 +50,40 @@ fn omitted_arguments(stage: &Stage, driver: &'static str) -> Result<()> {
     test.expect(values, "NULL | NULL")?;
     configure(&format!("{place}, retention => '90 days'"))?;
     test.expect(values, "@daily | 90 days")
+}
+
+fn own_archiver(stage: &Stage) -> Result<()> {
+    let test = Backed::start(stage, DIRECTORY, plan(1))?;
+    let set_command = |command: &str| {
+        test.exec(&format!(
+            "SELECT ha.parameter_set('archive_command', {})",
+            literal(command)
+        ))?;
+        test.expect("SHOW archive_command", command)
+    };
+    set_command("true")?;
+    expect_error(test.configure("NULL"), "does not store WAL")?;
+    ensure!(test.files("")?.is_empty(), "the refusal has changed the location");
+    let location = test.location.replace('\'', "'\\''").replace('%', "%%");
+    let both = format!("\"$PG_HA_BINDIR/pg_ha_backup\" wal-push directory '{location}' %p && true");
+    test.write(1)?;
+    test.wait_archived()?;
+    set_command(&both)?;
+    test.configure("NULL")?;
+    test.backup()?;
+    test.write(1)?;
+    test.wait_archived()?;
+    test.expect("SHOW archive_command", &both)?;
+    test.expect_rows(&[], 2)?;
+
+    // A backup then has to carry its WAL, and leads no further.
+    set_command("true")?;
+    test.write(1)?;
+    let id = test.backup()?;
+    test.write(1)?;
+    test.verify(&id)?;
+    test.expect_findings("backup: archive_command")?;
+    test.expect_refusal(&[], "has none of the WAL after")?;
+    let label = test.text(&format!("SELECT label FROM ha.backups WHERE backup_id = {id}"))?;
+    test.expect_rows(&["--backup", &label], 3)
 }

@@ -309,26 +309,7 @@ fn locations(stage: &Stage) -> Result<()> {
         "t | t",
     )?;
     test.set_available(true)?;
-    test.wait_archived()?;
-
-    // With the user's own archive_command a backup has to carry its WAL.
-    test.exec("SELECT ha.backup_disable()")?;
-    test.expect(
-        "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'pg_ha backup'",
-        "0",
-    )?;
-    test.exec("SELECT ha.parameter_set('archive_command', 'true')")?;
-    test.expect("SHOW archive_command", "true")?;
-    test.write(2)?;
-    test.configure("NULL, '7 days'")?;
-    test.backup()?;
-    test.verify("NULL")?;
-    test.expect(
-        "SELECT current_setting('archive_command'), recoverable_to IS NULL FROM ha.status_archive",
-        "true | t",
-    )?;
-    test.expect_findings("backup: archive_command")?;
-    test.expect_rows(&[], 3)
+    test.wait_archived()
 }
 
 fn tablespaces(stage: &Stage) -> Result<()> {

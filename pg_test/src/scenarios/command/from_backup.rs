@@ -36,7 +36,31 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         restored_settings,
     )
     .full_only(),
+    Scenario::new(
+        "command_backup_own_archiver",
+        "init --backup-to succeeds although the server's archive_command keeps the WAL from the backups",
+        own_archiver,
+    )
+    .full_only(),
 ];
+
+fn own_archiver(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    trimmed_output(user.program("initdb").args(["--no-sync", "n1"]))?;
+    fs::write(
+        user.home.join("n1/postgresql.auto.conf"),
+        "archive_command = 'true'\n",
+    )?;
+    let mut adopt = user.setup("init", "n1", None)?;
+    refused(adopt.args(["--backup-to", "backups"]), 1, "does not store WAL")?;
+    let mut create = user.setup("init", "n2", None)?;
+    create.args(["--backup-to", "backups", "-c", "archive_command=true"]);
+    refused(&mut create, 1, "does not store WAL")?;
+    for left in ["n1/pg_ha.conf", "n2", "backups"] {
+        ensure!(!user.home.join(left).exists(), "a refusal has left {left}");
+    }
+    Ok(())
+}
 
 fn restored_settings(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
