@@ -145,6 +145,7 @@ fn initialize(
         end: pg::current_wal(),
     });
     node.known_repos = old.map(|old| old.repos.clone()).unwrap_or_default();
+    node.has_own_archiver = users_archiver().is_some();
     node.spares_backups = !has_retention;
     let mut run = Run::start(repository, &node, Action::Initialize)?;
     loop {

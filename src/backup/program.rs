@@ -54,6 +54,7 @@ pub(crate) struct LocalNode {
     pub(crate) known_repos: Vec<u32>,
     /// See [`Member::spares_backups`].
     pub(crate) spares_backups: bool,
+    pub(crate) has_own_archiver: bool,
 }
 
 impl LocalNode {
@@ -72,6 +73,7 @@ impl LocalNode {
                 own_wal: None,
                 known_repos: Vec::new(),
                 spares_backups: false,
+                has_own_archiver: false,
             }),
             None => Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -160,6 +162,7 @@ impl Run {
                 own_wal: node.own_wal,
                 known_repos: node.known_repos.clone(),
                 spares_backups: node.spares_backups,
+                has_own_archiver: node.has_own_archiver,
             },
             action,
         };

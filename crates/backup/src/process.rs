@@ -166,6 +166,8 @@ impl Output {
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty())
+            // pgBackRest puts a stack trace behind some errors.
+            .take_while(|line| !line.starts_with("--------") && *line != "stack trace:")
             .collect();
         let last = lines
             .get(lines.len().saturating_sub(6)..)

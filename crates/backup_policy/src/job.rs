@@ -23,6 +23,9 @@ pub struct Member {
     pub history: History,
     /// Whether `archive_command` stores WAL in the repository.
     pub archives_here: bool,
+    /// Whether the archiver is the user's. Only for [`Action::Initialize`].
+    #[serde(default)]
+    pub has_own_archiver: bool,
     /// The settings that name a configuration or TLS file, with their values.
     #[serde(default)]
     pub files: Vec<(String, String)>,

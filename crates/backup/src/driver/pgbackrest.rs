@@ -33,6 +33,7 @@ use crate::progress::{Progress, megabytes};
 use crate::{files, process};
 
 const DEFAULT_STANZA: &str = "pg_ha";
+const QUEUE_LIMIT: &str = "archive-push-queue-max";
 /// Names the owner. pgBackRest stores any file that is archived, and expires only those with the names of WAL files.
 const OWNER_FILE: &str = "pg_ha.owner";
 
@@ -170,6 +171,27 @@ impl PgBackRest {
         command
     }
 
+    /// The command that stores a file for the server in `data`.
+    fn archive_push(&self, data: &Path) -> Command {
+        let mut command = self.for_all("archive-push");
+        // With that limit it drops WAL, and reports success.
+        command.arg(format!("--reset-{QUEUE_LIMIT}"));
+        command.arg(format!("--pg1-path={}", data.display()));
+        command
+    }
+
+    /// An `archive_command` of the user's runs pgBackRest with all of its configuration.
+    fn refuse_queue_limit(&self) -> Result<()> {
+        let file = split_config(&self.location).map(|(file, _)| file);
+        if self.directory.is_some() || !configuration::has_queue_limit(file, &self.stanza)? {
+            return Ok(());
+        }
+        Err(Error::new(format!(
+            "pgBackRest has {QUEUE_LIMIT}, with which your archive_command drops WAL"
+        ))
+        .hint("Remove that option on every member. Or reset archive_command: that of pg_ha ignores it."))
+    }
+
     /// The path of the present cluster's WAL within the repository.
     fn archive(&self) -> Result<Option<&str>> {
         if self.archive.get().is_none() {
@@ -282,6 +304,9 @@ impl Store for PgBackRest {
     fn initialize(&self, member: &Member) -> Result<bool> {
         process::run(Command::new("pgbackrest").arg("version"))
             .map_err(|error| error.hint("Install pgBackRest on every member."))?;
+        if member.has_own_archiver {
+            self.refuse_queue_limit()?;
+        }
         if let Some(location) = &self.directory
             && Path::new(location).join(super::directory::MARKER).exists()
             && !is_repository(Path::new(location))
@@ -329,8 +354,7 @@ impl Store for PgBackRest {
             return several::push(self, &data, path);
         }
         let _usually_absent = several::backlog_file().map(std::fs::remove_file);
-        let data = format!("--pg1-path={}", data.display());
-        process::run(self.for_all("archive-push").arg(data).arg(path)).map(drop)
+        process::run(self.archive_push(&data).arg(path)).map(drop)
     }
 
     fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool> {
@@ -437,6 +461,9 @@ impl Store for PgBackRest {
                 // In the user's configuration, these would send files outside the destination.
                 "--reset-link-map",
                 "--reset-tablespace-map",
+                // These would restore some databases as empty files.
+                "--reset-db-include",
+                "--reset-db-exclude",
                 "--set",
                 &backup.label,
             ])

@@ -25,6 +25,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         own_archiver,
     )
     .full_only(),
+    Scenario::new(
+        "backup_queue_limit",
+        "pgBackRest's archive-push-queue-max fails the configuration, or drops WAL; db-include empties a restore",
+        queue_limit,
+    )
+    .needs(&[Need::BackupTools])
+    .full_only(),
 ];
 
 fn omitted_arguments(stage: &Stage, driver: &'static str) -> Result<()> {
@@ -86,4 +93,39 @@ fn own_archiver(stage: &Stage) -> Result<()> {
     test.expect_refusal(&[], "has none of the WAL after")?;
     let label = test.text(&format!("SELECT label FROM ha.backups WHERE backup_id = {id}"))?;
     test.expect_rows(&["--backup", &label], 3)
+}
+
+fn queue_limit(stage: &Stage) -> Result<()> {
+    let mut test = Backed::start(stage, PGBACKREST, plan(1))?;
+    let repository = test.install.inside(&test.repository);
+    let work = test.install.inside(&test.work);
+    let file = |more: &str| {
+        format!(
+            "[global]\nrepo1-path={}\nlock-path={work}\nspool-path={work}\nlog-level-file=off\ncompress-type=zst\n\
+             archive-timeout=5\narchive-push-queue-max=2MB\ndb-include=postgres\n{more}[shop]\n",
+            repository.display(),
+            work = work.display()
+        )
+    };
+    test.location = test.write_file("pgbackrest.conf", &file(""))?;
+    let own = format!(
+        "pgbackrest --config={} --stanza=shop archive-push %p",
+        test.location
+    );
+    test.exec(&format!("SELECT ha.parameter_set('archive_command', '{own}')"))?;
+    test.expect("SHOW archive_command", &own)?;
+    expect_error(test.configure("NULL"), "drops WAL")?;
+    test.exec("SELECT ha.parameter_set('archive_command', NULL)")?;
+    test.expect("SELECT current_setting('archive_command') = ''", "t")?;
+    test.configure("NULL")?;
+    test.backup()?;
+    for (more, rows) in [("", 6), ("archive-async=y\n", 12)] {
+        test.write_file("pgbackrest.conf", &file(more))?;
+        test.set_available(false)?;
+        test.write(6)?;
+        test.set_available(true)?;
+        test.wait_archived()?;
+        test.expect_rows(&[], rows)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The configuration of pgBackRest, as far as pg_ha reads it: the names of its stanzas and repositories. pgBackRest
+//! The configuration of pgBackRest, as far as pg_ha reads it: the names of its stanzas and options. pgBackRest
 //! itself lists the repositories only after it has contacted each.
 
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use fs_err as fs;
 use pg_ha_backup_policy::config::first_repo;
 
-use super::DEFAULT_STANZA;
+use super::{DEFAULT_STANZA, QUEUE_LIMIT};
 use crate::error::{Error, Result};
 use crate::files;
 
@@ -39,14 +39,16 @@ fn repo_of(option: &str) -> Option<u32> {
     }
 }
 
-fn repos_in(text: &str, stanza: &str) -> BTreeSet<u32> {
-    let (mut applies, mut found) = (false, BTreeSet::new());
+/// The names of the options that apply to a stanza.
+fn options_in<'a>(text: &'a str, stanza: &str) -> Vec<&'a str> {
+    let mut applies = false;
+    let mut found = Vec::new();
     for line in text.lines() {
         if let Some(name) = section(line) {
             let owner = name.split_once(':').map_or(name, |(owner, _command)| owner);
             applies = owner == "global" || owner == stanza;
         } else if let Some((option, _)) = line.split_once('=').filter(|_| applies) {
-            found.extend(repo_of(option.trim()));
+            found.push(option.trim());
         }
     }
     found
@@ -79,16 +81,32 @@ fn texts(file: Option<&str>) -> Result<Vec<Vec<u8>>> {
     Ok(texts)
 }
 
-/// The numbers of a stanza's repositories, in ascending order. There is at least one.
-pub(super) fn repos(file: Option<&str>, stanza: &str) -> Result<Vec<u32>> {
-    let mut found = BTreeSet::new();
+/// The names of a stanza's options, in the files and in the environment.
+fn options(file: Option<&str>, stanza: &str) -> Result<Vec<String>> {
+    let mut found = Vec::new();
     for text in texts(file)? {
-        found.extend(repos_in(&String::from_utf8_lossy(&text), stanza));
+        found.extend(
+            options_in(&String::from_utf8_lossy(&text), stanza)
+                .into_iter()
+                .map(str::to_owned),
+        );
     }
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy().to_lowercase().replace('_', "-");
-        found.extend(name.strip_prefix("pgbackrest-").and_then(repo_of));
+        found.extend(name.strip_prefix("pgbackrest-").map(str::to_owned));
     }
+    Ok(found)
+}
+
+/// Whether a stanza has [`QUEUE_LIMIT`], also by its former name.
+pub(super) fn has_queue_limit(file: Option<&str>, stanza: &str) -> Result<bool> {
+    let is_limit = |option: &String| option == QUEUE_LIMIT || option == "archive-queue-max";
+    Ok(options(file, stanza)?.iter().any(is_limit))
+}
+
+/// The numbers of a stanza's repositories, in ascending order. There is at least one.
+pub(super) fn repos(file: Option<&str>, stanza: &str) -> Result<Vec<u32>> {
+    let mut found = BTreeSet::from_iter(options(file, stanza)?.iter().filter_map(|option| repo_of(option)));
     if found.is_empty() {
         found.insert(first_repo());
     }
@@ -101,6 +119,10 @@ mod tests {
 
     const TEXT: &str = "[global]\nrepo-path=/a\n# repo5-path=/b\nlog-path=/repo6-x\n\n[other]\nrepo3-path=/c\n\
                         [shop:backup]\r\n repo12-bundle = y\r\n[shop]\nrepo2-s3-key=a=b\nrepo=7\n";
+
+    fn repos_in(text: &str, stanza: &str) -> BTreeSet<u32> {
+        options_in(text, stanza).into_iter().filter_map(repo_of).collect()
+    }
 
     #[test]
     fn a_stanza_has_the_global_repositories_and_its_own() {

@@ -131,11 +131,9 @@ pub(super) fn output(stanza: &PgBackRest, command: &mut Command, tick: impl FnMu
 
 /// Stores a file in all repositories but those that are `left_out`. Returns those that did not take it.
 fn try_push(stanza: &PgBackRest, data: &Path, path: &Path, left_out: &[u32]) -> Result<Failures> {
-    let mut command = stanza.for_all("archive-push");
+    let mut command = stanza.archive_push(data);
     // An asynchronous process would write the same files at the same time.
-    command
-        .arg("--no-archive-async")
-        .arg(format!("--pg1-path={}", data.display()));
+    command.arg("--no-archive-async");
     let (diverted, repos): (Vec<u32>, Vec<u32>) =
         stanza.repos.iter().partition(|repo| left_out.contains(repo));
     divert(&mut command, &diverted, Path::new("/dev/null"));
