@@ -62,14 +62,18 @@ pub(crate) trait Store {
     /// Writes a WAL file to `path`, for the server in `data`. False: it is not archived.
     fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool>;
 
+    /// The content of an archived file. Needs no data directory.
+    fn content(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let directory = Temporary::new()?;
+        let path = directory.path().join("file");
+        let is_archived = self.fetch(directory.path(), name, &path)?;
+        Ok(is_archived.then(|| fs::read(path)).transpose()?)
+    }
+
     /// The history file of a timeline. Needs no data directory.
     fn history(&self, timeline: u32) -> Result<Option<String>> {
-        let directory = Temporary::new()?;
-        let path = directory.path().join("history");
-        if !self.fetch(directory.path(), &wal::history_name(timeline), &path)? {
-            return Ok(None);
-        }
-        Ok(Some(String::from_utf8_lossy(&fs::read(path)?).into_owned()))
+        let content = self.content(&wal::history_name(timeline))?;
+        Ok(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
     }
 
     /// The name of the last segment of the newest timeline, if there is one and the driver can tell.
@@ -186,15 +190,21 @@ pub(crate) fn is_used(repository: &Repository) -> Result<bool> {
     Ok(pgbackrest::is_repository(path) || names.iter().any(|name| signs.contains(&name.as_str())))
 }
 
+/// The driver whose repository a directory is.
+pub(crate) fn of_directory(path: &Path) -> Option<Driver> {
+    if path.join(directory::MARKER).exists() {
+        return Some(Driver::Directory);
+    }
+    pgbackrest::is_repository(path).then_some(Driver::Pgbackrest)
+}
+
 /// The repository at a location that a person has typed, which may be a relative path.
 pub(crate) fn recognize(location: &str, driver: Option<Driver>, repo: Option<u32>) -> Result<Repository> {
     let path = std::path::absolute(location)?;
     let is_stanza = !location.contains(['/', ':']) && !path.exists();
-    let driver = match driver {
+    let driver = match driver.or_else(|| of_directory(&path)) {
         Some(driver) => driver,
         None if pgbackrest::split_config(location).is_some() => Driver::Pgbackrest,
-        None if path.join(directory::MARKER).exists() => Driver::Directory,
-        None if pgbackrest::is_repository(&path) => Driver::Pgbackrest,
         None if path.is_file() => Driver::Command,
         None => {
             let problem = match files::if_exists(fs::read_dir(&path))? {

@@ -10,6 +10,7 @@ mod error;
 mod expire;
 mod files;
 mod job;
+mod locate;
 mod owner;
 mod process;
 mod progress;
@@ -99,6 +100,16 @@ enum Command {
         #[arg(long, value_parser = driver::parse)]
         driver: Option<Driver>,
     },
+    /// Prints the location that a restore would choose, for pg_ha restore
+    #[command(hide = true)]
+    Locate {
+        #[arg(long)]
+        from: String,
+        #[arg(long, value_parser = restore::parse_time)]
+        target_time: Option<i64>,
+        #[arg(long)]
+        backup: Option<String>,
+    },
     /// Unpacks the newest backup and prints a restore_command, for pg_ha standby --from-backup
     #[command(hide = true)]
     Unpack(unpack::Options),
@@ -179,6 +190,11 @@ fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
     Ok(true)
 }
 
+fn locate(from: &str, time: Option<i64>, label: Option<&str>) -> Result<bool> {
+    print!("{}", locate::run(from, time, label)?);
+    Ok(true)
+}
+
 fn is_used(place: Place) -> Result<bool> {
     println!("{}", driver::is_used(&place.repository())?);
     Ok(true)
@@ -208,6 +224,11 @@ fn main() -> ExitCode {
         } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
         Command::List { from, driver } => (list(&from, driver), 1),
+        Command::Locate {
+            from,
+            target_time,
+            backup,
+        } => (locate(&from, target_time, backup.as_deref()), 1),
         Command::Unpack(options) => (unpack(options), 1),
         Command::IsUsed(place) => (is_used(place), 1),
         Command::Detach(options) => (restore::detach::run(&options).map(|()| true), 1),

@@ -63,6 +63,8 @@ pub(crate) struct Recovered {
     pub(crate) first_xid: u32,
     /// The restore point of a sharded cluster at which it stopped.
     pub(crate) point: Option<Point>,
+    /// It had no target, and the group has gone on with another version after the replayed WAL.
+    pub(crate) ends_at_upgrade: bool,
 }
 
 /// What a repository offers to a recovery.
@@ -365,6 +367,8 @@ impl Recovery<'_> {
             history,
             last_segment: backup.has_wal.then(|| backup.stop_lsn.saturating_sub(1) / size),
             last_commit: None,
+            upgraded_at: 0,
+            returned_at: 0,
             error: None,
         };
         let restore_command = self.restore_command(private.path())?;
@@ -429,6 +433,7 @@ impl Recovery<'_> {
             lsn,
             first_xid: control.next_xid,
             point: None,
+            ends_at_upgrade: target == Target::End && journal.upgraded_at > journal.returned_at,
         }))
     }
 

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
 use crate::recovery::{Goal, Recovery};
-use crate::{choice, config_files, driver, files, process};
+use crate::{choice, config_files, driver, files, locate, process};
 
 const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 
@@ -48,6 +48,9 @@ pub(crate) struct Options {
     /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
     #[arg(long)]
     this_group_only: bool,
+    /// Restore from this very location, although the group has gone on in another after an upgrade in place
+    #[arg(long)]
+    this_location_only: bool,
     /// The timeline to follow [default: the newest]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     target_timeline: Option<u32>,
@@ -72,7 +75,7 @@ pub(crate) struct Options {
 }
 
 /// Parses a target time. A time without an offset is in this host's time zone.
-fn parse_time(text: &str) -> std::result::Result<i64, String> {
+pub(crate) fn parse_time(text: &str) -> std::result::Result<i64, String> {
     match time::parse(text) {
         Some(Written::Absolute(time)) => Ok(time),
         Some(Written::Local(time)) => {
@@ -96,7 +99,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Err(Error::new("cannot be run as root").hint("Run it as the user that will own the server."));
     }
-    let repository = driver::recognize(&options.from, options.driver, options.repo)?;
+    // A position or a name says nothing of the time, and is never missed without an error.
+    let from = if options.this_location_only || options.target_lsn.is_some() || options.target_name.is_some()
+    {
+        options.from.clone()
+    } else {
+        locate::run(&options.from, options.target_time, options.backup.as_deref())?
+    };
+    let repository = driver::recognize(&from, options.driver, options.repo)?;
     let data: PathBuf = std::path::absolute(&options.data)?.components().collect();
     // pg_ctl puts the path between double quotes and gives it to a shell.
     if (data.to_string_lossy()).contains(|c: char| c.is_control() || "\"$`\\".contains(c)) {
@@ -173,6 +183,11 @@ struct Restored {
 fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path) -> Result<Restored> {
     let (data, progress) = (&recovery.destination.data, recovery.progress);
     let recovered = recovery.run(goal, options.target_timeline, options.backup.as_deref())?;
+    if recovered.ends_at_upgrade && !options.this_location_only {
+        return Err(Error::new("this location ends at an upgrade in place, and lacks the new version's commits").hint(
+            "Pass the new version's location to --from. For the rows at the time of the upgrade, add --this-location-only.",
+        ));
+    }
     let server = recovered.server;
     let last = server
         .last_transaction()

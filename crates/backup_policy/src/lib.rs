@@ -7,6 +7,7 @@
 //! - [`backlog`]: the WAL that some repositories have and others lack.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`restore_point`]: the points to which all groups of a sharded cluster are restored.
+//! - [`succession`]: the locations before and after upgrades in place.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
 //! - [`stop`]: the record before which a recovery ends.
 //!
@@ -22,5 +23,6 @@ pub mod restore_point;
 pub mod scan;
 pub mod schedule;
 pub mod stop;
+pub mod succession;
 pub mod time;
 pub mod wal;

@@ -373,6 +373,21 @@ impl Store for PgBackRest {
         Ok(unless_missing(output)?.is_some())
     }
 
+    /// `archive-get` needs a data directory, so this reads only the segments of a location that is a directory.
+    fn content(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let Some((root, archive)) = self.directory.as_ref().zip(self.archive()?) else {
+            return Ok(None);
+        };
+        let directory = Path::new(root)
+            .join(archive)
+            .join(name.get(..16).unwrap_or_default());
+        let is_wanted = |file: &String| file.starts_with(&format!("{name}-")) && file.ends_with(".zst");
+        let Some(file) = files::names(&directory)?.into_iter().find(is_wanted) else {
+            return Ok(None);
+        };
+        Ok(Some(zstd::decode_all(fs_err::File::open(directory.join(file))?)?))
+    }
+
     fn history(&self, timeline: u32) -> Result<Option<String>> {
         self.read(&wal::history_name(timeline))
     }

@@ -9,6 +9,7 @@ use fs_err as fs;
 use pg_ha_backup_policy::restore_point::choice::label_of;
 use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::stop::{Search, Stop};
+use pg_ha_backup_policy::succession::{RETURN_MARK, UPGRADE_MARK};
 use pg_ha_backup_policy::time;
 use pg_ha_backup_policy::wal::{History, Segment};
 use pg_ha_model::Lsn;
@@ -40,6 +41,9 @@ pub(super) struct Journal {
     pub(super) last_segment: Option<u64>,
     /// The position and time of the last commit in those segments.
     pub(super) last_commit: Option<(u64, i64)>,
+    /// The positions of the last [`UPGRADE_MARK`] and of the last [`RETURN_MARK`], or 0.
+    pub(super) upgraded_at: u64,
+    pub(super) returned_at: u64,
     /// Why the recovery was aborted.
     pub(super) error: Option<Error>,
 }
@@ -58,6 +62,14 @@ impl Journal {
     pub(super) fn next_segment(&self) -> u64 {
         let first = self.start_lsn / self.segment_size;
         self.last_segment.map_or(first, |last| last + 1)
+    }
+
+    fn note_restore_point(&mut self, name: &[u8], lsn: u64) {
+        if name == UPGRADE_MARK.as_bytes() {
+            self.upgraded_at = self.upgraded_at.max(lsn);
+        } else if name == RETURN_MARK.as_bytes() {
+            self.returned_at = self.returned_at.max(lsn);
+        }
     }
 
     /// A line of progress.
@@ -146,6 +158,11 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
             return Err(Error::new(
                 "the data are sharded; the recovery must start again, to stop at a restore point",
             ));
+        }
+        if let Record::RestorePoint { name, .. } = &record
+            && lsn >= journal.start_lsn
+        {
+            journal.note_restore_point(name, lsn);
         }
         if let Record::Tablespace { oid, path } = record
             && (journal.start_lsn..=journal.search.limit()).contains(&lsn)

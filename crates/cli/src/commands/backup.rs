@@ -10,8 +10,8 @@ use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::shard_directory;
 use crate::cluster::target::Target;
+use crate::host::backup_program;
 use crate::host::programs::Watchdog;
-use crate::host::{backup_location, backup_program};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::{self, Progress};
 use crate::terminal::stall::Stall;
@@ -192,7 +192,11 @@ fn restore_points(connection: &Connection) -> Result<String> {
 }
 
 fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, json: bool) -> Result<bool> {
-    backup_location::warn_of_later_one(location);
+    for later in backup_program::later_locations(location) {
+        output::step(&output::printable(&format!(
+            "The backups after an upgrade in place are in {later}."
+        )));
+    }
     let (mut command, _) = backup_program::find(location, bindir, None)?;
     command.args(["list", &format!("--from={location}")]);
     command.args(driver.map(|driver| format!("--driver={driver}")));

@@ -2,11 +2,13 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use crate::host::debian::DebianCluster;
+use crate::host::programs::{self, Programs};
 use crate::host::systemd::split::UserOption;
-use crate::host::{backup_location, backup_program, directory, programs};
-use crate::terminal::error::Result;
+use crate::host::{backup_program, directory};
+use crate::terminal::error::{Error, Result};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreOptions {
@@ -28,6 +30,9 @@ pub(crate) struct RestoreOptions {
     /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
     #[arg(long)]
     this_group_only: bool,
+    /// Restore from this very location, although the group has gone on in another after an upgrade in place
+    #[arg(long)]
+    this_location_only: bool,
     /// Timeline to follow [default: the newest]
     #[arg(long, value_name = "NUMBER")]
     target_timeline: Option<String>,
@@ -62,6 +67,33 @@ fn holds_server(path: &Path) -> bool {
     read("PG_VERSION").is_some() && !is_unstarted
 }
 
+/// The location that the restore is going to choose, whose version decides on the programs.
+fn locate(options: &RestoreOptions) -> Result<String> {
+    let is_fixed =
+        options.this_location_only || options.target_lsn.is_some() || options.target_name.is_some();
+    if is_fixed || backup_program::later_locations(&options.from).is_empty() {
+        return Ok(options.from.clone());
+    }
+    let mut command = backup_program::of(&Programs::find(options.bindir.as_deref(), None)?);
+    command.args(["locate", &format!("--from={}", options.from)]);
+    command.args(
+        options
+            .target_time
+            .iter()
+            .map(|time| format!("--target-time={time}")),
+    );
+    command.args(options.backup.iter().map(|label| format!("--backup={label}")));
+    let answer = command.stderr(Stdio::inherit()).output();
+    let answer = answer.map_err(|error| backup_program::could_not_run(&command, &error))?;
+    if !answer.status.success() {
+        return Err(
+            Error::new("could not choose among the locations before and after the upgrade")
+                .hint("Name one with --from, and add --this-location-only."),
+        );
+    }
+    Ok(String::from_utf8_lossy(&answer.stdout).into_owned())
+}
+
 /// Becomes `pg_ha_backup restore`. Returns only if that is not needed, or cannot be started.
 pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     options.user.drop_root()?;
@@ -70,12 +102,9 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         say!("\"{}\" holds a server already.", path.display());
         return Ok(());
     }
-    backup_location::warn_of_later_one(&options.from);
-    let (mut command, major) = backup_program::find(
-        &options.from,
-        options.bindir.as_deref(),
-        programs::major_in(&path),
-    )?;
+    let from = locate(options)?;
+    let (mut command, major) =
+        backup_program::find(&from, options.bindir.as_deref(), programs::major_in(&path))?;
     if !path.join("PG_VERSION").exists() {
         crate::host::server::forget_file(&path)?;
     }
@@ -85,7 +114,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     command.arg("restore");
     command.arg("--pgdata").arg(&options.data_directory);
     for (name, value) in [
-        ("from", Some(&options.from)),
+        ("from", Some(&from)),
         ("target-time", options.target_time.as_ref()),
         ("target-lsn", options.target_lsn.as_ref()),
         ("target-name", options.target_name.as_ref()),
@@ -99,6 +128,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         command.args(value.map(|value| format!("--{name}={value}")));
     }
     command.args(options.this_group_only.then_some("--this-group-only"));
+    command.args(options.this_location_only.then_some("--this-location-only"));
     let error = command.exec();
     Err(backup_program::could_not_run(&command, &error))
 }

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use pg_ha_backup_policy::succession;
+
 use super::programs::Programs;
 use crate::terminal::error::{Error, Result};
 
@@ -17,11 +19,31 @@ fn major_version(location: &str) -> Option<u32> {
 
 /// `pg_ha_backup` of an installation that fits the repository, and that installation's major version.
 pub(crate) fn find(location: &str, bindir: Option<&Path>, major: Option<u32>) -> Result<(Command, u32)> {
-    let programs = Programs::find(bindir, major_version(location).or(major))?;
+    let programs = Programs::find(
+        bindir,
+        major_version(location)
+            .or(succession::major_version(location))
+            .or(major),
+    )?;
+    Ok((of(&programs), programs.major))
+}
+
+/// `pg_ha_backup` of an installation.
+pub(crate) fn of(programs: &Programs) -> Command {
     // In the caller's directory, since the paths may be relative.
     let mut command = Command::new(programs.bindir.join("pg_ha_backup"));
     command.env_remove("PG_HA_BINDIR");
-    Ok((command, programs.major))
+    command
+}
+
+/// The locations that upgrades in place have begun after this one.
+pub(crate) fn later_locations(location: &str) -> Vec<String> {
+    succession::later(location, |directory| {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect()
+    })
 }
 
 pub(crate) fn could_not_run(command: &Command, error: &std::io::Error) -> Error {

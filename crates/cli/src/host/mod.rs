@@ -1,6 +1,5 @@
 //! This machine: PostgreSQL's programs, directories, configuration files, passwords and servers. Nothing here connects.
 
-pub(crate) mod backup_location;
 pub(crate) mod backup_program;
 pub(crate) mod configuration_file;
 pub(crate) mod container;

@@ -172,7 +172,6 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "container",
             "programs",
             "debian",
-            "backup_location",
             "backup_program",
             "password",
             "settings",

@@ -4,6 +4,7 @@
 mod interrupted;
 mod pause;
 mod releases;
+mod restores;
 mod router;
 mod surroundings;
 mod trusted;
@@ -140,6 +141,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a primary and its standby lose rows in an upgrade, no longer replicate, or keep the old servers",
         surroundings::pair,
     ),
+    Scenario::new(
+        "in_place_restores",
+        "a restore from the known location gives the rows of another version than the one of its target's time",
+        |stage| restores::run(stage, "directory"),
+    )
+    .full_only(),
+    Scenario::new("in_place_restores_pgbackrest", "the same with pgBackRest", |stage| {
+        restores::run(stage, "pgbackrest")
+    })
+    .needs(&[Need::BackupTools])
+    .full_only(),
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/pg-upgrade.md");
@@ -338,7 +350,7 @@ fn guide(stage: &Stage) -> Result<()> {
         lead(&hosts, 1)?;
         application.finish(&hosts, 1)?;
         hosts.run(1, POSTGRES, "pg_ha backup")?;
-        for (version, location) in [(15, "shop"), (17, "shop/postgresql_17_2")] {
+        for (version, location) in [(15, "shop --this-location-only"), (17, "shop")] {
             let script = format!(
                 "pg_ha restore -D /srv/restored{version} --from /mnt/backup/{location} --port 54{version} >&2
                  psql -XAt -p 54{version} shop -c \"SELECT count(*), current_setting('server_version_num')::int / 10000 FROM orders\""

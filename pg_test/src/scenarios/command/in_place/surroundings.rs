@@ -80,7 +80,7 @@ pub(super) fn standby(stage: &Stage) -> Result<()> {
 }
 
 /// A group of one with the database `shop`, and the command that upgrades a member to another installation of the same version.
-fn lone_group<'a>(
+pub(super) fn lone_group<'a>(
     stage: &Stage,
     user: &'a Operator<'_>,
     settings: &[&str],

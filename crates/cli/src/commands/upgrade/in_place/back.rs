@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use pg_ha_backup_policy::succession::RETURN_MARK;
+
 use super::super::UpgradeOptions;
 use super::super::problem::Check;
 use super::description::{self, Description};
@@ -323,10 +325,15 @@ fn end_retirement(members: &mut Members, own: Option<&Server>, description: &Des
             .iter()
             .find_map(|member| member.value(sql, &[]).ok().flatten()))
     };
-    match Poll::within(OLD_PRIMARY_TIMEOUT)
+    let primary = Poll::within(OLD_PRIMARY_TIMEOUT)
         .showing("the old group's primary")
-        .until(find)?
-    {
+        .until(find)?;
+    for member in &old {
+        // Without it, a restore asks for an option until the next backup.
+        let sql = "SELECT pg_create_restore_point($1) WHERE NOT pg_is_in_recovery()";
+        let _best_effort = member.execute(sql, &[&RETURN_MARK]);
+    }
+    match primary {
         Some(name) => say!(
             "The group accepts writes on \"{name}\". Run this command on each host that has not gone back."
         ),

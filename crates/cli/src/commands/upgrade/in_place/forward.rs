@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use pg_ha_backup_policy::succession::UPGRADE_MARK;
+
 use pg_ha_model::text::shell_word;
 
 use super::description::Description;
@@ -94,6 +96,8 @@ fn retire(journal: &mut Journal, members: &mut Members) -> Result<()> {
             &journal.identity.name,
         ],
     )?;
+    // A restore then knows that the old backups are not the end.
+    connection.execute("SELECT pg_create_restore_point($1)", &[&UPGRADE_MARK])?;
     // Only now can nothing change any more.
     let description = Description::read(&old.state, &connection)?;
     let session = destination::local_session(&server, connection)?;

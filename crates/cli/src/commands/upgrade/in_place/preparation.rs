@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pg_ha_backup_policy::config::is_own_command;
+use pg_ha_backup_policy::succession;
 use pg_ha_model::group::MemberKind;
 use pg_ha_model::{parameter, record};
 
@@ -24,7 +25,7 @@ use crate::cluster::superuser;
 use crate::host::last_start::LastStart;
 use crate::host::programs::Programs;
 use crate::host::server::Server;
-use crate::host::{backup_location, settings};
+use crate::host::settings;
 use crate::setup::{backups, destination};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -228,7 +229,7 @@ fn backup_location(old: &OldMember, major: u32, given: Option<&str>) -> Result<O
     repository.location = match given {
         Some(given) if Path::new(given) != Path::new(&repository.location) => given.to_owned(),
         None if description::is_directory(&repository) => {
-            backup_location::after_upgrade(&repository.location, major, |path| Path::new(path).exists())
+            succession::after_upgrade(&repository.location, major, |path| Path::new(path).exists())
         }
         _ => {
             return Err(Error::new("the new version's backups need a location of their own")
