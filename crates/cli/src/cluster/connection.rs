@@ -233,6 +233,16 @@ impl Connection {
 
     /// A new connection to the same server, with these parameters changed.
     pub(crate) fn again_with(&self, changes: &[(&str, &str)]) -> Result<Connection> {
+        Connection::open(&self.parameters_with(changes)?)
+    }
+
+    /// The same, but the login sets no timeout, so that `pg_settings.reset_val` has what other clients get.
+    pub(crate) fn again_as_any_client(&self, changes: &[(&str, &str)]) -> Result<Connection> {
+        let options = "-c local_preload_libraries= -c client_min_messages=error";
+        Connection::log_in(&self.parameters_with(changes)?, options)?.with_own_settings()
+    }
+
+    fn parameters_with(&self, changes: &[(&str, &str)]) -> Result<Conninfo> {
         let mut parameters = self.parameters.clone();
         // The parameters may name several servers, and the password file one database.
         if parameters.hosts().len() > 1 {
@@ -245,7 +255,7 @@ impl Connection {
         if let Some(password) = self.password() {
             parameters.set_default("password", &password).context(invalid)?;
         }
-        Connection::open(&with(&parameters, changes)?)
+        with(&parameters, changes)
     }
 
     /// Lets a client program connect in the same way. No secret goes on its command line.
@@ -676,6 +686,14 @@ fn with_options(base: &Conninfo, options: &str) -> Result<Conninfo> {
         None => std::env::var("PGOPTIONS").unwrap_or_default(),
     };
     with(base, &[("options", format!("{own} {options}").trim_start())])
+}
+
+/// Keeps libpq from sending a time zone or a date style from the environment. Call it before any thread is started.
+pub(crate) fn ignore_display_variables() {
+    for name in ["PGTZ", "PGDATESTYLE"] {
+        // SAFETY: no other thread reads the environment.
+        unsafe { std::env::remove_var(name) };
+    }
 }
 
 pub(crate) fn parse(dsn: &str) -> Result<Conninfo> {

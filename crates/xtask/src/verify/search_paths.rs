@@ -50,6 +50,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/cli/src/commands/import/relax.sql", "'search_path='"),
     // An event trigger of an import's source gets the path of the role's ordinary sessions, if it fails without.
     ("crates/cli/src/commands/import/publication.rs", "'search_path"),
+    // A name in the list of the settings that an imported database gets from the source's server.
+    ("crates/cli/src/commands/import/settings.rs", "\"search_path\","),
     // It looks up the name that the user has typed, in a new session and with a statement that qualifies all others.
     ("crates/cli/src/commands/compare.rs", "TO DEFAULT"),
     // An owner's own session.

@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 use super::group::ROLE;
 use super::record::{Choices, Record};
+use super::settings::Inherited;
 use super::{renames, sql};
 use crate::cluster::connection::Connection;
 use crate::cluster::dump;
@@ -174,16 +175,21 @@ pub(super) fn undo(here: &Connection, record: &mut Record) -> Result<()> {
 }
 
 /// Gives the group the access that the source has now, and keeps all clients out until the record's `opening` runs. Returns
-/// the differences. In a transaction, which must also save the record.
-pub(super) fn synchronize(there: &Connection, here: &Connection, record: &mut Record) -> Result<Vec<String>> {
+/// the differences. In a transaction, which must also save the record. `here` is a session of `group`, or of its model.
+pub(super) fn synchronize(
+    there: &Connection,
+    here: &Connection,
+    group: &Connection,
+    record: &mut Record,
+) -> Result<Vec<String>> {
     undo(here, record)?;
     let (reserved, mut omitted) = (reserved_roles(here)?, BTreeSet::new());
     for database in record.databases.clone() {
-        let wanted = restrict(
-            read_source(there, &database, &record.choices)?,
-            &reserved,
-            &mut omitted,
-        );
+        let mut source = read_source(there, &database, &record.choices)?;
+        source
+            .settings
+            .extend(Inherited::read(there, &database, group)?.settings);
+        let wanted = restrict(source, &reserved, &mut omitted);
         let existing = read(here, &database)?.roles;
         for role in &wanted.roles {
             if !existing.iter().any(|known| known.name == role.name) {

@@ -30,6 +30,7 @@ mod role_names;
 mod schema;
 mod selection;
 mod server_log;
+mod settings;
 mod source;
 mod sql;
 mod staleness;
@@ -46,7 +47,7 @@ use self::group::Group;
 use self::record::Choices;
 use crate::cluster::link::rotation;
 use crate::cluster::session::Session;
-use crate::cluster::{primary, superuser};
+use crate::cluster::{connection, primary, superuser};
 use crate::terminal::error::Result;
 
 /// The detail of a refusal for obstacles.
@@ -87,6 +88,8 @@ pub(crate) struct ImportOptions {
 
 /// Returns false if a dry run or `--status` has found an obstacle.
 pub(crate) fn run(mut session: Session, options: &ImportOptions) -> Result<bool> {
+    // They would outrank the import's settings, and hide the source's.
+    connection::ignore_display_variables();
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     superuser::require(&session.connection)?;

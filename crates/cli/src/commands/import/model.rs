@@ -99,7 +99,7 @@ impl<'a> Model<'a> {
         self.first
             .execute(&format!("CREATE ROLE \"{RENAMER}\" LOGIN SUPERUSER"), &[])?;
         sql::transaction(&self.first, || {
-            access::synchronize(there, &self.first, &mut self.record)
+            access::synchronize(there, &self.first, group, &mut self.record)
         })
     }
 

@@ -46,6 +46,13 @@ pub(super) fn options(own: Option<&str>) -> String {
         .to_owned()
 }
 
+/// The user's own part of [`options`].
+pub(super) fn own_options(all: &str) -> &str {
+    let (name, value) = SETTINGS[0];
+    let first = session::option(name, value);
+    all.split_once(first.trim_start()).map_or(all, |(own, _)| own)
+}
+
 pub(super) fn execute_all<S: AsRef<str>>(
     connection: &Connection,
     statements: impl IntoIterator<Item = S>,

@@ -207,7 +207,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
 pub(super) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Record) -> Result<Vec<String>> {
     let (first, there) = (&group.first, source.connect_first()?);
     let differences = sql::transaction(first, || {
-        let differences = access::synchronize(&there, first, record)?;
+        let differences = access::synchronize(&there, first, first, record)?;
         record.save(first).map(|()| differences)
     })?;
     access::end_sessions(first, &record.databases).map(|()| differences)

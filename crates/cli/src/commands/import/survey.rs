@@ -5,7 +5,7 @@ use super::publication::{self, Publication};
 use super::record::{Choices, Record};
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, existing, lockout, login, members, role_names, sql, stream};
+use super::{access, existing, lockout, login, members, role_names, settings, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -158,7 +158,7 @@ pub(super) fn before_start(
         report.note("The privileges on these settings are left out", &granted, "");
     }
     note_roles(&group.first, &there, &record.choices, report)?;
-    note_settings(&group.session.connection, &there, report)?;
+    settings::note_others(&there, &group.session.connection, report)?;
     login::lend(&group.first, &source.parameters(&there.database())?)?;
     if !record.choices.offline {
         check_replication(group, source, record, report)?;
@@ -208,20 +208,6 @@ fn note_roles(here: &Connection, there: &Connection, choices: &Choices, report: 
         &roles,
         "On PostgreSQL 15 they can grant themselves any role but a superuser, also pg_execute_server_program and pg_ha's \
          own. Trust them like superusers, or use ALTER ROLE ... NOCREATEROLE here after the cut-over.",
-    );
-    Ok(())
-}
-
-/// Names the settings of the source's configuration that applications may rely on.
-fn note_settings(here: &Connection, there: &Connection, report: &Report) -> Result<()> {
-    let configured = "SELECT coalesce(json_object_agg(name, reset_val), '{}') FROM pg_settings \
-                       WHERE context = 'user' AND source IN ('configuration file', 'command line') AND name !~ '[.]'";
-    let differing = "SELECT format('%s = %s', name, concat(value, ' ' || unit)) \
-                       FROM json_each_text($1) JOIN pg_settings ON name = key WHERE reset_val <> value ORDER BY 1";
-    report.note(
-        "These settings of the source's server are not copied, and have other values here",
-        &here.column(differing, &[&there.value(configured, &[])?])?,
-        "Set those that you need with ha.parameter_set().",
     );
     Ok(())
 }
@@ -293,6 +279,7 @@ pub(super) fn database(
     report: &mut Report,
 ) -> Result<()> {
     run(there, &DATABASE_OBSTACLES, &DATABASE_NOTES, report)?;
+    settings::check(there, &group.first, choices, report)?;
     let mut reserved = access::reserved_roles(&group.first)?;
     reserved.retain(|role| !choices.trusted_roles.contains(role) && choices.role_here(role) == role);
     // No import copies the objects of these catalogs.

@@ -10,6 +10,7 @@ mod oracle;
 mod owners;
 mod real_schemas;
 mod rehearsal;
+mod results;
 mod role_names;
 mod servers;
 mod services;
@@ -138,6 +139,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "import_owners",
         "an owner's function reaches another owner's table, or another database, during an import",
         owners::run,
+    )
+    .full_only(),
+    Scenario::new(
+        "import_settings",
+        "the source's time zone, or another setting of its server, stays behind and changes results",
+        results::settings,
     )
     .full_only(),
     Scenario::new(
