@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pg_ha_routing::scram::Verifier;
+
 use super::record::{Choices, Record};
 use super::{access, entries, sql};
 use crate::cluster::connection::Connection;
@@ -11,10 +13,12 @@ use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::report::Report;
 
 const VERIFIER_START: &str = "SCRAM-SHA-256$";
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Lines `ROLE:PASSWORD`. In the role's name a backslash protects the next character. The error is a line's number.
 fn parse(text: &str) -> std::result::Result<Vec<(String, &str)>, usize> {
     let lines = text
+        .trim_start_matches(BYTE_ORDER_MARK)
         .lines()
         .zip(1..)
         .filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
@@ -35,6 +39,11 @@ fn parse_line(line: &str) -> Option<(String, &str)> {
             other => role.push(other),
         }
     }
+}
+
+fn is_md5_hash(text: &str) -> bool {
+    let digits = text.strip_prefix("md5").unwrap_or_default();
+    digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 pub(super) struct Passwords<'a> {
@@ -114,9 +123,23 @@ impl<'a> Passwords<'a> {
     }
 
     fn add(&mut self, role: String, password: &str) -> Result<()> {
-        let verifier = match password.starts_with(VERIFIER_START) {
-            true => password.to_owned(),
-            false => self.here.verifier(&role, password)?,
+        // Any other stored form would become the password itself.
+        let stored = password.trim();
+        let verifier = if is_md5_hash(stored) {
+            return Err(
+                Error::new(format!("the password of role \"{role}\" is an MD5 hash"))
+                    .detail("The group's logins use SCRAM, which cannot be derived from that.")
+                    .hint("Give the password itself."),
+            );
+        } else if Verifier::parse(stored).is_some() {
+            stored.to_owned()
+        } else if stored.starts_with(VERIFIER_START) {
+            return Err(Error::new(format!(
+                "the password of role \"{role}\" is no whole SCRAM verifier"
+            ))
+            .hint("Copy all of pg_authid.rolpassword, or give the password itself."));
+        } else {
+            self.here.verifier(&role, password)?
         };
         self.earlier.retain(|other| *other != role);
         self.verifiers.insert(role, verifier);
@@ -176,7 +199,7 @@ mod tests {
             .flat_map(|role| texts.iter().map(move |password| (role, password)))
         {
             let escaped: String = role.chars().flat_map(|character| ['\\', character]).collect();
-            let file = format!("# roles\n\n{escaped}:{password}\r\n");
+            let file = format!("\u{feff}# roles\n\n{escaped}:{password}\r\n");
             assert_eq!(parse(&file), Ok(vec![(role.clone(), password.as_str())]));
         }
     }

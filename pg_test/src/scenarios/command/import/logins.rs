@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::super::operator::Operator;
-use super::servers::{Servers, expect, follow};
+use super::servers::{SHOP, Servers, expect, follow};
 use crate::harness::sql::literal;
 use crate::runner::scenario::Stage;
 
@@ -122,4 +122,30 @@ pub(super) fn stored(stage: &Stage) -> Result<()> {
     let orders = servers.on_group("shop", "SELECT count(*) FROM orders")?;
     ensure_rows!(orders == "2", "{orders} of 2 orders have arrived");
     Ok(())
+}
+
+pub(super) fn passwords(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.load("postgres", super::results::SOURCE)?;
+    servers.init(&[])?;
+    let import = |file: &str| {
+        std::fs::write(user.home.join("passwords"), file)?;
+        servers.import(&["--passwords", "passwords"])
+    };
+    let hash = servers.in_shop("SELECT 'md5' || md5('teashop')")?;
+    expect(
+        &mut import(&format!("shop:{hash}\n"))?,
+        false,
+        &["is an MD5 hash"],
+    )?;
+    expect(
+        &mut import("shop:SCRAM-SHA-256$4096:c2FsdA==$cut\n")?,
+        false,
+        &["no whole SCRAM verifier"],
+    )?;
+    expect(&mut import("\u{feff}shop:tea\r\n")?, true, &[])?;
+    servers.finish()?;
+    let login = format!("{} {SHOP} dbname=shop", user.dsn(servers.member)?);
+    user.sql(&login, "TABLE orders").map(drop)
 }

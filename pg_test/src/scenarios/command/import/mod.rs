@@ -148,6 +148,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "import_passwords",
+        "a hash in the file of passwords becomes the password, or a byte order mark spoils a name",
+        logins::passwords,
+    )
+    .full_only(),
+    Scenario::new(
         "import_obstacles",
         "an import begins or cuts over in spite of an obstacle, or its refusal changes something",
         inputs::obstacles,
