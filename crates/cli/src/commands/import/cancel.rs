@@ -22,7 +22,7 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
             restore_source(
                 group,
                 &source,
-                &Selection::read(&source, &options.choices.databases)?.imported,
+                &Selection::read(&source, &options.choices.databases, &[])?.imported,
             )?;
         }
         say!("No import is under way.");

@@ -86,8 +86,7 @@ fn decide(group: &Group<'_>, options: &ImportOptions) -> Result<Attempt> {
 
     output::step("- keep the writers out of the source");
     let began = Instant::now();
-    let moved = pause::move_rest(group, &mut moves, &lockouts, options).and_then(|with_shared_role| {
-        record.with_shared_role = with_shared_role;
+    let moved = pause::move_rest(group, &mut moves, &lockouts, options).and_then(|()| {
         output::step("- decide");
         lockouts.iter_mut().try_for_each(Lockout::keep)
     });

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pg_ha_model::sql::quote_literal;
 
 use super::access::{self, Closing};
 use super::publication::{Changes, Publication};
@@ -56,7 +56,7 @@ fn prepared(there: &Connection, age: &str) -> Result<Vec<String>> {
     there.column("SELECT gid FROM pg_prepared_xacts WHERE database = current_database() AND prepared <= now() - $1::interval", &[&age])
 }
 
-/// Reports what would make a lockout fail, and whom it cannot keep out for good.
+/// Reports what would make a lockout fail.
 pub(super) fn check(there: &Connection, report: &mut Report) -> Result<()> {
     let writers = with_sessions(there, &unreachable_writers(there)?)?;
     report.obstacle(
@@ -68,12 +68,6 @@ pub(super) fn check(there: &Connection, report: &mut Report) -> Result<()> {
         "These transactions are prepared",
         &prepared(there, "2 s")?,
         PREPARED_ADVICE,
-    );
-    let superusers = there.column(&format!("SELECT DISTINCT usename {OTHERS} AND rolsuper"), &[])?;
-    report.note(
-        "These superusers have sessions, and can write to the source again after the cut-over",
-        &superusers,
-        "No application may use them.",
     );
     Ok(())
 }
@@ -192,9 +186,9 @@ impl Lockout {
         publication.alter(statements)
     }
 
-    /// Ends the sessions, and locks the tables. Returns whether a client has used a role that can still connect.
-    pub(super) fn drain(&self, there: &Connection, relations: &[Relation]) -> Result<bool> {
-        let is_shared = end_sessions(there)?;
+    /// Ends the sessions, and locks the tables.
+    pub(super) fn drain(&self, there: &Connection, relations: &[Relation]) -> Result<()> {
+        end_sessions(there)?;
         let writers = with_sessions(there, &self.writers)?;
         if !writers.is_empty() {
             return Err(
@@ -223,17 +217,16 @@ impl Lockout {
         sql::execute_all(&self.guard, lock).map_err(|error| {
             let hint = "A superuser's transaction, or a vacuum against wraparound, may hold one. See pg_locks there.";
             error.within("could not lock the source's tables").hint(hint)
-        })?;
-        Ok(is_shared)
+        })
     }
 
-    /// Fails unless the lockout has held all the time. Returns whether a client uses a role that can still connect.
-    pub(super) fn verify(&self, publication: &Publication) -> Result<bool> {
+    /// Fails unless the lockout has held all the time.
+    pub(super) fn verify(&self, publication: &Publication) -> Result<()> {
         self.guard.execute("SELECT", &[])?;
         if publication.changes()?.unwrap_or_default().lockout != self.changes.lockout {
             return Err(Error::new("the writers were let back into the source meanwhile"));
         }
-        has_shared_role(&publication.there)
+        Ok(())
     }
 
     /// From now on the writers stay out, whatever becomes of this process.
@@ -255,13 +248,6 @@ impl Drop for Lockout {
     }
 }
 
-fn has_shared_role(there: &Connection) -> Result<bool> {
-    there.exists(
-        &format!("SELECT {OTHERS} AND NOT rolsuper AND has_database_privilege(r.oid, datid, 'CONNECT')"),
-        &[],
-    )
-}
-
 /// Waits until a query for the process ids `$1` has no row.
 fn await_none(there: &Connection, query: &str, pids: &[String]) -> Result<()> {
     let mut poll = Poll::within(SESSION_LIMIT);
@@ -277,33 +263,16 @@ fn await_none(there: &Connection, query: &str, pids: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether one of the sessions had a role that can still connect.
-fn end_sessions(there: &Connection) -> Result<bool> {
+/// Ends the other sessions in the database, as far as the import's role may.
+pub(super) fn end_sessions(there: &Connection) -> Result<()> {
     // A session that is starting may have passed the check of its privilege, and is not in pg_stat_activity yet.
     let starting = "SELECT pid FROM pg_locks WHERE classid = 'pg_database'::regclass AND mode = 'RowExclusiveLock' \
                        AND objid = (SELECT oid FROM pg_database WHERE datname = current_database())";
     await_none(there, starting, &there.column(starting, &[])?)?;
-    let is_shared = has_shared_role(there)?;
     let pids = there.column(&format!("SELECT pid {OTHERS} AND {CAN_END}"), &[])?;
     there.execute(
         "SELECT pg_terminate_backend(pid::integer) FROM json_array_elements_text($1) pid",
         &[&sql::json(&pids)],
     )?;
-    await_none(there, "SELECT pid FROM pg_stat_activity WHERE true", &pids).map(|()| is_shared)
-}
-
-/// Keeps the import's own role out too, since the application uses it. Returns the statement that lets it in again.
-pub(super) fn close_for_all(there: &Connection) -> Result<String> {
-    let limit = there.value(
-        "SELECT datconnlimit FROM pg_database WHERE datname = current_database()",
-        &[],
-    )?;
-    let statement = |limit: &str| {
-        format!(
-            "ALTER DATABASE {} CONNECTION LIMIT {limit}",
-            quote_identifier(&there.database())
-        )
-    };
-    there.execute(&statement("0"), &[])?;
-    end_sessions(there).map(|_| statement(&limit.unwrap_or_default()))
+    await_none(there, "SELECT pid FROM pg_stat_activity WHERE true", &pids)
 }

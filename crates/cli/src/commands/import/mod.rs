@@ -28,6 +28,7 @@ mod reopening;
 mod rights;
 mod role_names;
 mod schema;
+mod seal;
 mod selection;
 mod server_log;
 mod settings;
@@ -75,6 +76,9 @@ pub(crate) struct ImportOptions {
     /// With --finish: do not compare the contents, which reads every table while nobody can write
     #[arg(long, requires = "finish")]
     no_compare: bool,
+    /// With --finish: let superusers and the import's role connect to the source afterwards, where they can write
+    #[arg(long, requires = "finish")]
+    keep_source_open: bool,
     /// Give up: leave the source as it was found, and remove the copy
     #[arg(long, group = "ending")]
     cancel: bool,

@@ -9,8 +9,8 @@ use super::lockout::{self, Lockout};
 use super::publication::Publication;
 use super::record::{CopyState, Record, Stage};
 use super::source::Source;
-use super::{ImportOptions, cancel, login, schema, sql, start, stream};
-use crate::terminal::error::Result;
+use super::{ImportOptions, cancel, login, schema, seal, sql, start, stream};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 /// The pause that this run has begun.
@@ -43,7 +43,7 @@ pub(super) fn complete(
         let source = Source::of(&group.first, record, options.from.as_deref());
         if let Err(error) = source.and_then(|source| tidy_source(group, &source, record, pause)) {
             if !options.force {
-                let detail = "The databases are open here. The source may retain WAL for the import's slots. If it is gone, add --force.";
+                let detail = "The databases are open here. The source may retain WAL for the import's slots, and admit superusers. If it is gone, add --force.";
                 return Err(error.detail(detail));
             }
             output::warn(&cancel::leftovers(group, &error));
@@ -95,17 +95,23 @@ fn tidy_source(
     record: &mut Record,
     pause: &mut Option<Pause>,
 ) -> Result<()> {
+    let other = seal::other_database(source, &record.databases)?;
     let mut publications = Vec::new();
     let mut reopening = Vec::new();
     for name in record.databases.clone() {
+        let sealer = other.as_ref().filter(|_| record.to_seal.contains(&name));
+        reopening.extend(sealer.map(|_| seal::statement(&name, false)));
         let there = source.connect(&name);
-        if there.is_err() && record.closed_for_all.contains(&name) {
+        if there.is_err() && record.sealed.contains(&name) {
             continue;
         }
         let publication = Publication::new(there?, &group.id)?;
         publication.drop_slots()?;
-        if record.with_shared_role.contains(&name) {
-            reopening.extend(close_for_all(group, &publication, record)?);
+        if let Some(other) = sealer {
+            record.sealed.push(name.clone());
+            record.save(&group.first)?;
+            other.execute(&seal::statement(&name, true), &[])?;
+            lockout::end_sessions(&publication.there)?;
         }
         let lockout = publication.changes()?.and_then(|changes| changes.lockout);
         let steps = lockout.into_iter().flat_map(|(_, steps)| steps);
@@ -113,7 +119,13 @@ fn tidy_source(
         publications.push(publication);
     }
     if !reopening.is_empty() {
-        say!("The source stays closed, and gets no writes from here. These statements would open it:");
+        let place = other
+            .as_ref()
+            .map(|other| format!(", in database \"{}\"", output::printable(&other.database())));
+        say!(
+            "The source stays closed, and gets no writes from here. These statements would open it{}:",
+            place.unwrap_or_default()
+        );
     }
     for statement in &reopening {
         // The source's sessions are read-only by default now.
@@ -121,33 +133,14 @@ fn tidy_source(
     }
     // This releases the tables' locks.
     *pause = None;
-    publications.iter().try_for_each(Publication::remove)
-}
-
-/// Keeps the import's own role out of a database, since the application uses it. Returns the statement that undoes that.
-fn close_for_all(
-    group: &Group<'_>,
-    publication: &Publication,
-    record: &mut Record,
-) -> Result<Option<String>> {
-    let there = &publication.there;
-    let name = output::printable(&there.database());
-    let other = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> 0 AND has_database_privilege(oid, 'CONNECT') \
-                    AND datname NOT IN (SELECT json_array_elements_text($1)) ORDER BY datistemplate, oid";
-    let Some(other) = there.value(other, &[&sql::json(&record.with_shared_role)])? else {
-        // Nobody could open it again.
-        output::warn(&format!(
-            "clients have used the import's role, which can still connect to database \"{name}\" of the source\n    \
-             Its sessions are read-only by default. Stop those clients, or change the role's password."
-        ));
-        return Ok(None);
-    };
-    record.closed_for_all.push(there.database());
-    record.save(&group.first)?;
-    say!(
-        "Clients have used the import's role, so database \"{name}\" of the source now admits only superusers. To open it, \
-         connect to database \"{}\".",
-        output::printable(&other)
-    );
-    lockout::close_for_all(there).map(Some)
+    publications.iter().try_for_each(Publication::remove)?;
+    match &other {
+        Some(other) => seal::require_no_superusers(other, &record.to_seal),
+        None if record.to_seal.is_empty() => Ok(()),
+        None => Err(
+            Error::new("could not close the source to superusers and to the import's role").hint(
+                "Give that role CONNECT on a database that is not imported, and run this command again.",
+            ),
+        ),
+    }
 }

@@ -1,5 +1,6 @@
 //! The pause of a cut-over, in which nobody can write, and the checks that come before it.
 
+use std::slice;
 use std::time::{Duration, Instant};
 
 use super::database::{Database, Observation};
@@ -12,7 +13,9 @@ use super::selection::Selection;
 use super::source::Source;
 use super::staleness::History;
 use super::tables::{self, Kind, Relation};
-use super::{ImportOptions, jobs, rehearsal, rights, role_names, schema, sql, start, stream, survey, views};
+use super::{
+    ImportOptions, jobs, rehearsal, rights, role_names, schema, seal, sql, start, stream, survey, views,
+};
 use crate::cluster::access;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
@@ -63,7 +66,7 @@ pub(super) fn prepare<'a>(
     output::step("- check both servers");
     group.require_plain()?;
     let mut report = Report::default();
-    Selection::read(source, &record.databases)?.report(source, &report);
+    Selection::read(source, &record.databases, &[])?.report(source, &report);
     let mut moves = Vec::new();
     let login = group.new_login()?;
     for database in databases {
@@ -72,6 +75,11 @@ pub(super) fn prepare<'a>(
         moves.push(sql::in_database(&database.name, checked)?);
     }
     report.subject = None;
+    record.to_seal.clear();
+    if !options.keep_source_open {
+        seal::check(source, &record.databases, true, &mut report)?;
+        record.to_seal.clone_from(&record.databases);
+    }
     report.require_none("cut over", super::STAYS_OPEN)?;
 
     output::step("- catch up");
@@ -95,10 +103,11 @@ pub(super) fn prepare<'a>(
     }
     report.subject = None;
     report.require_none("cut over", super::STAYS_OPEN)?;
-    let changes = [
+    let mut changes = vec![
         format!("only role {} keeps CONNECT", there.user()),
         "default_transaction_read_only is on".to_owned(),
     ];
+    changes.extend((!options.keep_source_open).then(|| "they admit no connection".to_owned()));
     report.note(
         "The cut-over changes the source's databases for good",
         &changes,
@@ -107,14 +116,13 @@ pub(super) fn prepare<'a>(
     Ok(moves)
 }
 
-/// The pause. Returns the databases whose clients have used the import's role.
+/// The pause.
 pub(super) fn move_rest(
     group: &Group<'_>,
     moves: &mut [Move<'_>],
     lockouts: &[Lockout],
     options: &ImportOptions,
-) -> Result<Vec<String>> {
-    let mut shared = Vec::new();
+) -> Result<()> {
     for (Move { database, .. }, lockout) in moves.iter().zip(lockouts) {
         sql::in_database(&database.name, lockout.close(&database.publication))?;
     }
@@ -125,20 +133,19 @@ pub(super) fn move_rest(
         lockout,
     ) in moves.iter().zip(lockouts)
     {
-        if sql::in_database(&database.name, lockout.drain(database.there(), relations))? {
-            shared.push(database.name.clone());
-        }
+        sql::in_database(&database.name, lockout.drain(database.there(), relations))?;
     }
     for it in moves.iter_mut() {
         let copied = it.copy_rest(group.history()?, options);
         sql::in_database(&it.database.name, copied)?;
     }
     for (Move { database, .. }, lockout) in moves.iter().zip(lockouts) {
-        if sql::in_database(&database.name, lockout.verify(&database.publication))? {
-            shared.push(database.name.clone());
+        sql::in_database(&database.name, lockout.verify(&database.publication))?;
+        if !options.keep_source_open {
+            seal::require_no_superusers(database.there(), slice::from_ref(&database.name))?;
         }
     }
-    Ok(shared)
+    Ok(())
 }
 
 impl<'a> Move<'a> {

@@ -101,11 +101,12 @@ pub(super) struct Record {
     /// The digests of the stored passwords that the source has shown last.
     #[serde(default)]
     pub(super) source_passwords: BTreeMap<String, u64>,
-    /// The source's databases whose clients have used the import's own role.
-    pub(super) with_shared_role: Vec<String>,
-    /// Those of them that have no slot any more, and may refuse that role too.
-    #[serde(default)]
-    pub(super) closed_for_all: Vec<String>,
+    /// The source's databases that get the [seal](super::seal).
+    #[serde(rename = "with_shared_role")]
+    pub(super) to_seal: Vec<String>,
+    /// Those of them that have no slot any more, and may have it already.
+    #[serde(default, rename = "closed_for_all")]
+    pub(super) sealed: Vec<String>,
 }
 
 /// A statement that must wait until the rows are complete.

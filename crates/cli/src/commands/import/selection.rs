@@ -41,8 +41,9 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// The `named` databases. Without any: those that the role owns, and that of the login.
-    pub(super) fn read(source: &Source, named: &[String]) -> Result<Selection> {
+    /// The `named` databases. Without any: those that the role owns, and that of the login. Those that
+    /// earlier imports have `moved` count although they are sealed.
+    pub(super) fn read(source: &Source, named: &[String], moved: &[String]) -> Result<Selection> {
         let query = "SELECT datname, datallowconn AND has_database_privilege(oid, 'CONNECT') AS is_open, \
                             NOT datistemplate AND (pg_has_role(datdba, 'USAGE') OR datname = $1 AND $1 <> 'postgres') AS is_own \
                        FROM pg_database WHERE datname <> 'template0' ORDER BY datname";
@@ -55,7 +56,8 @@ impl Selection {
             let name = row.text("datname").to_owned();
             // Every server has these two.
             let is_standard = name == "postgres" || name == "template1";
-            let is_default = named.is_empty() && row.text("is_open") == "t" && row.text("is_own") == "t";
+            let is_open = row.text("is_open") == "t" || moved.contains(&name);
+            let is_default = named.is_empty() && is_open && row.text("is_own") == "t";
             let is_used = !is_standard || may_have(source, &name, OBJECTS);
             if named.contains(&name) || is_default && is_used {
                 selection.imported.push(name);

@@ -4,7 +4,7 @@ use pg_ha_model::conninfo::pasted::Bare;
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
 use super::record::{Choices, Record};
-use super::{login, sql};
+use super::{login, seal, sql};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::{binding, node, session};
 use crate::terminal::error::{Error, Result};
@@ -48,7 +48,9 @@ impl Source {
         if parameters.protection() == Protection::Missing {
             parameters = connection::with(&parameters, &binding::required(&parameters))?;
         }
-        let found = session::connect_or_ask(&mut parameters).map_err(unreachable)?;
+        let found = session::connect_or_ask(&mut parameters)
+            .or_else(|error| beside_sealed(&parameters).ok_or(error))
+            .map_err(unreachable)?;
         parameters.remove("passfile");
         let mut known = vec![("user", found.user())];
         known.extend(parameters.get("port").is_none().then(|| ("port", found.port())));
@@ -154,14 +156,28 @@ impl Source {
         Ok(there)
     }
 
-    /// A session in the database that the login has named.
+    /// A session in the database that the login has named, or in another if that is sealed.
     pub(super) fn connect_first(&self) -> Result<Connection> {
-        self.connect(self.first_database())
+        self.connect(self.first_database()).or_else(|error| {
+            let other = beside_sealed(&self.parameters).ok_or(error)?;
+            self.connect(&other.database())
+        })
     }
 
     pub(super) fn first_database(&self) -> &str {
         self.parameters.get("dbname").unwrap_or_default()
     }
+}
+
+/// A session in a database that every server has, if the one of these parameters is sealed.
+fn beside_sealed(parameters: &Conninfo) -> Option<Connection> {
+    let named = parameters.get("dbname")?;
+    let open = |name| Connection::open(&connection::with(parameters, &[("dbname", name)]).ok()?).ok();
+    let other = ["postgres", "template1"]
+        .into_iter()
+        .filter(|name| *name != named)
+        .find_map(open)?;
+    seal::is_sealed(&other, named).ok()?.then_some(other)
 }
 
 /// The usual hints are about members.

@@ -79,7 +79,7 @@ fn select(
         choices: options.choices.clone(),
         ..Record::next(&group.first, source.address())?
     };
-    let selection = Selection::read(source, &options.choices.databases)?;
+    let selection = Selection::read(source, &options.choices.databases, &record.earlier_databases)?;
     selection.report(source, report);
     let mut moved = Vec::new();
     let mut closed = Vec::new();

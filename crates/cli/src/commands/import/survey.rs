@@ -5,7 +5,7 @@ use super::publication::{self, Publication};
 use super::record::{Choices, Record};
 use super::source::Source;
 use super::tables::{self, Kind, Relation, Route};
-use super::{access, existing, lockout, login, members, role_names, settings, sql, stream};
+use super::{access, existing, lockout, login, members, role_names, seal, settings, sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::roles;
 use crate::host::programs::Programs;
@@ -159,6 +159,7 @@ pub(super) fn before_start(
     }
     note_roles(&group.first, &there, &record.choices, report)?;
     settings::note_others(&there, &group.session.connection, report)?;
+    seal::check(source, &record.databases, false, report)?;
     login::lend(&group.first, &source.parameters(&there.database())?)?;
     if !record.choices.offline {
         check_replication(group, source, record, report)?;

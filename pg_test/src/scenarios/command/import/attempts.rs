@@ -156,7 +156,7 @@ fn second_database(servers: &Servers<'_>) -> Result<()> {
 fn return_to_source(servers: &Servers<'_>) -> Result<()> {
     servers.load(
         "postgres",
-        "ALTER DATABASE shop RESET ALL; GRANT CONNECT ON DATABASE shop TO PUBLIC, shop",
+        "ALTER DATABASE shop ALLOW_CONNECTIONS true; ALTER DATABASE shop RESET ALL; GRANT CONNECT ON DATABASE shop TO PUBLIC, shop",
     )?;
     servers.user.sql(
         &servers.on_source(SHOP, "shop")?,

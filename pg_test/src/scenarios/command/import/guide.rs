@@ -88,6 +88,16 @@ fn follow(hosts: &Hosts) -> Result<()> {
     application.finish(hosts, 2)?;
     let report = fs::read_to_string(hosts.home(1).join("report"))?;
     schemas.ensure_imported(&Dumps::of_schemas(&group, &DATABASES)?, &report)?;
+    for database in DATABASES {
+        source(
+            "psql",
+            &[
+                "-Xc",
+                &format!("ALTER DATABASE {database} ALLOW_CONNECTIONS true"),
+                "postgres",
+            ],
+        )?;
+    }
     Dumps::of_contents(&source, &DATABASES)?.ensure_same(&Dumps::of_contents(&group, &DATABASES)?)?;
     for database in DATABASES {
         hosts.sql(2, database, "DROP TABLE acknowledged")?;

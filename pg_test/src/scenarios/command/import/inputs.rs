@@ -130,7 +130,7 @@ pub(super) fn changes(stage: &Stage, is_old: bool) -> Result<()> {
         true,
         &[
             "Open to clients",
-            "database \"wiki\" of the source now admits only superusers",
+            "ALTER DATABASE \"wiki\" ALLOW_CONNECTIONS true",
         ],
     )?;
     servers.ensure_imported(&schemas, &DATABASES, &report)?;

@@ -154,18 +154,21 @@ pub(super) fn failover(stage: &Stage) -> Result<()> {
         &servers.provider("wiki")?,
         "BEGIN; LOCK pages IN ROW EXCLUSIVE MODE;",
     )?);
-    let ending = follow(&mut servers.command(&["--finish"])?, |step| {
-        if step.contains("keep the writers out") {
-            user.wait_for_value(
-                &servers.provider("wiki")?,
-                "SELECT count(*) FROM pg_locks WHERE mode = 'ShareLock' AND NOT granted",
-                "1",
-            )?;
-            user.crash("n1")?;
-            drop(obstacle.take());
-        }
-        Ok(false)
-    })?;
+    let ending = follow(
+        &mut servers.command(&["--finish", "--keep-source-open"])?,
+        |step| {
+            if step.contains("keep the writers out") {
+                user.wait_for_value(
+                    &servers.provider("wiki")?,
+                    "SELECT count(*) FROM pg_locks WHERE mode = 'ShareLock' AND NOT granted",
+                    "1",
+                )?;
+                user.crash("n1")?;
+                drop(obstacle.take());
+            }
+            Ok(false)
+        },
+    )?;
     ensure!(
         !ending.has_succeeded && ending.text.contains("open to its clients again"),
         "{}",

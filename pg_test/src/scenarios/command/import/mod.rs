@@ -1,6 +1,7 @@
 //! `pg_ha import`. Every scenario ends with the [oracle].
 
 mod attempts;
+mod closing;
 mod guide;
 mod inputs;
 mod interruptions;
@@ -151,6 +152,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "import_passwords",
         "a hash in the file of passwords becomes the password, or a byte order mark spoils a name",
         logins::passwords,
+    )
+    .full_only(),
+    Scenario::new(
+        "import_closed_source",
+        "a superuser, or a client with the import's role, commits on the source after the cut-over",
+        closing::run,
     )
     .full_only(),
     Scenario::new(

@@ -103,7 +103,7 @@ pub(super) fn run(stage: &Stage) -> Result<()> {
         .lines()
         .filter(|line| line.starts_with("  ") && line.ends_with(';'))
         .collect();
-    user.sql(&servers.on_source(ADMIN, "shop")?, &statements.join("\n"))?;
+    user.sql(&servers.on_source(ADMIN, "postgres")?, &statements.join("\n"))?;
     servers.in_shop("INSERT INTO documents VALUES (3, '1')").map(drop)
 }
 

@@ -222,13 +222,30 @@ impl<'a> Servers<'a> {
     pub(super) fn ensure_imported(&self, schemas: &Dumps, databases: &[&str], report: &str) -> Result<()> {
         schemas.ensure_imported(&self.group_schemas(databases)?, report)?;
         let contents = |is_source| self.dumps(is_source, |run| Dumps::of_contents(run, databases));
-        contents(true)?.ensure_same(&contents(false)?)?;
+        self.with_seal_lifted(|| contents(true))?
+            .ensure_same(&contents(false)?)?;
         self.ensure_no_slots()
+    }
+
+    /// Lets only superusers into the databases that a cut-over has sealed, for the time of `read`.
+    pub(super) fn with_seal_lifted<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
+        let query =
+            "SELECT quote_ident(datname) FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'";
+        let sealed = self.user.sql(&self.provider("template1")?, query)?;
+        let alter = |options: &str| {
+            let statements = sealed
+                .lines()
+                .map(|name| format!("ALTER DATABASE {name} {options};"));
+            self.load("template1", &String::from_iter(statements))
+        };
+        alter("ALLOW_CONNECTIONS true CONNECTION LIMIT 0")?;
+        let value = read()?;
+        alter("ALLOW_CONNECTIONS false CONNECTION LIMIT -1").map(|()| value)
     }
 
     pub(super) fn ensure_no_slots(&self) -> Result<()> {
         let slots = self.user.sql(
-            &self.provider("postgres")?,
+            &self.provider("template1")?,
             "SELECT slot_name FROM pg_replication_slots",
         )?;
         ensure!(slots.is_empty(), "the source retains WAL for {slots}");

@@ -168,11 +168,25 @@ pub(super) fn run(stage: &Stage, service: &Service) -> Result<()> {
     );
 
     // The source's server does the oracle's renaming.
-    let rename = |names: &str| servers.load("postgres", if is_renamed { names } else { "" });
+    let rename = |names: &str| servers.load("template1", if is_renamed { names } else { "" });
     rename("ALTER ROLE postgres RENAME TO owner")?;
     let schemas = servers.source_schemas(&[database])?;
     rename("ALTER ROLE owner RENAME TO postgres")?;
-    servers.finish()?;
+    if options.contains(&"--offline") {
+        // Its role reaches no other database.
+        expect(
+            &mut servers.command(&["--finish"])?,
+            false,
+            &["--keep-source-open"],
+        )?;
+        expect(
+            &mut servers.command(&["--finish", "--keep-source-open"])?,
+            true,
+            &[],
+        )?;
+    } else {
+        servers.finish()?;
+    }
     rename("SET default_transaction_read_only = off; ALTER ROLE postgres RENAME TO owner")?;
     servers.ensure_imported(&schemas, &[database], &report)?;
     servers.ensure_written(database, writer)?;

@@ -126,7 +126,7 @@ pub(super) fn import(watch: &mut Watch<'_>) -> Result<()> {
 
     import.extend(trusted.iter().flat_map(|role| ["--trust-role", role]));
     let copy = succeed(node, &import)?;
-    succeed(node, &["import", "-d", &dsn, "--finish"])?;
+    succeed(node, &["import", "-d", &dsn, "--finish", "--keep-source-open"])?;
     end("import", &copy)?;
     excuse(watch, |it| {
         it.user == IMPORT_ROLE && it.session_user == IMPORT_ROLE && trusted.contains(&author_of(&it.label))
