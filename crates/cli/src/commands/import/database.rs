@@ -9,6 +9,7 @@ use super::model::{Model, Restored};
 use super::publication::Publication;
 use super::realign::Realignment;
 use super::record::{Choices, CopyState, LateStatement};
+use super::remainder::{self, Copier};
 use super::schema::{self, Schema};
 use super::source::Source;
 use super::staleness::{self, History, Snapshot, Staleness};
@@ -147,9 +148,14 @@ impl<'a> Database<'a> {
     }
 
     /// Does what is left to do until the subscription has every table.
-    pub(super) fn advance(&self, history: History) -> Result<()> {
+    pub(super) fn advance(&self, group: &Group<'_>) -> Result<()> {
+        let history = group.history()?;
         let mut copy = match CopyState::load(&self.here)? {
-            Some(copy) => self.update(copy, history)?,
+            Some(copy) => {
+                // The subscription may be waiting for them. If the schemas differ, they come after the update.
+                sql::failure(self.copy_extension_rows(group))?;
+                self.update(copy, history)?
+            }
             None => None,
         };
         if copy.is_none() {
@@ -157,9 +163,24 @@ impl<'a> Database<'a> {
             self.publication.remove()?;
             copy = Some(self.create(history)?);
         }
+        self.copy_extension_rows(group)?;
         copy.filter(|copy| !copy.is_subscribed)
             .map_or(Ok(()), |copy| self.subscribe(copy))?;
         keys::start(&self.here)
+    }
+
+    /// Brings the rows of extensions up to date that the subscription's rows may depend on.
+    pub(super) fn copy_extension_rows(&self, group: &Group<'_>) -> Result<()> {
+        let has_some = "SELECT FROM pg_extension WHERE extconfig IS NOT NULL AND extname <> 'pg_ha'";
+        if self.choices.offline || !self.here.exists(has_some, &[])? {
+            return Ok(());
+        }
+        let relations = self.relations()?;
+        let copier = Copier {
+            reader: self.there().again_with(&[])?,
+            writer: group.log_in_as_role(&self.name, &group.new_login()?)?,
+        };
+        remainder::copy_tables(&mut [copier], tables::needed_early(&relations, &self.here)?)
     }
 
     /// A model with the source's schema. The model must outlive its database's connection.

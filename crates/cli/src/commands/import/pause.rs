@@ -86,7 +86,10 @@ pub(super) fn prepare<'a>(
     for _ in 0..ROUNDS {
         let began = Instant::now();
         for database in databases {
-            sql::in_database(&database.name, database.catch_up())?;
+            let caught_up = database
+                .copy_extension_rows(group)
+                .and_then(|()| database.catch_up());
+            sql::in_database(&database.name, caught_up)?;
         }
         if began.elapsed() < SHORT_ROUND {
             break;
@@ -191,13 +194,16 @@ impl<'a> Move<'a> {
         database.step("copy the rest");
         let mark = stream::mark(&database.publication)?;
         let relations = require_current(database, &self.copy, history)?.relations;
+        role_names::require_none_in_extensions(there, &database.here, &relations, &database.choices)?;
+        let (of_extensions, others) = tables::of_kind(&relations, Kind::Table)
+            .filter(|table| !self.copy.followed.contains_key(&table.name))
+            .partition(|table| table.condition.is_some());
+        // The checks and indexes of the others may read them.
+        remainder::copy_tables(&mut self.copiers, of_extensions)?;
         if !database.choices.offline {
             stream::await_mark(&database.here, &database.publication, mark, Some(STALL_LIMIT))?;
         }
-        role_names::require_none_in_extensions(there, &database.here, &relations, &database.choices)?;
-        let late = tables::of_kind(&relations, Kind::Table)
-            .filter(|table| !self.copy.followed.contains_key(&table.name));
-        remainder::copy_tables(&mut self.copiers, late.collect())?;
+        remainder::copy_tables(&mut self.copiers, others)?;
         database.complete_tables(true)?;
         remainder::copy_sequences(there, &database.here, &relations)?;
         remainder::copy_large_objects(there, &database.here, &database.choices)?;

@@ -245,7 +245,7 @@ fn copy(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
     for name in &record.databases {
         let advance = || {
             let database = Database::claim(group, &source, name, &programs, &record.choices)?;
-            database.advance(group.history()?)?;
+            database.advance(group)?;
             database
                 .here
                 .execute("SELECT pg_advisory_unlock_all()", &[])

@@ -184,6 +184,26 @@ pub(super) fn read_common(there: &Connection, here: &Connection, choices: &Choic
     Ok(all)
 }
 
+/// The extensions' tables whose rows must be here before all others, since a check or an index may read them, as it
+/// does the projections of PostGIS. A preloaded extension could act on its rows, as pg_cron runs its jobs. So they wait for
+/// the cut-over, unless a table uses one of its functions.
+pub(super) fn needed_early<'a>(all: &'a [Relation], here: &Connection) -> Result<Vec<&'a Relation>> {
+    let query = format!(
+        "{NAMES} JOIN pg_extension e ON c.oid = ANY (extconfig) \
+          WHERE strpos(current_setting('shared_preload_libraries'), extname) = 0 \
+             OR EXISTS (SELECT FROM pg_depend member JOIN pg_depend use ON (use.refclassid, use.refobjid) = (member.classid, member.objid) \
+                         WHERE (member.classid, member.refobjid, member.deptype) = ('pg_proc'::regclass, e.oid, 'e') \
+                           AND use.classid = ANY ('{{pg_class, pg_constraint, pg_attrdef}}'::regclass[]))"
+    );
+    let names = here.column(&query, &[])?;
+    // The survey refuses a table that cannot be read without running an owner's code.
+    let is_safe = |table: &&Relation| !(table.has_planned_code && table.is_read_by_query());
+    Ok(of_kind(all, Kind::Table)
+        .filter(is_safe)
+        .filter(|table| names.contains(&table.name))
+        .collect())
+}
+
 pub(super) fn of_kind(all: &[Relation], kind: Kind) -> impl Iterator<Item = &Relation> {
     all.iter().filter(move |relation| relation.kind == kind)
 }

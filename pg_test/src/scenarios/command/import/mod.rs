@@ -161,6 +161,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "import_extension_rows",
+        "an index or a check needs a projection of the user's, which only the cut-over would copy",
+        results::extension_rows,
+    )
+    .needs(&[Need::Extensions])
+    .full_only(),
+    Scenario::new(
         "import_obstacles",
         "an import begins or cuts over in spite of an obstacle, or its refusal changes something",
         inputs::obstacles,

@@ -65,3 +65,34 @@ pub(super) fn settings(stage: &Stage) -> Result<()> {
     ensure_rows!(found == wanted, "the application gets {found}, not {wanted}");
     Ok(())
 }
+
+pub(super) fn extension_rows(stage: &Stage) -> Result<()> {
+    let projection = |srid: u32| {
+        format!(
+            "INSERT INTO spatial_ref_sys (srid, proj4text) VALUES ({srid}, '+proj=merc +lon_0=9 +ellps=WGS84 +units=m');
+             INSERT INTO places VALUES ({srid}, ST_Point(9, 50, 4326)); INSERT INTO keyless VALUES ({srid});"
+        )
+    };
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.load("postgres", SOURCE)?;
+    servers.load(
+        "shop",
+        &format!(
+            "ALTER ROLE admin SUPERUSER; CREATE EXTENSION postgis;
+             CREATE TABLE places (srid int PRIMARY KEY, at geometry CHECK (ST_IsValid(ST_Transform(at, srid))));
+             CREATE INDEX ON places USING gist (ST_Transform(at, 990001));
+             CREATE TABLE keyless (srid int CHECK (ST_IsValid(ST_Transform(ST_Point(9, 50, 4326), srid))));
+             {}",
+            projection(990_001)
+        ),
+    )?;
+    servers.init(&[])?;
+    let report = expect(&mut servers.import(&[])?, true, &["Tables copied"])?;
+    servers.load("shop", &projection(990_002))?;
+    expect(&mut servers.command(&[])?, true, &["Tables copied"])?;
+    servers.load("shop", &projection(990_003))?;
+    let schemas = servers.source_schemas(&["shop"])?;
+    servers.finish()?;
+    servers.ensure_imported(&schemas, &["shop"], &report)
+}
