@@ -97,11 +97,18 @@ impl Entry {
 
     /// A digest without the heading's owner. An extension's objects belong to each server's own superuser, and any other
     /// object has a statement for its owner.
+    ///
+    /// From PostgreSQL 17 on, a server writes the type `json` without quotes, as it does all types that are keywords.
     fn content(&self) -> u64 {
+        let statements = Vec::from_iter(
+            self.statements
+                .iter()
+                .map(|text| text.replace("\"json\"", "json")),
+        );
         digest(
             [&self.label(), &self.access_method]
                 .into_iter()
-                .chain(&self.statements),
+                .chain(&statements),
         )
     }
 
@@ -296,6 +303,16 @@ mod tests {
         let grant = entry("ACL", "FUNCTION f()", "GRANT ALL ON FUNCTION f() TO reader;");
         let of_other = grant.replace("Owner: app", "Owner: postgres");
         assert!(dump(&[&grant]).differences(&dump(&[&of_other])).is_empty());
+    }
+
+    #[test]
+    fn the_quotes_of_json_are_no_difference() {
+        let table = |kind: &str| dump(&[&entry("TABLE", "t", &format!("CREATE TABLE t (\"a\" {kind}[]);"))]);
+        assert!(table("\"json\"").differences(&table("json")).is_empty());
+        assert_eq!(
+            table("\"json\"").differences(&table("\"jsonb\"")),
+            ["TABLE public.t differs"]
+        );
     }
 
     #[test]
