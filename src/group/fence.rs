@@ -267,7 +267,7 @@ fn wait_to_acknowledge(outcome: Outcome) -> bool {
         }
         // After a switchover the fence stays closed, and the shared listeners wait for this transaction's locks.
         let is_final = fence::has_lasted(&area.fence) || area.router.listeners.leaving().is_some();
-        if unconfirmed.is_none() && (commit_wait::is_terminated() || is_final) {
+        if commit_wait::is_given_up() || unconfirmed.is_none() && (commit_wait::is_terminated() || is_final) {
             return false;
         }
         commit_wait::begin();

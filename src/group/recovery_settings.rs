@@ -154,7 +154,7 @@ fn required_of_primary() -> [i32; 5] {
     [0, 0, 0, if crashed || has_prepared { prepared } else { 0 }, 0]
 }
 
-fn is_standby() -> bool {
+pub(crate) fn is_standby() -> bool {
     server::data_directory().join("standby.signal").exists()
 }
 

@@ -146,8 +146,9 @@ fn close_descriptors_at_exec() {
 
 /// Requests a fast shutdown, which ends sessions, writes a checkpoint and sends it to the standbys. After
 /// `sender_timeout` it no longer waits for the walsenders in `kept`, and after `ha.stop_timeout` it becomes an immediate
-/// shutdown. With `stays_down` the postmaster exits in spite of a restart request.
-pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration, stays_down: bool) {
+/// shutdown. With `stays_down` the postmaster exits in spite of a restart request. With `spares_archiver` the archiver
+/// has until that timeout.
+pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration, stays_down: bool, spares_archiver: bool) {
     // A server cannot be rewound after an immediate shutdown until it has run crash recovery.
     let is_to_be_rewound = journal::rejoin()
         .ok()
@@ -157,6 +158,7 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration, stays_down: bool
         kept,
         sender_timeout,
         guc::stop_timeout().filter(|_| !is_to_be_rewound),
+        spares_archiver,
     ) {
         pgrx::log!("pg_ha: could not start the timer for \"ha.stop_timeout\": {error}");
     }
@@ -174,7 +176,12 @@ pub(crate) fn shut_down(kept: &[i32], sender_timeout: Duration, stays_down: bool
 /// process whose client has connected and says nothing, and one that blocks while it sends its last error. The archiver then
 /// begins no further file; the next primary sends the rest. From the third second on, its command and the checkpointer's are
 /// killed, and stopped processes are continued. After `limit` the shutdown becomes an immediate one.
-fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration>) -> std::io::Result<()> {
+fn watch_shutdown(
+    kept: &[i32],
+    sender_timeout: Duration,
+    limit: Option<Duration>,
+    spares_archiver: bool,
+) -> std::io::Result<()> {
     let kept: Vec<String> = kept.iter().map(ToString::to_string).collect();
     Command::new("/bin/sh")
         .args(["-c", include_str!("restart/watch_shutdown.sh"), "pg_ha"])
@@ -184,6 +191,7 @@ fn watch_shutdown(kept: &[i32], sender_timeout: Duration, limit: Option<Duration
         .arg(sender_timeout.as_secs().max(1).to_string())
         .arg(kept.join(" "))
         .arg(for_restart(libc::SIGQUIT).to_string())
+        .args(spares_archiver.then_some("yes"))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

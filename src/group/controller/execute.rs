@@ -22,7 +22,7 @@ use super::{Controller, application_name};
 use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep, Source};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
-use crate::group::settings;
+use crate::group::{recovery_settings, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{Report, SqlResult};
@@ -494,7 +494,14 @@ impl Controller {
         }
         self.stop_at = None;
         let Some(command) = command else {
-            restart::shut_down(&self.responsive_senders(), self.sender_timeout(), self.stays_down);
+            // After a handover, the next primary waits for this shutdown, and then archives the rest.
+            let spares_archiver = self.stays_down && !recovery_settings::is_standby();
+            restart::shut_down(
+                &self.responsive_senders(),
+                self.sender_timeout(),
+                self.stays_down,
+                spares_archiver,
+            );
             return;
         };
         log!("pg_ha controller: restarting the server with \"ha.restart_command\"");

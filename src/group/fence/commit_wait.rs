@@ -10,6 +10,7 @@
 //! | A deferred SIGTERM, in a wait from which the transaction can still abort | Delivers the signal |
 //! | A deferred SIGTERM otherwise | Shuts down the client's socket |
 //! | The same while the server stops | Makes the shutdown immediate, since it would wait for this process |
+//! | The same, if the server archives and has no successor | Delivers the signal once no session is left to see the commit, since only a clean shutdown archives the last WAL |
 //! | A fence that has lasted | Shuts down the client's socket, and terminates the sessions that wait for locks |
 #![allow(unsafe_code)]
 
@@ -22,6 +23,7 @@ use pgrx::pg_sys;
 
 use crate::pg::compat::session::{Timer, client_socket};
 use crate::pg::signal::{self, DeferrableSignal};
+use crate::pg::wal::files::archiver;
 use crate::pg::{lock, server};
 use crate::shmem;
 use crate::shmem::fence::{self, ClosedReason};
@@ -37,6 +39,8 @@ static TIMER: OnceLock<Timer> = OnceLock::new();
 /// Between [`begin`] and [`end`].
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 static IS_CLIENT_RELEASED: AtomicBool = AtomicBool::new(false);
+/// The server stops, and this process ends without its commit's confirmation.
+static IS_GIVEN_UP: AtomicBool = AtomicBool::new(false);
 /// The ticks at which this process has held up a shutdown.
 static STOPPING_TICKS: AtomicU32 = AtomicU32::new(0);
 
@@ -74,6 +78,17 @@ pub(super) fn end() -> bool {
 pub(super) fn is_terminated() -> bool {
     // SAFETY: a flag that this process's signal handler sets.
     TERMINATE.is_deferred() || unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() } != 0
+}
+
+/// Whether the wait for the standbys is over, so that the shutdown can be a clean one.
+pub(super) fn is_given_up() -> bool {
+    IS_GIVEN_UP.load(SeqCst)
+}
+
+/// Whether another member is going to be the primary, and to archive the rest of the WAL.
+fn is_stepping_down() -> bool {
+    // SAFETY: a signal handler may make this call. The data directory is the working directory.
+    unsafe { libc::access(c"standby.signal".as_ptr(), libc::F_OK) == 0 }
 }
 
 /// The server waits for no lock after the point of no return, and calls no extension until the commit is visible.
@@ -119,8 +134,16 @@ extern "C" fn on_tick() {
         lock::terminate_waiting_sessions();
     }
     if is_terminated() && server::is_stopping() {
-        let is_hopeless = has_fence_lasted || fence::closed(&area.fence) == Some(ClosedReason::Deposed);
-        if STOPPING_TICKS.fetch_add(1, Relaxed) >= GRACE_TICKS || is_hopeless {
+        let is_deposed = fence::closed(&area.fence) == Some(ClosedReason::Deposed);
+        let is_late = STOPPING_TICKS.fetch_add(1, Relaxed) >= GRACE_TICKS;
+        if archiver::is_enabled() && !is_stepping_down() {
+            // The other sessions have got the same signal, and end at it unless they wait here too.
+            if is_late {
+                release_client();
+                IS_GIVEN_UP.store(true, SeqCst);
+                TERMINATE.deliver_deferred();
+            }
+        } else if is_late || is_deposed || has_fence_lasted {
             signal::log(
                 "pg_ha: requesting an immediate shutdown, because a commit is not confirmed by the standbys\n",
             );

@@ -10,6 +10,8 @@ sender_timeout=$4
 kept=$5
 # The number of the signal for an immediate shutdown, after which the server still restarts.
 quit=$6
+# Not empty if no other member is about to archive the rest of the WAL.
+spares_archiver=$7
 
 seen() { cksum <"$request" && sed -n 1,3p postmaster.pid; }
 children() { grep -ls "^PPid:.$1\$" /proc/[0-9]*/status | cut -d/ -f3; }
@@ -35,6 +37,7 @@ while [ "$limit" -eq 0 ] || [ "$waited" -lt "$limit" ]; do
     for process in $(children "$postmaster"); do
         # A postmaster with PID 1 also has children that are other programs.
         [ "$(cat "/proc/$process/comm")" = "$(cat "/proc/$postmaster/comm")" ] || continue
+        [ -n "$spares_archiver" ] && grep -qsa ': archiver ' "/proc/$process/cmdline" && continue
         if [ "$waited" -ge 3 ]; then
             runs_commands "$process" && for command in $(children "$process"); do end "$command"; done
             kill -CONT "$process"

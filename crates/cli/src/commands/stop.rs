@@ -51,12 +51,18 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
     let postmaster = Postmaster::find(&options.data_directory).filter(|_| options.planned);
     let Some(postmaster) = postmaster else {
         match server? {
-            server if !options.planned && server.is_running() => server.stop()?,
+            server if !options.planned && server.is_running() => {
+                server.stop()?;
+                if archives(&server) {
+                    require_archived(&server.data_directory)?;
+                }
+            }
             _ => say!("The server is not running."),
         }
         return Ok(true);
     };
     let bad_configuration = server.as_ref().ok().and_then(why_it_would_not_start);
+    let is_archiving = server.as_ref().is_ok_and(archives);
     let state_directory = match server {
         Ok(server) => server.state_directory(),
         Err(_) => directory::with_suffix(&directory::absolute(&options.data_directory)?, ".ha"),
@@ -82,14 +88,34 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
     }
     output::step("shutting down");
     postmaster.shut_down()?;
-    if is_in_production(&options.data_directory) {
-        output::warn(
-            "the shutdown was not clean, as when commits wait for absent standbys; the last WAL is not archived \
-             until a member is the primary again",
-        );
+    if is_archiving {
+        require_archived(&options.data_directory)?;
     }
     say!("The server has stopped.");
     Ok(true)
+}
+
+fn archives(server: &Server) -> bool {
+    let is_set = |name: &&str| server.setting(name).is_some_and(|value| !value.is_empty());
+    server.setting("archive_mode").is_some_and(|mode| mode != "off")
+        && ["archive_command", "archive_library"].iter().any(is_set)
+}
+
+/// Fails if a server has stopped as the primary, with WAL that the archive lacks.
+fn require_archived(data_directory: &Path) -> Result<()> {
+    let statuses = std::fs::read_dir(data_directory.join("pg_wal/archive_status"));
+    let mut statuses = statuses.into_iter().flatten().flatten();
+    let has_waiting = statuses.any(|status| status.path().extension().is_some_and(|it| it == "ready"));
+    if data_directory.join("standby.signal").exists() || !has_waiting && !is_in_production(data_directory) {
+        return Ok(());
+    }
+    Err(
+        Error::new("the server has stopped, but has not archived its last WAL")
+            .detail(
+                "A restore lacks those commits until a member is the primary again, and its archiver works.",
+            )
+            .hint("Keep the data directory. The server's log has the cause."),
+    )
 }
 
 /// Whether the control file is that of a primary which has not shut down cleanly.

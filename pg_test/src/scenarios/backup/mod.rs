@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod defaults;
 mod failover;
 mod fixture;
+mod last_wal;
 mod recovery;
 mod remedies;
 mod repository;
@@ -24,6 +25,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     repository::SCENARIOS,
     recovery::SCENARIOS,
     tools::SCENARIOS,
+    last_wal::SCENARIOS,
     defaults::SCENARIOS,
     archive::SCENARIOS,
 ];

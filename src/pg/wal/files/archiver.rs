@@ -16,9 +16,10 @@ use crate::pg::slot::logical;
 use crate::pg::wal::{self, segment_size};
 use crate::pg::{bgworker, server};
 
-/// Whether `archive_mode` is `on` or `always`.
+/// Whether `archive_mode` is `on` or `always`. A signal handler may ask.
 pub(crate) fn is_enabled() -> bool {
-    server::setting("archive_mode").is_some_and(|mode| mode != "off")
+    // SAFETY: a setting that does not change while the server runs. 0 is `off`.
+    unsafe { pg_sys::XLogArchiveMode != 0 }
 }
 
 /// Whether the archiver also runs during recovery.
