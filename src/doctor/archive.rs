@@ -105,8 +105,8 @@ fn gaps(state: &ArchiveState) -> Check {
     }
     if !found.is_empty() {
         hints.push(
-            "A restore from an older backup ends before these segments. Take a new base backup on the primary, or \
-             archive them from the former primary's pg_wal.",
+            "A restore from an older backup ends before these segments. Start the former primary, which archives \
+             them, or take a new base backup on the primary.",
         );
     }
     if !state.damaged.is_empty() {

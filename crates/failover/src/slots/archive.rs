@@ -7,6 +7,7 @@
 
 pub mod command;
 mod file;
+mod filler;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 use pg_ha_model::{Millis, Timeline};
 
 pub use file::TimelineHistory;
+use filler::Filler;
 pub use pg_ha_model::wal::WalFile;
 pub use retry::Presence;
 use retry::Retries;
@@ -70,6 +72,8 @@ pub struct Progress {
     pub role: LastRole,
     /// Oldest first.
     pub gaps: Vec<Gap>,
+    /// The gaps that a later base backup does not need. Earlier ones do, so a member that has their segments fills them.
+    pub superseded: Vec<Gap>,
 }
 
 /// The entry of a file in `pg_wal/archive_status`.
@@ -164,6 +168,8 @@ pub enum Task {
     Probe(Vec<WalFile>),
     /// Keeps a copy of a file that the archive rejects while it accepts others, then marks it as archived.
     GiveUp(WalFile),
+    /// Archives these segments of gaps in this order, without the archiver, then calls [`Tracker::filled`].
+    Fill(Vec<WalFile>),
     /// Completes the current segment, so that the archiver has a new file to try.
     SwitchWal,
     /// Makes the archiver try again.
@@ -186,6 +192,7 @@ pub struct Tracker {
     gaps_probed: Option<Millis>,
     /// Segments of gaps that a probe has found since the last step.
     found: Vec<u64>,
+    filler: Filler,
 }
 
 impl Tracker {
@@ -203,12 +210,21 @@ impl Tracker {
     }
 
     /// On a standby: takes the primary's report. Without a watermark the primary does not archive.
-    pub fn follow(&mut self, watermark: Option<Watermark>, gaps: &[Gap], history: &TimelineHistory) {
+    pub fn follow(&mut self, primary: &Progress, history: &TimelineHistory) {
         // A watermark on a timeline that this standby has not reached says nothing about its WAL yet.
-        if watermark.is_none_or(|watermark| history.locate(watermark).is_some()) {
-            self.progress.watermark = watermark;
+        if primary
+            .watermark
+            .is_none_or(|watermark| history.locate(watermark).is_some())
+        {
+            self.progress.watermark = primary.watermark;
         }
-        self.progress.gaps = gaps.iter().take(MAX_GAPS).copied().collect();
+        self.progress.gaps = primary.gaps.iter().take(MAX_GAPS).copied().collect();
+        self.progress.superseded = primary.superseded.iter().take(MAX_GAPS).copied().collect();
+    }
+
+    /// Takes the result of [`Task::Fill`]: the segments that the archive has now.
+    pub fn filled(&mut self, files: &[WalFile]) {
+        self.filler.filled(files);
     }
 
     /// Takes the result of [`Task::Probe`]. Files that are not listed count as [`Presence::Unknown`].
@@ -237,10 +253,16 @@ impl Tracker {
         Some(next.min(seen.end))
     }
 
-    /// The first segment to retain, if at most `limit` complete segments may be.
+    /// The first segment to retain, if at most `limit` complete segments may be. The segments of a gap are here already,
+    /// so only those after it count.
     pub fn retain_from(&self, seen: &Observation<'_>, limit: u64) -> Option<u64> {
-        let floor = seen.oldest().max(seen.end.saturating_sub(limit));
-        Some(self.needed_from(seen)?.max(floor))
+        let floor = seen.end.saturating_sub(limit);
+        let waiting = self.needed_from(seen)?.max(seen.oldest()).max(floor);
+        let missing = self.filler.missing(&self.progress, seen);
+        let kept = missing
+            .filter(|(_, gap)| gap.last >= floor)
+            .map(|(number, _)| number);
+        kept.chain([waiting]).min()
     }
 
     /// Decides what to do. If a task fails, the caller starts again with the progress from before this step.
@@ -261,6 +283,7 @@ impl Tracker {
         } else {
             self.take_over(seen, &mut tasks);
         }
+        tasks.extend(self.filler.step(&self.progress, seen));
         tasks
     }
 
@@ -382,7 +405,10 @@ impl Tracker {
                 self.gaps_probed = None;
             }
         }
-        gaps.retain(|gap| gap.first <= gap.last && seen.backup_timeline < Some(gap.found_on));
+        gaps.retain(|gap| gap.first <= gap.last);
+        let superseded = &mut self.progress.superseded;
+        superseded.extend(gaps.extract_if(.., |gap| seen.backup_timeline >= Some(gap.found_on)));
+        superseded.drain(..superseded.len().saturating_sub(MAX_GAPS));
         let Some(gap) = gaps.first() else {
             tasks.push(Task::ReportNoGaps);
             return;

@@ -2,11 +2,13 @@
 
 use std::thread;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::fixture::{Backed, DIRECTORY, plan};
+use crate::harness::group;
 use crate::harness::install::run;
 use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -25,6 +27,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "backup_stop_unarchived",
         "pg_ha stop reports success although the last WAL could not be archived",
         unarchived,
+    )
+    .full_only(),
+    Scenario::new(
+        "backup_former_primary",
+        "a re-created standby takes over while the location is away, and the former primary drops what the archive lacks",
+        former_primary,
     )
     .full_only(),
 ];
@@ -67,10 +75,60 @@ fn unarchived(stage: &Stage) -> Result<()> {
     test.write(1)?;
     let output = planned_stop(test.cluster.node(1)?).output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(
+    ensure!(
         output.status.code() == Some(1) && said.contains("has not archived its last WAL"),
         "{}: {said}",
         output.status
     );
     test.set_available(true)
+}
+
+fn former_primary(stage: &Stage) -> Result<()> {
+    let test = Backed::with_backup(stage, DIRECTORY, plan(3))?;
+    let cluster = &test.cluster;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    test.set_available(false)?;
+    test.write(1)?;
+    let time = test.text("SELECT now()")?;
+    let last = test.write(4)?.remove(3);
+    two.stop(Stop::Fast)?;
+    two.copy_from(one)?;
+    two.start()?;
+    group::wait_complete(cluster)?;
+    test.exec("SELECT ha.node_set('n3', 'priority', '0')")?;
+    run(&mut planned_stop(one))?;
+    group::other_primary(cluster, one)?;
+    test.expect("SELECT gaps FROM ha.status_archive", "1")?;
+    // The third member has the segments too, and must not help.
+    let three = cluster.node(3)?;
+    three.exec("ALTER SYSTEM SET ha.local_parameters = 'archive_command'")?;
+    three.exec("ALTER SYSTEM SET archive_command = 'false'")?;
+    three.exec("SELECT pg_reload_conf()")?;
+    three.eventually("SHOW archive_command", "false")?;
+
+    // A new backup ends the finding while the former primary is down.
+    test.set_available(true)?;
+    test.backup()?;
+    test.expect("SELECT gaps FROM ha.status_archive", "0")?;
+    test.set_available(false)?;
+    ensure!(one.exit_status()?.is_some(), "the former primary still runs");
+    one.start()?;
+    for _ in 0..3 {
+        test.write(2)?;
+        test.exec("CHECKPOINT")?;
+        let end = test.text("SELECT pg_current_wal_flush_lsn()")?;
+        one.eventually(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"), "t")?;
+        one.exec("CHECKPOINT")?;
+    }
+    test.set_available(true)?;
+    wait::until("the former primary archives its segments", TIMEOUT, || {
+        test.file(&last).map(Probe::Ready)
+    })?;
+    test.expect_rows(&["--target-time", &time], 1)?;
+    let released = format!(
+        "SELECT restart_lsn >= '{}' FROM pg_replication_slots WHERE slot_name = 'ha_archive'",
+        test.text("SELECT max(start_lsn) FROM ha.backups")?
+    );
+    test.wait_archived()?;
+    one.eventually(&released, "t")
 }

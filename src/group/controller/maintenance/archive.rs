@@ -18,7 +18,7 @@ use super::super::log_throttle::log_once;
 use crate::group::controller::{LocalMember, View, now};
 use crate::group::slot_sync::archive::partial::PartialSegment;
 use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
-use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, probe, rejected, retention_limit};
+use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, fill, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
@@ -53,6 +53,7 @@ pub(super) struct ArchiveTask {
     probe: Option<JoinHandle<Vec<(WalFile, Presence)>>>,
     /// When the probe started whose result the tracker awaits.
     probe_started: Option<Instant>,
+    fill: Option<JoinHandle<Vec<WalFile>>>,
     copies: Vec<(WalFile, JoinHandle<io::Result<()>>)>,
     partial: PartialSegment,
     /// Whether the retention limit was reported.
@@ -106,6 +107,9 @@ impl ArchiveTask {
         if self.probe_started.take_if(ended).is_some() {
             tracker.probed(&results.unwrap_or_default());
         }
+        if let Some(fill) = self.fill.take_if(|fill| fill.is_finished()) {
+            tracker.filled(&fill.join().unwrap_or_default());
+        }
         for (file, copy) in self.copies.extract_if(.., |(_, copy)| copy.is_finished()) {
             let name = file.name(wal::segment_size());
             copy.join()
@@ -155,6 +159,11 @@ impl ArchiveTask {
                 self.probe = Some(probe::start(files, known, observation.history).map_err(Report::io)?);
                 self.probe_started = Some(Instant::now());
             }
+            // After an error, a new tracker does not know of the one that runs.
+            Task::Fill(_) if self.fill.is_some() => {}
+            Task::Fill(files) => {
+                self.fill = Some(fill::start(files, observation.history).map_err(Report::io)?)
+            }
             Task::GiveUp(file) => self
                 .copies
                 .push((file, rejected::start_copy(file).map_err(Report::io)?)),
@@ -175,7 +184,7 @@ impl ArchiveTask {
                 let (first, last) = (name(gap.first), name(gap.last));
                 let text = format!(
                     "the archive has a gap: the previous primary did not report WAL segments {first} to {last} as \
-                     archived, and this server does not have them; take a new base backup"
+                     archived, and this server does not have them; unless another member does, take a new base backup"
                 );
                 emit(
                     "archive_gap",
@@ -221,7 +230,7 @@ impl ArchiveTask {
             );
         }
         self.at_limit = at_limit;
-        Ok(from - needed)
+        Ok(from.saturating_sub(needed))
     }
 
     /// Runs a step if one is due. The first one after a promotion comes before the fence opens. Returns whether
@@ -283,7 +292,7 @@ impl ArchiveTask {
             segment_size: wal::segment_size(),
         };
         if let Some(report) = self.primary_report(view).filter(|_| !primary) {
-            tracker.follow(report.watermark(), &report.gaps(), &history);
+            tracker.follow(&report.progress(), &history);
         }
         // After an error the next step starts from here.
         self.tracker = Some(Tracker::new(tracker.progress().clone()));

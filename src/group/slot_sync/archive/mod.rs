@@ -1,6 +1,7 @@
 //! The WAL archive of a group: what members store and send about it, and how they look into it. The policy is
 //! [`pg_ha_failover::slots::archive`]; the controller runs it.
 
+pub(crate) mod fill;
 pub(crate) mod partial;
 pub(crate) mod probe;
 pub(crate) mod rejected;

@@ -15,8 +15,6 @@ use crate::group::backup_launcher;
 use crate::pg::wal::files::archiver;
 use crate::pg::{server, thread};
 
-/// Where `restore_command` puts a file, relative to the data directory.
-const RESTORED: &str = "pg_wal/pg_ha_probe";
 /// A probe looks for no further segment after this time.
 const BUDGET: Duration = Duration::from_secs(10);
 
@@ -26,7 +24,9 @@ enum Source {
     Command(String),
 }
 
-struct Probe {
+pub(super) struct Probe {
+    /// Where `restore_command` puts a file, relative to the data directory.
+    restored: &'static str,
     data: PathBuf,
     history: TimelineHistory,
     sources: Vec<Source>,
@@ -40,27 +40,32 @@ pub(crate) fn start(
     known: Option<WalFile>,
     history: &TimelineHistory,
 ) -> io::Result<JoinHandle<Vec<(WalFile, Presence)>>> {
-    let setting = |name| server::setting(name).filter(|value| !value.is_empty());
-    let path = setting("archive_command")
-        .filter(|_| setting("archive_library").is_none())
-        .and_then(|text| command::destination(&text).map(str::to_owned));
-    let own = setting("archive_command").and_then(|text| backup_launcher::restore_command(&text));
-    let restore = own.or_else(|| setting("restore_command"));
-    let probe = Probe {
-        data: server::data_directory(),
-        history: history.clone(),
-        sources: path
-            .map(Source::Path)
-            .into_iter()
-            .chain(restore.map(Source::Command))
-            .collect(),
-        known,
-    };
+    let probe = Probe::new("pg_wal/pg_ha_probe", known, history);
     thread::spawn(move || probe.run(&files))
 }
 
 impl Probe {
-    fn run(&self, files: &[WalFile]) -> Vec<(WalFile, Presence)> {
+    pub(super) fn new(restored: &'static str, known: Option<WalFile>, history: &TimelineHistory) -> Probe {
+        let setting = |name| server::setting(name).filter(|value| !value.is_empty());
+        let path = setting("archive_command")
+            .filter(|_| setting("archive_library").is_none())
+            .and_then(|text| command::destination(&text).map(str::to_owned));
+        let own = setting("archive_command").and_then(|text| backup_launcher::restore_command(&text));
+        let restore = own.or_else(|| setting("restore_command"));
+        Probe {
+            restored,
+            data: server::data_directory(),
+            history: history.clone(),
+            sources: path
+                .map(Source::Path)
+                .into_iter()
+                .chain(restore.map(Source::Command))
+                .collect(),
+            known,
+        }
+    }
+
+    pub(super) fn run(&self, files: &[WalFile]) -> Vec<(WalFile, Presence)> {
         let started = Instant::now();
         let sources: Vec<_> = self
             .sources
@@ -81,7 +86,7 @@ impl Probe {
             }
         }
         // A file that is left over is replaced by the next probe.
-        let _ = fs::remove_file(self.data.join(RESTORED));
+        let _ = fs::remove_file(self.data.join(self.restored));
         results
     }
 
@@ -116,23 +121,29 @@ impl Probe {
         let path = match source {
             Source::Path(path) => self.data.join(command::expand(path, &name, "")),
             Source::Command(text) => {
-                let path = self.data.join(RESTORED);
+                let path = self.data.join(self.restored);
                 if path.exists() {
                     fs::remove_file(&path).ok()?;
                 }
-                let mut shell = archiver::shell(&command::expand(text, &name, RESTORED));
-                let _watchdog = pg_ha_watchdog::Watchdog::over(&mut shell).ok()?;
-                let status = shell
-                    .current_dir(&self.data)
-                    .stdin(Stdio::null())
-                    .stdout(Stdio::null())
-                    .stderr(Stdio::null())
-                    .status();
-                status.ok()?.success().then_some(path)?
+                succeeds(&command::expand(text, &name, self.restored), &self.data).then_some(path)?
             }
         };
         path.is_file().then_some(path)
     }
+}
+
+/// Runs one of the administrator's commands in the data directory.
+pub(super) fn succeeds(text: &str, data: &Path) -> bool {
+    let mut shell = archiver::shell(text);
+    let Ok(_watchdog) = pg_ha_watchdog::Watchdog::over(&mut shell) else {
+        return false;
+    };
+    let quiet = shell
+        .current_dir(data)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    quiet.status().is_ok_and(|status| status.success())
 }
 
 fn compare(mut local: File, archived: &Path) -> io::Result<Presence> {

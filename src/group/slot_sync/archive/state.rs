@@ -21,6 +21,9 @@ pub(crate) struct ArchiveReport {
     watermark: Option<(u32, u64, u32)>,
     /// First segment, last segment, and the timeline on which each was found.
     gaps: Vec<(u64, u64, u32)>,
+    /// The same for [`Progress::superseded`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    superseded: Vec<(u64, u64, u32)>,
     /// How many segments that wait for the archive the sender does not retain.
     pub(crate) unretained: u64,
 }
@@ -33,11 +36,8 @@ impl ArchiveReport {
             watermark: progress
                 .watermark
                 .map(|mark| (mark.timeline.0, mark.next, mark.history.0)),
-            gaps: progress
-                .gaps
-                .iter()
-                .map(|gap| (gap.first, gap.last, gap.found_on.0))
-                .collect(),
+            gaps: encode(&progress.gaps),
+            superseded: encode(&progress.superseded),
             unretained,
         }
     }
@@ -58,13 +58,33 @@ impl ArchiveReport {
     }
 
     pub(crate) fn gaps(&self) -> Vec<Gap> {
-        let gap = |&(first, last, found_on): &(u64, u64, u32)| Gap {
-            first,
-            last,
-            found_on: Timeline(found_on),
-        };
-        self.gaps.iter().map(gap).collect()
+        decode(&self.gaps)
     }
+
+    /// The sender's progress, without its role.
+    pub(crate) fn progress(&self) -> Progress {
+        Progress {
+            watermark: self.watermark(),
+            role: LastRole::Unknown,
+            gaps: self.gaps(),
+            superseded: decode(&self.superseded),
+        }
+    }
+}
+
+fn encode(gaps: &[Gap]) -> Vec<(u64, u64, u32)> {
+    gaps.iter()
+        .map(|gap| (gap.first, gap.last, gap.found_on.0))
+        .collect()
+}
+
+fn decode(gaps: &[(u64, u64, u32)]) -> Vec<Gap> {
+    let gap = |&(first, last, found_on): &(u64, u64, u32)| Gap {
+        first,
+        last,
+        found_on: Timeline(found_on),
+    };
+    gaps.iter().map(gap).collect()
 }
 
 /// The file `archive` of the state directory. The controller writes it; `ha.doctor()` reads it.
@@ -103,11 +123,10 @@ impl ArchiveState {
 
     pub(crate) fn progress(&self) -> Progress {
         Progress {
-            watermark: self.report.watermark(),
             role: self.primary_on.map_or(LastRole::Standby, |timeline| {
                 LastRole::Primary(Timeline(timeline))
             }),
-            gaps: self.report.gaps(),
+            ..self.report.progress()
         }
     }
 

@@ -67,7 +67,11 @@ impl Server {
             next,
             history: Timeline(1),
         };
-        server.tracker.follow(Some(watermark), &[], &server.history);
+        let primary = Progress {
+            watermark: Some(watermark),
+            ..Progress::default()
+        };
+        server.tracker.follow(&primary, &server.history);
         server.run(1);
         server
     }
@@ -125,6 +129,11 @@ impl Server {
                     Task::GiveUp(file) => {
                         self.files.insert(file, FileStatus::Done);
                         self.reports.push(task);
+                    }
+                    Task::Fill(mut files) => {
+                        files.retain(|_| self.archive_is_up);
+                        self.archive.extend(&files);
+                        self.tracker.filled(&files);
                     }
                     Task::SwitchWal => self.switch(),
                     Task::WakeArchiver | Task::ReportInherited(_) => {}
