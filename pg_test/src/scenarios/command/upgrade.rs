@@ -4,6 +4,7 @@
 mod adopted;
 mod interrupted;
 mod meaning;
+mod omissions;
 mod oracle;
 
 use std::fs;
@@ -83,6 +84,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         interrupted::scenario,
     )
     .needs(&[Need::InjectionPoints]).weight(2)
+    .full_only(),
+    Scenario::new(
+        "command_upgrade_omissions",
+        "the clients move to a group without backups, or without options and rows that pg_upgrade would have kept",
+        omissions::scenario,
+    )
     .full_only(),
     Scenario::new(
         "command_upgrade_plain",
@@ -431,6 +438,7 @@ fn manual(stage: &Stage) -> Result<()> {
         user.run("n1", &["upgrade"])?
             .contains("the schema mode is manual")
     );
+    user.sql(&old, "DROP DATABASE reports")?;
     user.sql(&old, "SELECT ha.parameter_set('work_mem', '5MB')")?;
     user.wait_for_value(&old, "SHOW work_mem", "5MB")?;
     user.add("join", "m1", "n1")?;

@@ -9,7 +9,6 @@ use super::group::{self, Group};
 use super::problem::{Check, Problem};
 use crate::cluster::roles::has_database;
 use crate::cluster::session::Session;
-use crate::cluster::sites::SiteMode;
 use crate::setup::join;
 use crate::terminal::error::{Context, Result};
 use crate::terminal::output::{self, printable, text};
@@ -120,19 +119,6 @@ pub(super) fn members(session: &Session, old: &Group, new: &Group) -> Result<Opt
             ),
         )
     }))
-}
-
-/// Checks that the new group treats its sites as the old one does. A join copies no group settings.
-pub(super) fn sites(old: &Group, new: &Group) -> Option<Problem> {
-    let mode = SiteMode::of(&old.primary);
-    let (name, value) = mode.setting().filter(|_| mode != SiteMode::of(&new.primary))?;
-    Some(Check::Members.problem(
-        format!(
-            "Group \"{}\" has {name} = '{value}', and group \"{}\" has not",
-            old.name, new.name
-        ),
-        &format!("Give its members their regions, and run there: SELECT ha.config_set('{name}', '{value}')"),
-    ))
 }
 
 /// The subscription by which `subscriber` gets the changes of `provider`.

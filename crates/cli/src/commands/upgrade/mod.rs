@@ -11,6 +11,7 @@ mod functions;
 mod group;
 pub(crate) mod in_place;
 mod join_trial;
+mod omissions;
 mod privileges;
 mod problem;
 mod rehearsal;
@@ -187,7 +188,7 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
         problems.extend(options.unless_back(settings::compare(from, to)?));
         if !options.back {
             problems.extend(checks::members(session, from, to)?);
-            problems.extend(checks::sites(from, to));
+            problems.extend(omissions::of_group(from, to)?);
             problems.extend(unshared.iter().map(|database| checks::not_joined(database, to)));
         }
         check_all(session, &further, [from, to], options, &mut problems)?;
@@ -302,6 +303,7 @@ fn check(session: &Session, from: &Group, to: &Group, options: &UpgradeOptions) 
     let mut problems = Vec::new();
     if !options.back {
         problems.extend(checks::report_left_behind(from)?);
+        problems.extend(omissions::of_database(from, to)?);
         if from.primary.exists(
             "SELECT WHERE ha.share_private_rows($1, dry_run => true)",
             &[&to.name],

@@ -109,6 +109,11 @@ pub(super) fn online(deployment: &mut Deployment<'_>) -> Result<()> {
     for member in others {
         deployment.add_member(member, NEW, first.host)?;
     }
+    deployment.run(first.host, POSTGRES, "pg_ha backup")?;
+    let options = "SELECT string_agg(format('SELECT ha.config_set(%L, %L);', option, value), ' ') \
+                     FROM ha.config WHERE value <> default_value";
+    let options = deployment.sql(source, "shop", options)?;
+    deployment.sql(first.host, "shop", &format!("{options} SELECT"))?;
     let output = deployment.rehearsed(
         first.host,
         POSTGRES,
