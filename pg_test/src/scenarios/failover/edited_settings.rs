@@ -186,7 +186,10 @@ fn doctor(stage: &Stage) -> Result<()> {
         one.eventually(FINDINGS, finding)?;
     }
     alter(one, &["RESET ALL"])?;
-    one.write_file("postgresql.auto.conf", "shared_preload_libraries = 'pg_hat'\n")?;
+    one.write_file(
+        "postgresql.auto.conf",
+        "shared_preload_libraries = 'auto_explain'\n",
+    )?;
     one.eventually(FINDINGS, "configuration at the next start")?;
     for broken in ["work_mme = '4MB'\n", "work_mem = '4MB\n"] {
         one.write_file("postgresql.auto.conf", broken)?;
