@@ -79,7 +79,10 @@ pub(super) fn commits() -> Option<Check> {
     let notice: Option<CommitNotice> = notice.and_then(|notice| serde_json::from_value(notice).ok());
     let are_stalled = area.group.read(|group| group.are_commits_stalled);
     let (found, hint) = match (fence::closed(&area.fence), notice) {
-        (Some(_), Some(notice)) if notice.stops => (format!("refused: {}", notice.found), notice.hint),
+        // No value of sync_strict brings a lease back.
+        (Some(reason), Some(notice)) if notice.stops && reason != fence::ClosedReason::LeaseLapsed => {
+            (format!("refused: {}", notice.found), notice.hint)
+        }
         (Some(reason), _) => (
             format!("refused: {}", reason.detail()),
             "The findings on the other members name those that this one needs.".to_owned(),

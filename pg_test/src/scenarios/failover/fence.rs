@@ -272,6 +272,8 @@ fn reads(stage: &Stage) -> Result<()> {
     }
     ensure!(session.number("SELECT count(*) FROM pg_class, own_name")? > 0);
     ensure!(session.number("SELECT count(*) FROM ha.doctor() WHERE NOT ok")? > 0);
+    let cause = session.text("SELECT found FROM ha.doctor() WHERE check_name = 'local node: commits'")?;
+    ensure!(cause.contains("lease has lapsed"), "the doctor says {cause}");
     let refusals = "SELECT count(*) FROM ha.doctor() WHERE found LIKE '%cannot read%'";
     ensure!(session.number(refusals)? == 0, "the doctor is fenced");
     let state = session.text("SELECT state FROM ha.status WHERE is_local")?;
