@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tables::TableChecks;
-use super::{Scope, progress, runtime, service, slots, takeover};
+use super::{Scope, catalog_update, progress, runtime, service, slots, takeover};
 use crate::group::membership;
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::exchange::Topic;
 use crate::node::peer::handshake::invalid;
 use crate::node::prerequisites::{self, Check};
+use crate::node::release::has_catalog;
 use crate::pg::bgworker;
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
@@ -41,7 +42,9 @@ struct FindingsRequest {
 /// Answers [`Topic::Findings`].
 pub(crate) fn respond(asked: &Value) -> SqlResult<Value> {
     let asked = FindingsRequest::deserialize(asked).map_err(|error| invalid("request", &error))?;
-    let mut checks = if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
+    let mut checks = if !has_catalog() {
+        vec![catalog_update::outdated()?]
+    } else if matches!(membership::load(), Ok(Some(member)) if member.witness.is_some()) {
         [
             vec![prerequisites::state_directory(), runtime::library()],
             service::checks()?,

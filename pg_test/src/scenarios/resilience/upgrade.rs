@@ -73,6 +73,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "an update of the catalog that fails stops the writes of a lone group, or its warnings are lost",
         outdated::alone,
     ),
+    from!(
+        "0.3.0",
+        "upgrade_blocked_failover",
+        "while its catalog stays outdated, a group with a witness cannot restart, add a standby or fail over",
+        outdated::fails_over
+    ),
     from!("0.1.0", "upgrade_cold_0_1", CONFLICTS, conflicts::upgrade),
     from!("0.2.0", "upgrade_cold_0_2", CONFLICTS, conflicts::upgrade),
     from!("0.3.0", "upgrade_cold_0_3", CONFLICTS, conflicts::upgrade),

@@ -3,9 +3,17 @@
 use std::thread;
 
 use anyhow::{Result, anyhow, ensure};
+use testkit::command;
 
 use super::fixtures::Fixture;
+use super::procedure::install_current;
 use super::{CATALOG_VERSION, PREVIOUS};
+use crate::harness::cluster::Plan;
+use crate::harness::group;
+use crate::harness::install::private_copy::release_files;
+use crate::harness::node::Stop;
+use crate::harness::region::Region;
+use crate::harness::sql::literal;
 use crate::runner::scenario::Stage;
 
 const FINDINGS: &str = "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name ~ '^catalog'";
@@ -113,4 +121,69 @@ pub(super) fn alone(stage: &Stage) -> Result<()> {
         "SELECT string_agg(DISTINCT severity, ' ') FROM ha.events WHERE kind = 'catalog'",
         "error info warning",
     )
+}
+
+/// A group of n1, n2 and a witness, which gains n3.
+pub(super) fn fails_over(stage: &Stage, release: &str) -> Result<()> {
+    let plan = group::plan(3).with("max_prepared_transactions", "2");
+    let cluster = group::bootstrap(stage, plan.private_copies(Some(release_files(release)?)))?;
+    let apart = stage.cluster(Plan::nodes(1).private_copies(Some(release_files(release)?)))?;
+    let [n1, n2, n3, witness] = [
+        cluster.node(1)?,
+        cluster.node(2)?,
+        cluster.node(3)?,
+        apart.node(1)?,
+    ];
+    let (two, three) = (
+        Region::of(&cluster, vec![1, 2]),
+        Region::of(&cluster, vec![1, 2, 3]),
+    );
+    group::join(&cluster, n2)?;
+    witness.on("postgres").exec("CREATE EXTENSION pg_ha")?;
+    n1.exec(&format!(
+        "SELECT ha.witness_create('w', {})",
+        literal(&witness.on("postgres").dsn())
+    ))?;
+    n1.eventually("SELECT count(*) FROM ha.status WHERE votes", "3")?;
+    two.wait_complete()?;
+    n1.exec("CREATE TABLE t (id int PRIMARY KEY)")?;
+    n1.exec("BEGIN; TABLE ha.schema_state; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'left over'")?;
+    for node in [n2, n1, witness] {
+        node.stop(Stop::Fast)?;
+    }
+    for node in [n1, n2, n3, witness] {
+        install_current(stage, node)?;
+    }
+    for node in [witness, n1, n2] {
+        node.start()?;
+    }
+
+    let is_blocked = format!("SELECT found ~ 'left over' FROM ({FINDINGS}) f");
+    two.primary()?.eventually(&is_blocked, "t")?;
+    two.wait_complete()?;
+    command::run(
+        n1.install
+            .command("pg_ha", None)
+            .args(["restart", "-d", &n1.dsn()]),
+    )?;
+    let first = two.primary()?;
+    first.exec("INSERT INTO t VALUES (2)")?;
+    group::register(first, n3, &cluster.database)?;
+    n3.copy_from(first)?;
+    n3.start()?;
+    three.wait_complete()?;
+    first.kill_server()?;
+    let second = three.primary_except(Some(first))?;
+    second.exec("INSERT INTO t VALUES (3)")?;
+    second.eventually(&is_blocked, "t")?;
+    second.exec("COMMIT PREPARED 'left over'")?;
+    second.eventually(CATALOG_VERSION, PREVIOUS)?;
+    second.expect("SELECT count(*) FROM t", "3")?;
+
+    // The witness has a catalog of its own, which is the owner's to update.
+    let of_witness =
+        "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND check_name ~ '\"w\"' AND hint ~ 'ALTER EXTENSION'";
+    second.eventually(of_witness, "1")?;
+    witness.on("postgres").exec("ALTER EXTENSION pg_ha UPDATE")?;
+    second.eventually(of_witness, "0")
 }

@@ -165,7 +165,7 @@ fn update_catalogs(region: &Region, databases: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn install_current(stage: &Stage, node: &Node) -> Result<()> {
+pub(super) fn install_current(stage: &Stage, node: &Node) -> Result<()> {
     node.install.replace_extension(&stage.install.extension_files()?)
 }
 
