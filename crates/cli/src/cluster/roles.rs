@@ -55,9 +55,15 @@ pub(crate) fn put_link(connection: &Connection, role: &str, verifier: Option<&st
     )
 }
 
-/// Creates the extension, and lets that role connect to this database.
+/// Creates or updates the extension, and lets that role connect to this database.
 pub(crate) fn admit_link(connection: &Connection, role: &str) -> Result<()> {
     connection.execute("CREATE EXTENSION IF NOT EXISTS pg_ha", &[])?;
+    // A restored database has its backup's catalog. That of a node is the owner's to update, after the last member.
+    let is_behind = "SELECT FROM pg_available_extensions WHERE name = 'pg_ha' AND installed_version <> default_version \
+                        AND NOT EXISTS (SELECT FROM ha.node_catalog)";
+    if connection.exists(is_behind, &[])? {
+        connection.execute("ALTER EXTENSION pg_ha UPDATE", &[])?;
+    }
     let (role, database) = (quote_identifier(role), quote_identifier(&connection.database()));
     connection.execute(&format!("GRANT CONNECT ON DATABASE {database} TO {role}"), &[])
 }

@@ -90,16 +90,26 @@ fn restored_settings(stage: &Stage) -> Result<()> {
         "--port",
         &port,
     ]))?;
+    let local = format!("host={} port={port} dbname=shop", user.home.display());
+    // As from a backup of the previous release. With that catalog, the new group's password would be in the database.
+    user.sql(
+        &local,
+        "DROP EXTENSION pg_ha; CREATE EXTENSION pg_ha VERSION '0.7.0'",
+    )?;
     trimmed_output(
         user.setup("init", "r1", None)?
             .args(["--dbname", "shop", "-c", "work_mem=6MB"]),
     )?;
-    let local = format!("host={} port={port} dbname=shop", user.home.display());
     let found = user.sql(
         &local,
         "SELECT current_setting('timezone'), current_setting('work_mem')",
     )?;
     ensure!(found == "Europe/Berlin|6MB", "the server has {found}");
+    let dsn = user.sql(&local, "SELECT dsn FROM ha.node_catalog")?;
+    ensure!(
+        dsn.contains("password=********"),
+        "the catalog has the nodes' password"
+    );
     Ok(())
 }
 

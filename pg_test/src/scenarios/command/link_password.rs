@@ -159,10 +159,10 @@ fn upgrade(stage: &Stage) -> Result<()> {
     user.sql(&n3, "ALTER SYSTEM SET recovery_min_apply_delay = '1h'")?;
     old.replace_extension(&stage.install.extension_files()?)?;
     user.run("n1", &["restart"])?;
-    ensure!(
-        user.sql(&n1, ADVICE)?.is_empty(),
-        "the doctor advises what cannot work yet"
-    );
+    // A password that is changed before the update would be in the catalog again.
+    let asks_for_update =
+        format!("SELECT count(*) FROM ({ADVICE}) a (hint) WHERE hint ~ '^Run ALTER EXTENSION'");
+    user.wait_for_value(&n1, &asks_for_update, "1")?;
     user.sql(&n1, "ALTER EXTENSION pg_ha UPDATE")?;
     user.run("n1", &["tls", "enable"])?;
     // Another change of the strings must not hide that the backups have the password.
