@@ -191,8 +191,9 @@ fn against(node: &Node, is_automatic: bool) -> SqlResult<Vec<Check>> {
         &found,
         "no difference",
         format!(
-            "Changes that do not fit go to quarantine. Unless DDL is on its way, list the differences with \
-             ha.schema_diff({}) and run the missing DDL on the node that lacks it, after SET ha.replicate_ddl = off.",
+            "Changes that do not fit go to quarantine. The missing DDL may still be on its way, so first let the \
+             subscriptions of both groups replicate and catch up. Only if the difference stays, list it with \
+             ha.schema_diff({}) and run that DDL on the node that lacks it, after SET ha.replicate_ddl = off.",
             pgrx::spi::quote_literal(&node.node_name)
         ),
     )];
