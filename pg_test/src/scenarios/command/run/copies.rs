@@ -127,19 +127,14 @@ pub(super) fn of_an_earlier_release(stage: &Stage) -> Result<()> {
             all.start(&peers[2..], &peers, &[variables, &[WITNESS]].concat())?;
             all.await_ready(&peers)
         };
-        let old = private_copy::release_files("0.3.0")?
-            .into_iter()
-            .find(|file| file.ends_with("pg_ha"));
-        let old = old.context("that release has no command")?;
-        let new = all.program.replace(old.display().to_string());
+        let old = stage.install.scratch_copy("command_run_old_volume")?;
+        old.replace_extension(&private_copy::release_files("0.3.0")?)?;
+        let new = all.program.replace(old.bin.join("pg_ha").display().to_string());
         all.write_script(
             "1.sql",
             "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)",
         )?;
-        start(
-            [1, 2, 3],
-            &[("PG_HA_BINDIR", &stage.install.bin.to_string_lossy())],
-        )?;
+        start([1, 2, 3], &[("PG_HA_BINDIR", &old.bin.to_string_lossy())])?;
         all.stop(&[1, 2, 3])?;
         all.program.replace(new);
 
