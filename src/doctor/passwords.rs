@@ -20,7 +20,8 @@ const NAME: &str = "nodes' password";
 pub(super) fn check(local: &Node, subscriptions: &[Subscription]) -> SqlResult<Option<Check>> {
     if let Some(role) = interim_role(local) {
         let found = format!("it is being changed, and the nodes log in as \"{role}\"");
-        let hint = "If \"pg_ha rotate-password\" was interrupted, run it again.";
+        let hint =
+            "If \"pg_ha rotate-password\" was interrupted, run it again, with the command of this release.";
         return Ok(
             (!databases::is_further()).then(|| Check::new(NAME, false, found, "the nodes' own role", hint))
         );
