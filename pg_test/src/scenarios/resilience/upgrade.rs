@@ -79,6 +79,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "while its catalog stays outdated, a group with a witness cannot restart, add a standby or fail over",
         outdated::fails_over
     ),
+    from!(
+        "0.6.0",
+        "upgrade_cold_forgotten_router",
+        "a router that runs through a cold upgrade stores the commit that was under way a second time",
+        routers::forgotten
+    ),
     from!("0.1.0", "upgrade_cold_0_1", CONFLICTS, conflicts::upgrade),
     from!("0.2.0", "upgrade_cold_0_2", CONFLICTS, conflicts::upgrade),
     from!("0.3.0", "upgrade_cold_0_3", CONFLICTS, conflicts::upgrade),

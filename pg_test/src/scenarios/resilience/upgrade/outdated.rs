@@ -144,7 +144,7 @@ pub(super) fn fails_over(stage: &Stage, release: &str) -> Result<()> {
         "SELECT ha.witness_create('w', {})",
         literal(&witness.on("postgres").dsn())
     ))?;
-    n1.eventually("SELECT count(*) FROM ha.status WHERE votes", "3")?;
+    n1.eventually("SELECT state FROM ha.status WHERE role = 'witness'", "running")?;
     two.wait_complete()?;
     n1.exec("CREATE TABLE t (id int PRIMARY KEY)")?;
     n1.exec("BEGIN; TABLE ha.schema_state; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'left over'")?;

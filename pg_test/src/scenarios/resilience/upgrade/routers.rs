@@ -10,10 +10,11 @@ use super::{DB, PREVIOUS, check_end, finish, starts_with};
 use crate::harness::cluster::Plan;
 use crate::harness::install::Install;
 use crate::harness::install::private_copy::release_files;
+use crate::harness::node::Node;
 use crate::harness::region::{self, Region, Writer};
 use crate::harness::standalone_router::{StandaloneRouter, addresses};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::harness::wire::{Wire, execute, parse};
+use crate::harness::wire::{Wire, execute, parse, query};
 use crate::runner::scenario::Stage;
 
 const PASSWORD: &str = "secret";
@@ -122,4 +123,47 @@ pub(super) fn rolling(stage: &Stage) -> Result<()> {
         application.finish(group)?;
     }
     check_end(&regions, &finish(stage, vec![direct])?, &settings)
+}
+
+/// The old primary has committed an INSERT, and waits for its standbys. The new library finds the old one's tag.
+pub(super) fn forgotten(stage: &Stage, release: &str) -> Result<()> {
+    let files = release_files(release)?;
+    let old = stage.install.scratch_copy(stage.name)?;
+    old.replace_extension(&files)?;
+    let regions = region::start_as(stage, &[3], |plan| {
+        with_passwords(plan).private_copies(Some(files))
+    })?;
+    let group = &regions[0];
+    let (n1, nodes) = (group.primary()?, group.nodes()?);
+    n1.exec(&format!(
+        "CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'; CREATE TABLE once (n int); GRANT ALL ON once TO app"
+    ))?;
+    group
+        .cluster()
+        .on_all(|node| node.eventually("SELECT to_regrole('app')", "app"))?;
+    let router = StandaloneRouter::start_of(stage, &old, None, &addresses(group.nodes()?), &[])?;
+    let mut client = router.log_in(router.port, "app", DB, PASSWORD)?;
+    client.run("INSERT INTO once VALUES (1)")?;
+
+    nodes[1..]
+        .iter()
+        .try_for_each(|standby| standby.freeze_all_but("pg_ha controller"))?;
+    client.send(&[&query("INSERT INTO once VALUES (2)")])?;
+    n1.eventually(
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'",
+        "1",
+    )?;
+    for node in nodes {
+        node.kill_server()?;
+        procedure::install_current(stage, node)?;
+    }
+    group.cluster().on_all(Node::start)?;
+    let answer = client.answer()?;
+    let stored = group.primary()?.number("SELECT count(*) FROM once WHERE n = 2")?;
+    let is_acknowledged = !answer.lines.iter().any(|line| line.contains("08007"));
+    ensure_rows!(
+        stored == 1 || stored == 0 && !is_acknowledged,
+        "the row is there {stored} times, after {answer:?}"
+    );
+    Ok(())
 }
