@@ -82,7 +82,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     from!(
         "0.6.0",
         "upgrade_cold_forgotten_router",
-        "a router that runs through a cold upgrade stores the commit that was under way a second time",
+        "a router that runs through a cold upgrade takes the commit that was under way for lost, or stores it again",
         routers::forgotten
     ),
     from!("0.1.0", "upgrade_cold_0_1", CONFLICTS, conflicts::upgrade),

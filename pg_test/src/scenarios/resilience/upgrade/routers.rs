@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use nix::sys::signal::Signal;
 use testkit::writer;
 
 use super::procedure;
@@ -157,13 +158,20 @@ pub(super) fn forgotten(stage: &Stage, release: &str) -> Result<()> {
         node.kill_server()?;
         procedure::install_current(stage, node)?;
     }
+    // Without a synchronous standby the outcome is unknown in any case.
+    router.freeze();
     group.cluster().on_all(Node::start)?;
+    group.wait_complete()?;
+    router.signal(Signal::SIGCONT);
     let answer = client.answer()?;
+    stage.measured(format!("the client got {:?}", answer.message));
     let stored = group.primary()?.number("SELECT count(*) FROM once WHERE n = 2")?;
-    let is_acknowledged = !answer.lines.iter().any(|line| line.contains("08007"));
-    ensure_rows!(
-        stored == 1 || stored == 0 && !is_acknowledged,
-        "the row is there {stored} times, after {answer:?}"
-    );
+    let is_error = |line: &&String| line.starts_with("ERROR ") || line.starts_with("FATAL ");
+    let is_true = match answer.lines.iter().find(is_error) {
+        Some(error) if error.ends_with("08007") => stored <= 1,
+        Some(_) => stored == 0,
+        None => stored == 1,
+    };
+    ensure_rows!(is_true, "the row is there {stored} times, after {answer:?}");
     Ok(())
 }
