@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "bad_input_provider",
-        "a provider without the extension, or with another version of it, is accepted",
+        "a provider without the extension, or with too old a version of it, is accepted",
         provider,
     ),
     Scenario::new(
@@ -143,15 +143,15 @@ fn provider(stage: &Stage) -> Result<()> {
 
     cluster.create_node(one)?;
     let before = inventory(one)?;
-    // As if a later release had answered: ha.node_exchange is what nodes introduce themselves with.
+    // As if an old release had answered: ha.node_exchange is what nodes introduce themselves with.
     one.exec(
         "ALTER EXTENSION pg_ha DROP FUNCTION ha.node_exchange(jsonb);
          ALTER FUNCTION ha.node_exchange(jsonb) RENAME TO node_exchange_real;
          CREATE FUNCTION ha.node_exchange(nodes jsonb) RETURNS jsonb LANGUAGE sql AS
              $$ SELECT ha.node_exchange_real(nodes)
-                    || '{\"protocol_min\": 99, \"protocol_max\": 99, \"extension_version\": \"99.0\"}' $$",
+                    || '{\"extension_version\": \"0.6.0\"}' $$",
     )?;
-    refused_cleanly(two, &subscribe, &not_ready, &["99"])?;
+    refused_cleanly(two, &subscribe, &not_ready, &["runs pg_ha 0.6.0"])?;
     one.exec(
         "DROP FUNCTION ha.node_exchange(jsonb);
          ALTER FUNCTION ha.node_exchange_real(jsonb) RENAME TO node_exchange;

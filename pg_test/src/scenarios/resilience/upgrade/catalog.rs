@@ -85,7 +85,9 @@ fn keeps_contract_and_rules(node: &Node) -> Result<()> {
         node.exec(statements)?;
     }
     let show_rules = format!("{SHOW_RULES} UNION ALL {}", sites::LABELS);
-    let contract = describe(node, DB, "contract")?;
+    let mut contract = describe(node, DB, "contract")?;
+    // The changelog gives its arguments other defaults.
+    contract.retain(|line| !line.contains("ha.backup_configure "));
     let rules = lines(node, DB, &show_rules)?;
     node.exec("ALTER EXTENSION pg_ha UPDATE")?;
     node.expect(CATALOG_VERSION, env!("CARGO_PKG_VERSION"))?;
