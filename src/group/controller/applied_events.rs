@@ -109,11 +109,7 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         Command::SetEntry { key, value, .. }
             if key == strictness::KEY && value.as_deref() != Some(strictness::AUTO) =>
         {
-            let SettingInfo { name, default, .. } = strictness::SETTING;
-            (
-                "setting_changed",
-                format!("{name} is {}", value.as_deref().unwrap_or(default)),
-            )
+            entry_changed(&strictness::SETTING, value.as_deref())
         }
         // The entry says what it is then.
         Command::SetSetting { name, value } if name == strictness::SETTING.name && value == "off" => {
@@ -121,11 +117,7 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         }
         Command::SetSetting { name, value } => ("setting_changed", format!("{name} is {value}")),
         Command::SetEntry { key, value, .. } if key == start_delay::KEY => {
-            let SettingInfo { name, default, .. } = start_delay::SETTING;
-            (
-                "setting_changed",
-                format!("{name} is {}", value.as_deref().unwrap_or(default)),
-            )
+            entry_changed(&start_delay::SETTING, value.as_deref())
         }
         Command::SetEntry {
             key,
@@ -137,6 +129,12 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         _ => return record_member_event(command, names),
     };
     events::record(kind, Severity::Info, &message, serde_json::json!({}));
+}
+
+/// The event of a setting that is stored as an entry.
+fn entry_changed(setting: &SettingInfo, value: Option<&str>) -> (&'static str, String) {
+    let value = value.unwrap_or(setting.default);
+    ("setting_changed", format!("{} is {value}", setting.name))
 }
 
 /// Records a change of a member's membership, its vote or its role as a relay.

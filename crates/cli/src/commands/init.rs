@@ -99,16 +99,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     }
     // Citus's workers have no certificates from the authority until they are adopted, so it could not verify them.
     if !options.no_tls && !has_workers && !local.has_own_tls() {
-        if let Some(server) = local
-            .destination
-            .server
-            .as_ref()
-            .filter(|server| server.is_running())
-        {
-            superuser::check_password(&server.connect("postgres")?)?;
-        }
-        // Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
-        local.use_authority(certificates::new_authority()?.into())?;
+        use_new_authority(&mut local)?;
     }
     let requires_tls = local.has_tls() && !has_workers;
     let networks = hba::first_networks(&local.host, &common.allow)?;
@@ -162,6 +153,15 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     member::show(&server, connection)?;
     say!("\n{advice}{}", stale_reads_advice(options).unwrap_or_default());
     Ok(())
+}
+
+/// Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
+fn use_new_authority(local: &mut Local<'_>) -> Result<()> {
+    let server = local.destination.server.as_ref();
+    if let Some(server) = server.filter(|server| server.is_running()) {
+        superuser::check_password(&server.connect("postgres")?)?;
+    }
+    local.use_authority(certificates::new_authority()?.into())
 }
 
 fn stale_reads_advice(options: &InitOptions) -> Option<String> {
