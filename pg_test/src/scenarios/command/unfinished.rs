@@ -139,6 +139,10 @@ fn import(stage: &Stage) -> Result<()> {
         user.wait_for_value(import[2], "SHOW transaction_read_only", "off")?;
         source.exec("INSERT INTO orders SELECT max(id) + 1 FROM orders; UPDATE notes SET id = id + 1")?;
         trimmed_output(pg_ha(&user, &install, &import).arg(ending))?;
+        // A cut-over closes the source.
+        source
+            .on("postgres")
+            .exec("ALTER DATABASE shop ALLOW_CONNECTIONS true")?;
         source.expect(identity, "d")?;
         source.expect("SELECT count(*) FROM pg_replication_slots", "0")?;
         user.sql(import[2], "ALTER EXTENSION pg_ha UPDATE")?;
