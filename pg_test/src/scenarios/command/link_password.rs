@@ -78,7 +78,8 @@ fn lost_by_member(stage: &Stage) -> Result<()> {
     user.wait_for_value(&n2, LINK_PASSWORD, &password)?;
     user.wait_for_value(
         &n1,
-        "SELECT state FROM ha.status WHERE node_name = 'n2'",
+        // It returns without a vote, and gets one when it has the group's log.
+        "SELECT state FROM ha.status WHERE node_name = 'n2' AND votes",
         "streaming",
     )?;
     user.run("n1", &["switchover", "n2"])?;

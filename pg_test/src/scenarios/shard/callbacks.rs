@@ -139,6 +139,7 @@ fn late_write(stage: &Stage) -> Result<()> {
     cluster.on_all(|node| node.eventually(ROWS, "1"))?;
 
     let (mut reader, mut writer) = (primary.session()?, primary.session()?);
+    reader.exec("SET ha.fence_reads = off")?;
     for standby in cluster.nodes.iter().filter(|node| node.number != primary.number) {
         standby.freeze()?;
     }
