@@ -36,6 +36,8 @@ pub(super) fn beside_the_original(stage: &Stage) -> Result<()> {
         all.stop(&[1])?;
         all.sql(2, "INSERT INTO orders VALUES (2)")?;
         all.await_value(4, ORDERS, "1 2")?;
+        // An applier commits without a flush, and a detached copy cannot get the row again.
+        all.sql(4, "CHECKPOINT")?;
         for number in [2, 3, 4] {
             all.kill(number)?;
         }
