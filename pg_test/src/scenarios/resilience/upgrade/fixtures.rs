@@ -185,6 +185,10 @@ impl Fixture {
     pub(super) fn promote(&self) -> Result<()> {
         let node = self.node()?;
         node.eventually("SELECT ha.promote(force => true) IS NOT NULL", "t")?;
+        // It restarts for a new timeline, and may accept writes for a moment before that.
+        let timeline =
+            "SELECT pg_walfile_name(pg_current_wal_lsn()) ^@ '00000003' WHERE NOT pg_is_in_recovery()";
+        node.eventually(timeline, "f")?;
         node.eventually("SHOW transaction_read_only", "off")
     }
 }
