@@ -107,7 +107,7 @@ fn has_checksums(user: &Operator<'_>, name: &str) -> Result<bool> {
     Ok(user.sql(&user.superuser(name, "postgres")?, "SHOW data_checksums")? == "on")
 }
 
-/// Adopts a server, which must stay without checksums and be told how to get them.
+/// Adopts a server, which must stay without checksums. The output says how to get them.
 fn adopt_without(user: &Operator<'_>, name: &str, why: &str) -> Result<()> {
     let said = refused(&mut user.setup("init", name, None)?, 0, why)?;
     ensure!(said.contains("pg_checksums --enable"), "{said}");

@@ -193,7 +193,7 @@ impl Fixture {
     }
 }
 
-/// `pg_resetwal` mends the checksum of the control file, and starts the WAL of the new identifier after the recorded one's.
+/// `pg_resetwal` fixes the checksum of the control file, and starts the WAL of the new identifier after the recorded one's.
 fn set_system_identifier(node: &Node, identifier: u64) -> Result<()> {
     let control = fs::File::options()
         .write(true)
