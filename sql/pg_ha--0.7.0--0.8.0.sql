@@ -76,6 +76,61 @@ COMMENT ON FUNCTION ha.import_login_set(text, boolean) IS
     'internal: keeps that login in the members'' state directories, or only in this session; NULL removes it';
 REVOKE ALL ON FUNCTION ha.import_login_set(text, boolean) FROM PUBLIC;
 
+-- The owner's choices for several groups ----------------------------------------------------------------------
+
+ALTER TABLE ha.schema_state
+    ADD has_level boolean NOT NULL DEFAULT false,
+    ADD defers_level boolean NOT NULL DEFAULT false,
+    ADD awaits_clients boolean NOT NULL DEFAULT false,
+    ADD has_local_large_objects boolean NOT NULL DEFAULT false,
+    ADD join_sends_large_objects boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN ha.schema_state.has_level IS 'the owner has named a consistency level, which further groups inherit';
+COMMENT ON COLUMN ha.schema_state.defers_level IS 'a group has joined for a major upgrade, without a level';
+COMMENT ON COLUMN ha.schema_state.awaits_clients IS 'this is that group, and it refuses writes until it gets the clients';
+COMMENT ON COLUMN ha.schema_state.has_local_large_objects IS 'the owner has turned the replication of large objects off';
+COMMENT ON COLUMN ha.schema_state.join_sends_large_objects IS 'a join has turned it on, and it ends with multi-master';
+UPDATE ha.schema_state SET has_level = true WHERE EXISTS (SELECT FROM ha.subscription_catalog);
+
+ALTER TABLE ha.join_state ADD consistency text, ADD unlogged text;
+
+CREATE TABLE ha.local_unlogged (relation regclass PRIMARY KEY);
+COMMENT ON TABLE ha.local_unlogged IS 'internal: the unlogged relations of which each group is meant to have its own';
+
+CREATE TABLE ha.token_contact (only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row), at timestamptz NOT NULL);
+COMMENT ON TABLE ha.token_contact IS 'internal: a time at which this group knew that it was not removed from the cluster';
+
+-- GRANT names this function without its arguments, so there can be only one. It keeps the former one's grantees.
+DO $node_join$
+DECLARE
+    grants text := (
+        SELECT string_agg(format('GRANT EXECUTE ON FUNCTION ha.node_join TO %s %s;',
+                                 CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END,
+                                 CASE WHEN a.is_grantable THEN 'WITH GRANT OPTION' END), '')
+          FROM pg_proc p, aclexplode(p.proacl) a
+         WHERE p.oid = 'ha.node_join(text, name, text, text)'::regprocedure AND a.grantee <> p.proowner);
+BEGIN
+    PERFORM set_config('pg_ha_script.node_join', coalesce(grants, ''), true);
+END
+$node_join$;
+DROP FUNCTION ha.node_join(text, name, text, text);
+CREATE FUNCTION ha.node_join(existing_dsn text, node_name name, local_dsn text, region text = NULL,
+                             consistency text = NULL, unlogged text = NULL)
+    RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_join_on_terms_wrapper';
+COMMENT ON FUNCTION ha.node_join(text, name, text, text, text, text) IS
+    'makes the current, empty database a new writable group of the cluster that existing_dsn belongs to, and returns '
+    'its node id. After the commit a worker copies roles, schema and rows from that node, and subscribes both ways with '
+    'every group. Local writes are refused until it has finished. local_dsn is how other nodes reach this database. A '
+    'first join needs consistency (synchronous, strict or eventual) unless the cluster has a level, and unlogged (logged '
+    'or local) if it has such tables';
+REVOKE ALL ON FUNCTION ha.node_join FROM PUBLIC;
+DO $node_join$ BEGIN EXECUTE current_setting('pg_ha_script.node_join'); END $node_join$;
+
+COMMENT ON FUNCTION ha.node_accept_writes() IS
+    'lets a node take writes on its own: one that was parted, has moved its clients, or has restarted with a token and '
+    'waits to hear from the other groups. Returns false if none of these applies';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

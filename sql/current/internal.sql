@@ -834,6 +834,8 @@ CREATE TABLE ha.join_state (
     message text,
     detail text,
     hint text,
+    consistency text,
+    unlogged text,
     FOREIGN KEY (node_id) REFERENCES ha.node_catalog(node_id) ON DELETE CASCADE,
     PRIMARY KEY (node_id)
 );
@@ -926,6 +928,11 @@ CREATE VIEW ha.large_object_access AS
 
 CREATE TABLE ha.local_ddl (
     at timestamp with time zone NOT NULL
+);
+
+CREATE TABLE ha.local_unlogged (
+    relation regclass NOT NULL,
+    PRIMARY KEY (relation)
 );
 
 CREATE OR REPLACE FUNCTION ha.lock_request(request text)
@@ -1762,6 +1769,13 @@ CREATE OR REPLACE FUNCTION ha.tls_read()
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$tls_read_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.tls_read() TO pg_monitor;
+
+CREATE TABLE ha.token_contact (
+    only_row boolean NOT NULL DEFAULT true,
+    at timestamp with time zone NOT NULL,
+    CHECK (only_row),
+    PRIMARY KEY (only_row)
+);
 
 CREATE OR REPLACE FUNCTION ha.track_resolvers()
  RETURNS event_trigger

@@ -90,12 +90,12 @@ AS '$libdir/pg_ha', $function$node_info_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.node_info() TO ha_replication;
 GRANT EXECUTE ON FUNCTION ha.node_info() TO pg_monitor;
 
-CREATE OR REPLACE FUNCTION ha.node_join(existing_dsn text, node_name name, local_dsn text, region text DEFAULT NULL::text)
+CREATE OR REPLACE FUNCTION ha.node_join(existing_dsn text, node_name name, local_dsn text, region text DEFAULT NULL::text, consistency text DEFAULT NULL::text, unlogged text DEFAULT NULL::text)
  RETURNS integer
  LANGUAGE c
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
-AS '$libdir/pg_ha', $function$node_join_wrapper$function$;
+AS '$libdir/pg_ha', $function$node_join_on_terms_wrapper$function$;
 
 CREATE OR REPLACE FUNCTION ha.node_join_cancel(force boolean DEFAULT false)
  RETURNS boolean

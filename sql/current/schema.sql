@@ -183,6 +183,11 @@ CREATE TABLE ha.schema_state (
     waking boolean NOT NULL DEFAULT false,
     woken_by_join boolean NOT NULL DEFAULT false,
     provisional boolean NOT NULL DEFAULT false,
+    has_level boolean NOT NULL DEFAULT false,
+    defers_level boolean NOT NULL DEFAULT false,
+    awaits_clients boolean NOT NULL DEFAULT false,
+    has_local_large_objects boolean NOT NULL DEFAULT false,
+    join_sends_large_objects boolean NOT NULL DEFAULT false,
     CHECK (only_row),
     PRIMARY KEY (only_row)
 );

@@ -1,6 +1,7 @@
 //! Joining and parting, and moving clients.
 #![allow(unsafe_code)]
 
+use pg_ha_join::terms::Wish;
 use pg_ha_replication::dump_script::Part;
 use pgrx::datum::Interval;
 use pgrx::pg_extern;
@@ -15,6 +16,7 @@ use crate::logical::tablesync::schema_restore;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
 
+/// `ha.node_join` of the earlier catalogs.
 #[pg_extern(sql = false)]
 fn node_join(
     existing_dsn: Option<Text>,
@@ -22,12 +24,28 @@ fn node_join(
     local_dsn: Option<Text>,
     region: Option<Text>,
 ) -> i32 {
+    node_join_on_terms(existing_dsn, node_name, local_dsn, region, None, None)
+}
+
+#[pg_extern(sql = false)]
+fn node_join_on_terms(
+    existing_dsn: Option<Text>,
+    node_name: Option<Name>,
+    local_dsn: Option<Text>,
+    region: Option<Text>,
+    consistency: Option<Text>,
+    unlogged: Option<Text>,
+) -> i32 {
     or_raise(sharded::reject("multi-master replication"));
     or_raise(start::node_join(NewJoin {
         existing_dsn: connection_string("existing_dsn", existing_dsn),
         name: new_node_name("node_name", node_name),
         dsn: connection_string("local_dsn", local_dsn),
         region: region_name(region),
+        wish: Wish {
+            consistency: optional(consistency),
+            unlogged: optional(unlogged),
+        },
     }))
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use super::replication::is_down;
 use super::schema::none_of;
+use pg_ha_model::marker::LOCAL_DATABASE;
+
 use crate::logical::catalog::schema_mode;
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose};
@@ -114,6 +116,9 @@ pub(super) fn on_member(member: &Node) -> Check {
 /// Each database and its kind: `local` by accident, a node that is `alone`, a `node` with peers, or `meant` to be local.
 const LIST: &str = "SELECT database::text, CASE WHEN subscriptions > 0 THEN 'node' \
                                                 WHEN declared_local OR database = 'postgres' THEN 'meant' \
+                                                WHEN NOT replicated AND database IN ( \
+                                                    SELECT datname FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
+                                                     WHERE $1::text || '=on' = ANY (setconfig)) THEN 'meant' \
                                                 WHEN replicated THEN 'alone' ELSE 'local' END \
                       FROM ha.status_databases";
 
@@ -123,12 +128,16 @@ pub(super) fn on_some_groups(local: &Node) -> SqlResult<Option<Check>> {
     if !schema_mode::is_automatic() {
         return Ok(None);
     }
-    let own = spi::read(LIST, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let own = spi::read(LIST, &[LOCAL_DATABASE.into()], |row| {
+        Ok((row.get(1)?, row.get(2)?))
+    })?;
     let mut lists: Vec<(String, BTreeMap<String, String>)> =
         vec![(local.group_name.clone(), own.into_iter().collect())];
     for other in groups::others()? {
         // Other checks report a group that cannot be reached.
-        if let Ok(rows) = groups::connect(&other).and_then(|mut group| Ok(group.peer.query(LIST, &[])?)) {
+        if let Ok(rows) =
+            groups::connect(&other).and_then(|mut group| Ok(group.peer.query(LIST, &[LOCAL_DATABASE])?))
+        {
             let rows = rows
                 .iter()
                 .filter_map(|row| Some((row.first()?.clone()?, row.get(1)?.clone()?)));

@@ -1,5 +1,6 @@
 //! The check for large objects that other groups do not receive.
 
+use crate::logical::catalog::choices;
 use crate::logical::large_object::{chunks, storage};
 use crate::node::catalog;
 use crate::node::peer::groups;
@@ -10,7 +11,8 @@ use crate::pg::error::SqlResult;
 pub(super) fn check() -> SqlResult<Option<Check>> {
     let is_on = chunks::is_replicated();
     let only_receives = !is_on && !chunks::is_empty()? && catalog::provider_slots()?.is_empty();
-    if only_receives || groups::others()?.is_empty() {
+    let is_declared_local = choices::get().is_some_and(|choices| choices.has_local_large_objects);
+    if only_receives || is_declared_local || groups::others()?.is_empty() {
         return Ok(None);
     }
     let (count, first) = storage::count_unreplicated()?;
@@ -24,7 +26,7 @@ pub(super) fn check() -> SqlResult<Option<Check>> {
             },
             "all replicated",
             "Other groups receive the columns that refer to these objects, but not the objects or their changes. \
-             Replicate them: SELECT ha.replicate_large_objects()",
+             Replicate them with ha.replicate_large_objects(), or declare them local with ha.replicate_large_objects(false).",
         )
     }))
 }

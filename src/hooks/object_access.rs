@@ -77,6 +77,7 @@ fn each_watcher(function: pg_sys::Oid, mut run: impl FnMut(fn(pg_sys::Oid))) {
     if wrappers::is_writer(function) {
         run(|function| {
             gate::before_write();
+            large_objects::require_choice();
             admission::before_large_object_write();
             wrappers::function_called(function);
         });

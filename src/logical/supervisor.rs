@@ -39,7 +39,7 @@ use pgrx::prelude::*;
 
 use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
-use super::catalog::{ddl_log, exceptions, join_state, joins, schema_mode, sequences, write_sets};
+use super::catalog::{choices, ddl_log, exceptions, join_state, joins, schema_mode, sequences, write_sets};
 use super::clock;
 use crate::guc;
 use crate::migration::catalog::CatalogUpdater;
@@ -115,6 +115,7 @@ fn publish_catalogs(
             }
         }
     }
+    database.roles.set_defers_level(found.defers_level);
     database.roles.publish(found.ddl_position, found.last_role_ddl);
     publish(identity, &found.database, &found.nodes);
     database.has_been_read.store(true, Release);
@@ -336,6 +337,7 @@ struct Catalogs {
     /// The last entry of the DDL log, in schema mode `automatic`, and its last role statement.
     ddl_position: Option<i64>,
     last_role_ddl: i64,
+    defers_level: bool,
     nodes: Vec<KnownNode>,
     subscriptions: Vec<PlannedSubscription>,
     /// For each subscription with quarantined transactions, the commit time of the oldest.
@@ -367,6 +369,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<Catalogs>, Report> {
             database: server::database_name(identity.database_oid).unwrap_or_default(),
             members,
             ddl_position: is_automatic.then(ddl_log::position),
+            defers_level: choices::get().is_some_and(|choices| choices.defers_level),
             last_role_ddl: if is_automatic && !is_known {
                 ddl_log::last_role_statement()?
             } else {

@@ -10,6 +10,8 @@ use pg_ha_replication::ddl::roles::{CLASSES, RoleClasses};
 pub(crate) struct RoleHistory {
     /// The database is in schema mode `automatic`. Written by its supervisor.
     is_replicated: AtomicBool,
+    /// Its other group has joined for a major upgrade, without a level. Written by its supervisor.
+    defers_level: AtomicBool,
     /// The last entry.
     position: AtomicI64,
     /// The last role statement and the last entry from before the server started. They count for every class.
@@ -22,6 +24,14 @@ pub(crate) struct RoleHistory {
 impl RoleHistory {
     pub(crate) fn is_replicated(&self) -> bool {
         self.is_replicated.load(Acquire)
+    }
+
+    pub(crate) fn defers_level(&self) -> bool {
+        self.defers_level.load(Acquire)
+    }
+
+    pub(crate) fn set_defers_level(&self, defers: bool) {
+        self.defers_level.store(defers, Release);
     }
 
     pub(crate) fn position(&self) -> i64 {

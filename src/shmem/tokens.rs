@@ -28,6 +28,8 @@ pub(crate) struct Tokens {
     pub(crate) moves: AtomicU64,
     /// The end of the token worker's last probe. A group's first confirmation of it wakes the worker.
     pub(crate) last_probe: AtomicU64,
+    /// This group knows that it was not removed while it was down, or an administrator says so.
+    pub(crate) has_contact: AtomicBool,
     /// Wakes the sessions that wait for a token.
     pub(crate) opened: Condition,
     /// The sessions whose statements were canceled to end a deadlock, by their process id modulo the length.
@@ -142,4 +144,20 @@ impl TokenSlot {
     pub(crate) fn is_requested(&self) -> bool {
         self.requesters.iter().any(|word| word.load(Acquire) != 0)
     }
+}
+
+/// What a group waits for while it lacks [`Tokens::has_contact`].
+pub(crate) const FIRST_CONTACT: &str = "its first contact with the other groups since it started";
+
+/// Lets every database use its tokens without [`Tokens::has_contact`]. Returns whether one was waiting.
+pub(crate) fn assume_contact() -> bool {
+    let mut was_waiting = false;
+    for tokens in super::databases::all().map(|database| &database.tokens) {
+        let worker = tokens.worker_pid.load(Acquire);
+        if worker != 0 && !tokens.has_contact.swap(true, std::sync::atomic::Ordering::AcqRel) {
+            was_waiting = true;
+            crate::pg::latch::wake(worker);
+        }
+    }
+    was_waiting
 }

@@ -44,7 +44,10 @@ pub(super) fn join_at(new: &Instance, own_dsn: &str, existing_dsn: &str) -> Resu
     let arguments = [existing_dsn, &new.name, own_dsn].map(literal);
     new.sql(
         DATABASE,
-        &format!("SELECT ha.node_join({})", arguments.join(", ")),
+        &format!(
+            "SELECT ha.node_join({}, consistency => 'eventual')",
+            arguments.join(", ")
+        ),
     )?;
     let ready = new.sql(
         DATABASE,

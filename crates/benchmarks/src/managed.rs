@@ -218,7 +218,7 @@ impl<'a> Cluster<'a> {
         match (self.groups[group].first(), self.groups[0].first()) {
             (Some(first), _) => command.args(["standby", "--from", &dsn(first.port)]),
             (None, Some(first)) if self.manager == Manager::Unsharded => {
-                command.args(["join", "--from", &dsn(first.port)])
+                command.args(["join", "--consistency", "eventual", "--from", &dsn(first.port)])
             }
             (None, Some(coordinator)) => command.args(["shard", "add", "--from", &dsn(coordinator.port)]),
             (None, None) if self.manager == Manager::Unsharded => command

@@ -39,7 +39,7 @@ pub(crate) enum Command {
     /// Add a small server that votes but has no data
     Witness(MemberOptions),
     /// Add a new writable group to the cluster
-    Join(MemberOptions),
+    Join(crate::commands::join::JoinOptions),
     /// Restore a backup to a point in time, and start it as a server of its own
     Restore(restore::RestoreOptions),
     /// The entry point of a container: set up an empty volume, and run its server

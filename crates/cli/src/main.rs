@@ -59,9 +59,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Init(options) => make_server(&options.server, || init::run(options))?,
         Command::Standby(options) => make_server(&options.member.server, || standby::run(options))?,
         Command::Witness(options) => make_server(&options.server, || witness::run(options))?,
-        Command::Join(options) => {
-            make_server(&options.server, || join::run(options, upgrade::rehearse_join))?
-        }
+        Command::Join(options) => make_server(&options.member.server, || {
+            join::run(options, upgrade::rehearse_join)
+        })?,
         Command::Restore(options) => restore::run(options)?,
         Command::Run(options) => return run::run(options),
         Command::Router(options) => router::run(options)?,

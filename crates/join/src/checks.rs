@@ -15,7 +15,7 @@ pub struct Finding {
     pub hint: String,
 }
 
-fn finding(sqlstate: &'static str, message: String, detail: String, hint: &str) -> Finding {
+pub(crate) fn finding(sqlstate: &'static str, message: String, detail: String, hint: &str) -> Finding {
     Finding {
         sqlstate,
         message,
@@ -268,7 +268,7 @@ pub fn warnings(contents: &Inventory, sets: &[String], outside: &[String]) -> Ve
             ),
             "Large objects that are created, written or removed after their copy change on one node only."
                 .to_owned(),
-            "To replicate them, call ha.replicate_large_objects() on the cluster, best before the join.",
+            "To replicate them, call ha.replicate_large_objects() on the cluster.",
         ));
     }
     if contents.extensions.iter().any(|name| name == "pg_cron") {

@@ -13,3 +13,4 @@ pub mod request;
 pub mod roles;
 pub mod shared_objects;
 pub mod step;
+pub mod terms;

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::step::Step;
+use crate::terms::{Choices, Term};
 
 /// A node that wants to join. It is known by name and server until it has a row in the node catalogs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,9 @@ pub struct Applicant {
     pub knows_write_sets: bool,
     #[serde(default)]
     pub knows_synchronous: bool,
+    /// It has asked its caller for a consistency level, if the cluster needs one.
+    #[serde(default)]
+    pub knows_terms: bool,
     /// Where a group can ask how the join stands. An applicant that gives it also sends [`Request::Confirm`].
     #[serde(default)]
     pub dsn: Option<String>,
@@ -71,6 +75,10 @@ pub enum Request {
     AdoptLargeObjects { oids: Vec<u32> },
     /// Tests that `dsn` reaches the applicant, and reserves its name and id. Returns false if the id is taken.
     Reserve { applicant: Applicant, dsn: String },
+    /// Fails unless the group could meet these terms. Only for a group with [`Description::choices`].
+    CheckTerms { terms: Vec<Term> },
+    /// Meets a term of the join that has the turn. Only for such a group.
+    MeetTerm { name: String, term: Term },
     /// Makes the applicant the one node that joins now. Returns what it must wait for, or null.
     TakeTurn { applicant: Applicant },
     /// Gives up the turn and keeps the reservation.
@@ -179,6 +187,12 @@ pub struct Description {
     /// The node for which DDL is suspended.
     pub suspended_by: Option<String>,
     pub ddl_position: Option<i64>,
+    /// None on the previous catalog.
+    pub choices: Option<Choices>,
+    /// The unlogged relations that are declared local.
+    pub local_unlogged: Vec<String>,
+    /// It has joined for a major upgrade, and refuses writes until it gets the clients.
+    pub awaits_clients: bool,
 }
 
 impl Description {

@@ -29,3 +29,9 @@ pub const ROTATING: &str = "_rotating";
 
 /// Follows the name of a program that is refused as [`crate::TooOld`].
 pub const TOO_OLD: &str = " runs pg_ha ";
+
+/// The setting of a database that was created under `ha.replicate_ddl = off`, and is meant to be on one group.
+pub const LOCAL_DATABASE: &str = "pg_ha.local_database";
+
+/// The setting by which the command marks its sessions, whatever `PGAPPNAME` is.
+pub const COMMAND: &str = "pg_ha.command";

@@ -103,6 +103,10 @@ monitoring:
 # The group's region, and a member of the cluster that a new group joins as a writable region.
 region: ""
 join: ""
+# synchronous, strict or eventual. The first join needs it, unless the first group was founded with it.
+consistency: ""
+# logged or local: what the first join does with unlogged tables.
+unlogged: ""
 
 # zone or region: each member's region is its pod's label topology.kubernetes.io/zone or /region. Kubernetes 1.35 and
 # later copy these from the node.

@@ -48,7 +48,11 @@ impl Database<'_> {
         Ok(answer)
     }
 
+    /// A database that it creates is declared local, as it must be in a cluster of several groups.
     pub(crate) fn exec(self, sql: &str) -> Result<()> {
+        if sql.starts_with("CREATE DATABASE") {
+            return self.connect("-c ha.replicate_ddl=off")?.exec(sql);
+        }
         self.with_session(|session| session.exec(sql))
     }
 

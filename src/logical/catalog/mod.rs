@@ -2,6 +2,7 @@
 
 pub(crate) mod applied_changes;
 pub(crate) mod applied_tables;
+pub(crate) mod choices;
 pub(crate) mod conflict_history;
 pub(crate) mod conflict_rules;
 pub(crate) mod copied_progress;

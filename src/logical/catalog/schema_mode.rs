@@ -56,5 +56,6 @@ pub(crate) fn set(automatic: bool) -> Result<(), Error> {
 
 /// Returns to the state of a database that is no node.
 pub(crate) fn reset() -> Result<(), Error> {
+    super::choices::reset()?;
     execute("SELECT ha.ddl_start_at(0, 'manual')", &[]).map(drop)
 }

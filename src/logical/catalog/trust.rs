@@ -12,7 +12,7 @@ use crate::pg::{scope, session, spi, subxact};
 pub(crate) fn untrusted_caller() -> SqlResult<Option<String>> {
     let query = "SELECT caller::regrole::text FROM unnest($1) caller \
                   WHERE NOT (ha.schema_mode() = 'automatic' OR EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
-                             OR has_function_privilege(caller, 'ha.node_join(text, name, text, text)', 'EXECUTE'))";
+                             OR has_function_privilege(caller, 'ha.node_join'::regproc, 'EXECUTE'))";
     Ok(spi::read_one(query, &[scope::callers().into()], |row| {
         row.get(1)
     })?)

@@ -94,6 +94,17 @@ pub(crate) fn part_hint(group: &str) -> String {
     format!("Only if it is gone for good, run SELECT ha.node_part('{group}', force => true).")
 }
 
+/// What to do about a group that waits for [`tokens::FIRST_CONTACT`].
+pub(crate) const CONTACT_HINT: &str = "Restore the link. Only if the other groups have not removed this one, release it \
+                                       with SELECT ha.node_accept_writes().";
+
+/// The error of a statement that waits for [`tokens::FIRST_CONTACT`].
+pub(crate) fn awaits_contact(message: String) -> Report {
+    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+        .detail("This group has restarted, and has not heard from the others since. They may have removed it, and given its token to another.")
+        .hint(CONTACT_HINT)
+}
+
 /// Whether this transaction has created a write set, so that no other can use it.
 pub(crate) fn is_new(set: &WriteSet) -> bool {
     CHANGED_FROM.get().is_some_and(|first| set.id >= first)
@@ -247,6 +258,7 @@ pub(crate) fn apply(change: &Change, id: i64) -> SqlResult<()> {
     };
     if change.table.is_none() {
         set_synchronous(change.is_synchronous)?;
+        super::choices::note_level()?;
     }
     if CHANGED_FROM.get().is_none() {
         CHANGED_FROM.set(Some(id));
@@ -259,6 +271,10 @@ pub(crate) fn apply(change: &Change, id: i64) -> SqlResult<()> {
 
 /// Makes all tables eventual, on this node alone.
 pub(crate) fn delete_all() -> SqlResult<()> {
+    // Nobody has chosen `eventual` by that.
+    if are_in_use()? {
+        super::choices::change(|choices| choices.has_level = false)?;
+    }
     execute("DELETE FROM ha.table_consistency; DELETE FROM ha.write_sets", &[])?;
     announce();
     Ok(())

@@ -6,8 +6,8 @@ use pgrx::pg_sys::Oid;
 use super::require_automatic;
 use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::dormancy::{State, is_due, state};
-use crate::logical::catalog::strict_checks;
 use crate::logical::catalog::write_sets::{self, Change};
+use crate::logical::catalog::{choices, schema_mode, strict_checks};
 use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
@@ -33,9 +33,14 @@ fn is_strict(level: &str) -> SqlResult<bool> {
 /// Sets the level of all tables that have none of their own.
 pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
     let write_set = is_strict(level)?.then(|| write_sets::DEFAULT.to_owned());
+    if write_set.is_none() && !schema_mode::is_automatic() {
+        require_writable_node()?;
+        return privileged(|| Ok(choices::note_level()?));
+    }
     begin(write_set.is_some(), tables_without_level)?;
-    if write_sets::database_level() == level {
-        return Ok(());
+    let is_named = choices::get().is_none_or(|choices| choices.has_level && !choices.defers_level);
+    if write_sets::database_level() == level && (is_named || !choices::has_provider()) {
+        return privileged(|| Ok(choices::note_level()?));
     }
     let tables = privileged(tables_without_level)?;
     change(
@@ -54,6 +59,12 @@ pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
         .notice();
     }
     Ok(())
+}
+
+/// Fails unless this group's database could be strict.
+pub(crate) fn require_possible() -> SqlResult<()> {
+    strict_checks::require_group()?;
+    strict_checks::require_tables(tables_without_level()?)
 }
 
 fn tables_without_level() -> SqlResult<Vec<Oid>> {
@@ -119,9 +130,7 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
     change(Some(table), vec![table], write_set, false, command)
 }
 
-/// Takes the DDL lock. A strict level wakes multi-master first, unless it will be refused for one of `chosen_tables`, whose
-/// replication sets waking does not change.
-fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -> SqlResult<()> {
+fn require_writable_node() -> SqlResult<()> {
     require_updated_primary("change the consistency")?;
     if session::is_read_only() {
         return Err(Report::new(
@@ -129,7 +138,13 @@ fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -
             "cannot change the consistency in a read-only transaction",
         ));
     }
-    privileged(require_origin)?;
+    privileged(require_origin).map(drop)
+}
+
+/// Takes the DDL lock. A strict level wakes multi-master first, unless it will be refused for one of `chosen_tables`, whose
+/// replication sets waking does not change.
+fn begin(is_strict: bool, chosen_tables: impl FnOnce() -> SqlResult<Vec<Oid>>) -> SqlResult<()> {
+    require_writable_node()?;
     require_automatic("change the consistency")?;
     if is_strict && state() != State::Awake {
         privileged(|| {

@@ -33,7 +33,7 @@ mod waits;
 pub(crate) use context::is_replaying;
 pub(crate) use origin::freeze::freeze_writers;
 pub(crate) use origin::{
-    capture, entries, expressions, extension, lock, rebuilds, rules, shared_objects, uncaptured,
+    capture, entries, expressions, extension, lock, rebuilds, rules, shared_objects, uncaptured, unlogged,
 };
 use pgrx::PgSqlErrorCode as Code;
 pub(crate) use replay::{freezer, jobs, local_views, lost, skip, trial};

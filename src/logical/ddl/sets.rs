@@ -73,7 +73,7 @@ pub(crate) fn assign_keyless_tables() -> SqlResult<()> {
 }
 
 /// Puts a table into the set that fits its definition. Unless `is_new`, it must be in one of the two already.
-pub(super) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
+pub(crate) fn assign(table: Oid, is_new: bool) -> SqlResult<()> {
     let Some(table) = relation::by_oid(table)?.filter(is_user_table) else {
         return Ok(());
     };

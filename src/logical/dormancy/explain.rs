@@ -7,7 +7,7 @@ use pgrx::PgSqlErrorCode as Code;
 use super::step;
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State};
-use crate::logical::catalog::{derived, extensions};
+use crate::logical::catalog::{choices, derived, extensions};
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
 use crate::node::local::local_node;
@@ -163,9 +163,20 @@ pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
     }
     let (large_objects, _) = storage::count_unreplicated()?;
     if large_objects > 0 {
-        let description = "Large objects are copied once, unless you call ha.replicate_large_objects()";
+        let is_local = choices::has_provider() || choices::get().is_none_or(|it| it.has_local_large_objects);
+        let (effect, description) = if is_local {
+            (
+                "stays local",
+                "Large objects are copied once, unless you call ha.replicate_large_objects()",
+            )
+        } else {
+            (
+                "changes",
+                "Large objects are replicated and stored twice, except in a major upgrade",
+            )
+        };
         found.push(consequence(
-            "stays local",
+            effect,
             description,
             Some(format!("{large_objects} in all")),
         ));

@@ -25,7 +25,7 @@ items (position, effect, description, object) AS (
     SELECT DISTINCT 4, 'stays local', 'A replication set filters rows or columns', relation::text
       FROM ha.replication_set_tables WHERE row_filter IS NOT NULL OR columns IS NOT NULL
      UNION ALL
-    SELECT 5, 'stays local', 'Changes of unlogged tables are not sent', name FROM tables WHERE reason = 'unlogged'
+    SELECT 5, 'stays local', 'Changes of unlogged tables are not sent, unless the first join makes them logged', name FROM tables WHERE reason = 'unlogged'
      UNION ALL
     SELECT 6, 'stays local', 'Changes of tables that belong to extensions are not sent', name
       FROM tables WHERE NOT replicated AND reason = 'belongs to an extension'

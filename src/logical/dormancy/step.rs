@@ -14,8 +14,9 @@ use crate::logical::catalog::dormancy::{self, STEP, State, UNCAPTURED_DDL};
 use crate::logical::catalog::joins::{self, Reservation};
 use crate::logical::catalog::repset_tables::{self, DEFAULT, Member};
 use crate::logical::catalog::trust::require_trusted;
-use crate::logical::catalog::{join_state, schema_mode, write_sets};
+use crate::logical::catalog::{choices, join_state, schema_mode, write_sets};
 use crate::logical::ddl::{lock, privileged};
+use crate::logical::large_object::chunks;
 use crate::logical::sequence::lone;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
@@ -205,6 +206,10 @@ fn dissolve(request: &Request, extent: Extent) -> SqlResult<Progress> {
     }
     let items = items(CONVERTED, lone::interleaved()?)?;
     if items.is_empty() {
+        if choices::get().is_some_and(|choices| choices.join_sends_large_objects) {
+            chunks::stop_sending()?;
+            choices::change(|choices| choices.join_sends_large_objects = false)?;
+        }
         lone::release_slots()?;
         dormancy::set_woken_by_join(false)?;
         dormancy::set_provisional(false)?;

@@ -1,5 +1,5 @@
-//! The write gate: refuses the writes of sessions while the node joins, parts, has parted or has moved its clients. It
-//! holds them back while the catalog is [outdated](outdated_catalog).
+//! The write gate: refuses the writes of sessions while the node joins, parts, has parted, or has moved or awaits
+//! its clients. It holds them back while the catalog is [outdated](outdated_catalog).
 //!
 //! The step in `ha.join_state` and the group's entries decide, so the gate holds from the first connection after a crash
 //! or failover. A process that found it open does not look again until the catalog generation changes.
@@ -14,12 +14,14 @@ use pgrx::pg_sys::NodeTag::*;
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::group::clients;
+use crate::guc;
 use crate::logical::capture::trigger_guard::in_own_worker;
+use crate::logical::catalog::{choices, membership};
 use crate::node::outdated_catalog::{self, Write};
 use crate::pg::compat::executor::has_targets;
 use crate::pg::error::{Report, or_raise};
 use crate::pg::utility::{AfterStep, Statement, members};
-use crate::pg::{server, systable};
+use crate::pg::{relation, server, spi, systable};
 use crate::shmem;
 
 /// The catalog generation at which this process found the gate open.
@@ -38,6 +40,14 @@ const SERVER_STATEMENTS: [pg_sys::NodeTag; 11] = [
     T_DropRoleStmt,
     T_DropdbStmt,
     T_GrantRoleStmt,
+];
+
+/// Statements by which a group that awaits its clients gets what a join does not copy.
+const NATIVE_REPLICATION: [pg_sys::NodeTag; 4] = [
+    T_AlterPublicationStmt,
+    T_AlterSubscriptionStmt,
+    T_CreatePublicationStmt,
+    T_CreateSubscriptionStmt,
 ];
 
 /// The current generation, unless the gate is known to be open at it.
@@ -72,11 +82,17 @@ pub(crate) unsafe fn before_query(plan: &pg_sys::PlannedStmt) {
             entry.rtekind == pg_sys::RTEKind::RTE_RELATION
                 && entry.rellockmode == pg_sys::RowExclusiveLock as c_int
                 && pg_sys::get_rel_namespace(entry.relid) != ours
+                && !(matches!(reason, Reason::AwaitsClients) && is_own_table(entry.relid))
         })
     };
     if writes {
         stop(reason, Write::Rows);
     }
+}
+
+/// Whether no other group gets this table's changes.
+fn is_own_table(relation: pg_sys::Oid) -> bool {
+    relation::kind(relation) == 'r' && membership::of(relation).is_none()
 }
 
 /// Refuses a write that is neither a query nor a statement, while the gate is closed.
@@ -92,7 +108,10 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let write = write_of(statement)?;
     let tag = statement.node_tag();
     if !SERVER_STATEMENTS.contains(&tag) {
-        stop(closed_by()?, write);
+        let reason = closed_by()?;
+        if !(matches!(reason, Reason::AwaitsClients) && NATIVE_REPLICATION.contains(&tag)) {
+            stop(reason, write);
+        }
     } else if tag != T_AlterSystemStmt
         && statement.extension().as_deref() != Some("pg_ha")
         && outdated_catalog::must_wait()
@@ -121,6 +140,7 @@ fn write_of(statement: &Statement) -> Option<Write> {
 enum Reason {
     Step(Step),
     ClientsMoved,
+    AwaitsClients,
     OutdatedCatalog,
 }
 
@@ -129,6 +149,9 @@ fn stop(reason: Reason, write: Write) {
     match reason {
         Reason::Step(step) => refusal_in(step).raise(),
         Reason::ClientsMoved => refusal_after_move().raise(),
+        // A superuser brings over what an upgrade leaves behind, and pg_ha repairs rows.
+        Reason::AwaitsClients if !guc::replicate_ddl() || spi::is_running() => {}
+        Reason::AwaitsClients => refusal_before_move().raise(),
         Reason::OutdatedCatalog => or_raise(outdated_catalog::before_write(write)),
     }
 }
@@ -143,6 +166,7 @@ fn closed_by() -> Option<Reason> {
     let reason = || match stored_step().filter(|step| !step.accepts_writes()) {
         Some(step) => Some(Reason::Step(step)),
         None if clients::have_left(server::database_oid()) => Some(Reason::ClientsMoved),
+        None if choices::awaits_clients() => Some(Reason::AwaitsClients),
         None => outdated_catalog::must_wait().then_some(Reason::OutdatedCatalog),
     };
     let closing = if in_own_worker() { None } else { reason() };
@@ -172,6 +196,14 @@ fn stored_step() -> Option<Step> {
         });
     }
     step
+}
+
+fn refusal_before_move() -> Report {
+    let message =
+        "cannot write on a group that has joined for a major upgrade, and has not got the clients yet";
+    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+        .detail("The cluster has no consistency level, so only one of its groups takes writes.")
+        .hint("Move the clients with \"pg_ha upgrade\", or let both groups write with ha.set_consistency(). To bring over what the join has left behind, a superuser can SET ha.replicate_ddl = off.")
 }
 
 fn refusal_after_move() -> Report {

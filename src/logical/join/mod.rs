@@ -18,6 +18,7 @@ pub(crate) mod serve;
 pub(crate) mod start;
 mod steps;
 pub(crate) mod switch_large_objects;
+mod terms;
 mod tokens;
 pub(crate) mod wait;
 mod watch;

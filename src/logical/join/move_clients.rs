@@ -25,6 +25,7 @@ use super::member::{GroupConnection, invalid, require_running};
 use super::wait::require_own_transaction;
 use crate::group::clients::{self, Destination};
 use crate::group::fence;
+use crate::logical::catalog::choices;
 use crate::logical::sequence;
 use crate::logical::wait::sync_event::sync_event;
 use crate::node::catalog::{self, Node};
@@ -181,9 +182,9 @@ impl Database {
         })
     }
 
-    /// Whether the other group has moved its clients to this one.
+    /// Whether the other group has moved its clients to this one, or has never had any.
     fn is_closed_there(&self) -> bool {
-        self.there.about.moved_to.as_deref() == Some(self.here.name())
+        self.there.about.awaits_clients || self.there.about.moved_to.as_deref() == Some(self.here.name())
     }
 
     /// With the gate closed, waits for the open transactions, and until the other group has all that they have written.
@@ -362,6 +363,7 @@ pub(super) fn accept(from: String) -> SqlResult<()> {
         return Err(concurrent_move());
     }
     let lsn = sync_event()?.cast_unsigned();
+    choices::set_awaits_clients(false)?;
     clients::change(|clients| {
         clients.take_back(server::database_oid());
         clients.arrived = Some((from, lsn));

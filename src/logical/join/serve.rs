@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use super::member::{GroupConnection, invalid};
 use super::private_rows;
-use super::{contents, move_clients, retire, switch_large_objects};
+use super::{contents, move_clients, retire, switch_large_objects, terms};
 use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::subscriptions::{self, Subscription};
 use crate::logical::catalog::tokens::{self, Move};
 use crate::logical::catalog::trust::require_trusted;
 use crate::logical::catalog::write_sets;
-use crate::logical::catalog::{ddl_log, join_state, joins};
+use crate::logical::catalog::{choices, ddl_log, join_state, joins};
 use crate::logical::large_object::transfer;
 use crate::logical::subscription::alter;
 use crate::logical::wait::sync_event;
@@ -72,7 +72,13 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
             dormancy::explain::require_joinable()?;
+            terms::require_level_for(&applicant)?;
             json(reserve(&applicant))
+        }
+        Request::CheckTerms { terms } => json(terms::require_possible(&terms)),
+        Request::MeetTerm { name, term } => {
+            describe(&local)?.require_turn(&name)?;
+            json(terms::meet(&name, &term))
         }
         Request::TakeTurn { applicant } => json(take_turn(&applicant, &local)),
         Request::YieldTurn { name } => json(joins::set_turn(&name, false).map_err(Report::from)),
@@ -146,6 +152,9 @@ fn describe(local: &Node) -> SqlResult<Description> {
         is_reverting: dormancy::is_reverting()?,
         suspended_by: ddl_log::suspended_by(),
         ddl_position: Some(ddl_log::position()),
+        choices: choices::get(),
+        local_unlogged: choices::local_unlogged()?,
+        awaits_clients: choices::awaits_clients(),
         ..stored
     })
 }
@@ -225,6 +234,7 @@ fn confirm(local: &Node, name: &str) -> SqlResult<()> {
 fn release(name: &str) -> SqlResult<()> {
     catalog::lock()?;
     joins::delete(name)?;
+    terms::conclude()?;
     dormancy::keep_if_shared()
 }
 

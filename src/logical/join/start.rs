@@ -6,10 +6,11 @@ use pg_ha_join::checks::{self, some_of};
 use pg_ha_join::plan;
 use pg_ha_join::request::{Applicant, Inventory, Request};
 use pg_ha_join::step::Step;
+use pg_ha_join::terms::{Term, Wish};
 use pgrx::PgSqlErrorCode as Code;
 
-use super::contents;
 use super::member::{self, GroupConnection, descriptions};
+use super::{contents, terms};
 use crate::logical::catalog::join_state;
 use crate::logical::large_object::storage;
 use crate::logical::sequence;
@@ -30,6 +31,7 @@ pub(crate) struct NewJoin {
     pub(crate) name: String,
     pub(crate) dsn: String,
     pub(crate) region: Option<String>,
+    pub(crate) wish: Wish,
 }
 
 /// Creates the local node in the first step of a join, and returns its id.
@@ -39,6 +41,7 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
         name,
         dsn,
         region,
+        wish,
     } = new;
     parse_dsn(&existing_dsn)?;
     parse_dsn(&dsn)?;
@@ -59,7 +62,7 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     if let Some(own_group) = &own_group {
         require_new_database(own_group, &nodes)?;
     }
-    let warnings = check(&mut members, &nodes)?;
+    let warnings = check(&mut members, &nodes, &wish)?;
     let wanted_id = match &own_group {
         Some(own_group) => reserve_own_group(&mut members, &nodes, own_group, &dsn).map(|()| None)?,
         None => Some(reserve(&mut members, &nodes, &name, &dsn)?),
@@ -75,6 +78,7 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
     })?;
     join_state::set_step(require_origin()?.node_id, Step::Queue)?;
     join_state::set_groups(&member::names(&members), &nodes)?;
+    terms::store(&wish)?;
     warnings.into_iter().for_each(Report::warn);
     Ok(node_id)
 }
@@ -129,7 +133,7 @@ fn first_contact(dsn: &str) -> SqlResult<GroupConnection> {
 }
 
 /// Refuses a join that could not finish. Returns warnings about what it will leave behind.
-fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Report>> {
+fn check(members: &mut [GroupConnection], nodes: &[Node], wish: &Wish) -> SqlResult<Vec<Report>> {
     if let Some(other) = members
         .iter()
         .find(|member| member.response.encoding != server::encoding())
@@ -151,7 +155,18 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     let Some(source) = members.first_mut() else {
         return Ok(Vec::new());
     };
-    let inventory: Inventory = source.ask(&Request::Inventory)?;
+    let mut inventory: Inventory = source.ask(&Request::Inventory)?;
+    let settled = terms::check(source, wish);
+    let sends_large_objects = settled
+        .as_ref()
+        .is_ok_and(|terms| terms.contains(&Term::SendLargeObjects))
+        && source
+            .about
+            .choices
+            .is_some_and(|choices| !choices.has_local_large_objects);
+    if sends_large_objects {
+        inventory.large_objects = 0;
+    }
     let described = descriptions(members);
     let source = described[0];
     checks::require_mesh(&described)?;
@@ -171,6 +186,8 @@ fn check(members: &mut [GroupConnection], nodes: &[Node]) -> SqlResult<Vec<Repor
     let mut warnings = checks::warnings(&inventory, &plan::sets_of(source, &described), &outside);
     warnings.extend(checks::other_locale(&contents::locale()?, &inventory));
     sequence::check_free_slot(&mut member::peers(members))?;
+    // Last, since no choice helps against the refusals above.
+    settled?;
     Ok(warnings.into_iter().map(Report::from).collect())
 }
 
@@ -236,6 +253,7 @@ fn try_reserve(
         system_identifier: server::system_identifier().to_string(),
         knows_write_sets: true,
         knows_synchronous: true,
+        knows_terms: true,
         dsn: Some(dsn.to_owned()),
     };
     let request = Request::Reserve {

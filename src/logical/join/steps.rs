@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_join::request::{Inventory, Provider, Request};
-use pg_ha_join::step::Step;
+use pg_ha_join::step::{Step, is_transient};
 use pg_ha_join::{checks, plan};
 use pg_ha_model::text::count;
 use pgrx::PgSqlErrorCode as Code;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
-use super::{cancel, contents, ddl, tokens};
+use super::{cancel, contents, ddl, terms, tokens};
 use crate::guc;
 use crate::logical::catalog::residency::Change;
 use crate::logical::catalog::sequences::SequenceValue;
@@ -20,7 +20,7 @@ use crate::logical::sequence;
 use crate::logical::subscription::alter;
 use crate::node::catalog;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::{Report, SqlResult, sqlstate_text};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, latch, spi};
 
@@ -61,12 +61,25 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
         return Ok(());
     }
     checks::require_mesh(&descriptions(&members))?;
+    ddl::suspend(&mut members[0], &name)?;
+    let settled = terms::settle(&mut members[0], &name, &transaction(terms::stored)?);
+    // The cure may be DDL.
+    if settled
+        .as_ref()
+        .is_err_and(|error| !is_transient(&sqlstate_text(error.code())))
+    {
+        ddl::resume(&mut members, &name)?;
+    }
+    let defers_level = settled?;
+    // A change of the level is DDL too.
     let position = ddl::suspend(&mut members[0], &name)?;
-    attempt.keep(members);
     attempt.finish(|| {
         position.adopt()?;
+        terms::adopt(&members[0], defers_level)?;
         join_state::set_groups(&groups, &nodes)
-    })
+    })?;
+    attempt.keep(members);
+    Ok(())
 }
 
 pub(super) fn roles(attempt: &Attempt) -> SqlResult<()> {
@@ -146,6 +159,7 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
                 .try_for_each(Change::store)?;
         }
         tokens::copy(source)?;
+        terms::declare_local(&source.about.local_unlogged)?;
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
         spi::execute(
             "INSERT INTO ha.parted_nodes (node_uid, node_id, node_name, group_name) \

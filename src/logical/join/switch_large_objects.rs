@@ -9,7 +9,7 @@ use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::member::{self, GroupConnection};
-use crate::logical::catalog::{join_state, repsets, subscriptions};
+use crate::logical::catalog::{choices, join_state, repsets, subscriptions};
 use crate::logical::large_object::{capture, chunks, storage, wrappers};
 use crate::logical::sequence;
 use crate::node::catalog;
@@ -89,6 +89,10 @@ fn require_no_join(members: &[GroupConnection]) -> SqlResult<()> {
 
 /// Has this group send its large objects through a set, or not at all.
 pub(super) fn switch(set_name: Option<&str>) -> SqlResult<()> {
+    choices::change(|choices| {
+        choices.has_local_large_objects = set_name.is_none();
+        choices.join_sends_large_objects = false;
+    })?;
     let Some(name) = set_name else {
         return chunks::stop_sending();
     };

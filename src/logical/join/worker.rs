@@ -56,6 +56,7 @@ impl Attempt {
             system_identifier: self.local.system_identifier.clone(),
             knows_write_sets: true,
             knows_synchronous: true,
+            knows_terms: true,
             dsn: Some(self.local.dsn.clone()),
         }
     }

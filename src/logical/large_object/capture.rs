@@ -14,12 +14,14 @@ use pgrx::pg_sys::{Oid, SubTransactionId};
 use rustc_hash::FxHashSet;
 
 use super::{chunks, storage};
+use crate::logical::catalog::choices;
 use crate::logical::sequence;
 use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::large_object::{self as native, AccessChange};
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
 use crate::pg::{bgworker, memory, server, spi, subxact};
+use crate::shmem;
 
 /// The objects that this transaction has changed.
 #[derive(Default)]
@@ -46,6 +48,28 @@ pub(crate) fn is_active() -> bool {
     // Replication is switched on and off under a conflicting lock.
     native::lock_pages();
     chunks::is_replicated()
+}
+
+/// Refuses a change that would stay in one of several writable groups, unless the owner has asked for that.
+pub(crate) fn require_choice() {
+    let is_shared = shmem::database().is_some_and(|database| database.subscription_count() > 0);
+    if !is_shared
+        || bgworker::is_own()
+        || spi::is_running()
+        || server::in_recovery()
+        || chunks::is_replicated()
+    {
+        return;
+    }
+    if choices::of_writable_groups().is_some_and(|choices| !choices.has_local_large_objects) {
+        Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot write large objects, because they are not replicated",
+        )
+        .detail("Other groups would not get the change, and would give the same OIDs to other objects.")
+        .hint("As a superuser, turn their replication on with ha.replicate_large_objects(), or declare them local with ha.replicate_large_objects(false).")
+        .raise();
+    }
 }
 
 fn is_noted(object: Oid) -> bool {
@@ -121,6 +145,9 @@ pub(crate) fn before_change(object: Oid, is_open: bool) -> SqlResult<()> {
 /// The feature of the utility hook: notes the objects whose owner, privileges or comment a statement changes.
 pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let AccessChange(among) = AccessChange::of(statement)?;
+    if among.is_some() {
+        require_choice();
+    }
     is_active().then(|| {
         AfterStep::new(move || {
             let changed = or_raise(as_extension_owner(|| chunks::with_other_access(among)));

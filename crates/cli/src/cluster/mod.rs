@@ -26,4 +26,5 @@ pub(crate) mod sites;
 pub(crate) mod status;
 pub(crate) mod superuser;
 pub(crate) mod target;
+pub(crate) mod terms;
 pub(crate) mod watch;

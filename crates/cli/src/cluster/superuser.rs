@@ -10,8 +10,8 @@ pub(crate) fn require(connection: &Connection) -> Result<()> {
         // Connection strings travel as parameters, and must not reach the log.
         let sql = "SELECT set_config('log_parameter_max_length', '0', false), \
                    set_config('log_parameter_max_length_on_error', '0', false), \
-                   set_config('default_transaction_read_only', 'off', false)";
-        return connection.execute(sql, &[]);
+                   set_config('default_transaction_read_only', 'off', false), set_config($1, 'on', false)";
+        return connection.execute(sql, &[&pg_ha_model::marker::COMMAND]);
     }
     Err(
         Error::new(format!("role \"{}\" is not a superuser", connection.user()))

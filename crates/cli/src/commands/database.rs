@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::sync::atomic::Ordering::SeqCst;
 
+use pg_ha_join::terms::Wish;
 use pg_ha_model::text::shell_word;
 use serde_json::{Value, json};
 
@@ -13,6 +14,7 @@ use crate::cluster::node::Node;
 use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
+use crate::cluster::terms::{Standing, TermOptions};
 use crate::cluster::{access, dormancy, roles, shard, superuser};
 use crate::host::password;
 use crate::setup::join;
@@ -30,6 +32,8 @@ pub(crate) enum DatabaseAction {
         /// The application's login role, which owns a new database [default: the database's name]
         #[arg(long, value_name = "ROLE", value_parser = parse_object_name)]
         owner: Option<String>,
+        #[command(flatten)]
+        terms: TermOptions,
         #[command(flatten)]
         target: Target,
     },
@@ -69,10 +73,12 @@ pub(crate) fn run(session: &Session, action: &DatabaseAction) -> Result<()> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     match action {
-        DatabaseAction::Add { name, owner, .. } => {
+        DatabaseAction::Add {
+            name, owner, terms, ..
+        } => {
             let hint = "It has one database. Use a schema in it, or another cluster.";
             shard::refuse(session, "replicate further databases", hint)?;
-            add(session, name, owner.as_deref())
+            add(session, name, owner.as_deref(), terms)
         }
         DatabaseAction::Remove { name, yes, force, .. } => {
             shard::refuse(
@@ -158,7 +164,38 @@ fn check(primary: &Session, name: &str, other_groups: usize) -> Result<()> {
     connection.execute("SELECT ha.database_check($1)", &[&other_groups.to_string()])
 }
 
-fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
+/// The wish for a database that is added. Unless it has a level already, it gets that of the first database.
+fn wish_for(source: &Session, presence: Presence, name: &str, terms: &TermOptions) -> Result<Wish> {
+    let mut wish = terms.wish();
+    let has_own = presence == Presence::Replicated
+        && Standing::read(&source.connection.in_database(name)?)?
+            .level()
+            .is_some();
+    if wish.consistency.is_none() && !has_own {
+        wish.consistency = Standing::read(&source.connection)?.level();
+    }
+    Ok(wish)
+}
+
+/// Copies a database that is a node on `origin` to these groups. With none, it only gets its level.
+fn copy(origin: &Connection, groups: &[&Session], wish: &Wish) -> Result<()> {
+    let standing = Standing::read(origin)?;
+    for group in groups {
+        standing.check(origin, wish, group.connection.major())?;
+    }
+    for group in groups {
+        output::step(&format!("- copy it to group \"{}\"", group.group));
+        join::join_database(&group.connection, origin, wish)?;
+    }
+    match &wish.consistency {
+        Some(level) if groups.is_empty() && standing.level().as_ref() != Some(level) => {
+            origin.cancelable(|origin| origin.execute("SELECT ha.set_consistency($1)", &[level]))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn add(session: &Session, name: &str, owner: Option<&str>, terms: &TermOptions) -> Result<()> {
     rotation::require_finished(session, "add a database")?;
     let primaries = session
         .groups()
@@ -211,6 +248,7 @@ fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
         ))
         .hint("If that group has lost its state directory, call ha.rejoin() in the database there. Otherwise drop or rename it on all groups but the one whose contents you want."));
     }
+    let wish = wish_for(source, *presence, name, terms)?;
     interrupt::RESUMABLE.store(true, SeqCst);
     if *presence == Presence::Missing {
         output::step(&format!(
@@ -225,13 +263,14 @@ fn add(session: &Session, name: &str, owner: Option<&str>) -> Result<()> {
         let [node, dsn] = join::prepare_database(&source.connection, &origin)?;
         origin.cancelable(|origin| dormancy::create_cluster(origin, &node, &dsn, None))?;
     }
-    for (_, _, other) in others
+    let lacking = others
         .iter()
-        .filter(|(presence, ..)| *presence != Presence::Replicated)
-    {
-        output::step(&format!("- copy it to group \"{}\"", other.group));
-        join::join_database(&other.connection, &origin)?;
-    }
+        .filter(|(presence, ..)| *presence != Presence::Replicated);
+    copy(
+        &origin,
+        &Vec::from_iter(lacking.map(|(_, _, other)| *other)),
+        &wish,
+    )?;
     for primary in &primaries {
         let hint = "Create it with ha.sub_create(), and run \"pg_ha repair\". Or remove the database, keep one copy, and add it again.";
         require_subscriptions(

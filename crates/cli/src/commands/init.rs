@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use pg_ha_join::terms::LEVELS;
 use pg_ha_model::conninfo::{BINDING, Conninfo, WAIVER};
 use pg_ha_model::text::shell_word;
 
@@ -34,9 +35,8 @@ pub(crate) struct InitOptions {
     /// Choose yourself which tables and DDL go to groups that join later
     #[arg(long)]
     manual_schema: bool,
-    /// strict: unique keys, row locks, advisory locks and NOTIFY hold across all groups that join later.
-    /// synchronous: also, a read in any group sees every commit
-    #[arg(long, value_name = "LEVEL", value_parser = ["eventual", "strict", "synchronous"], conflicts_with = "manual_schema")]
+    /// The level for groups that join later, if you do not leave it to the first join
+    #[arg(long, value_name = "LEVEL", value_parser = LEVELS, conflicts_with = "manual_schema")]
     consistency: Option<String>,
     /// Archive the WAL and take a daily backup into this directory, which all members must share
     #[arg(long, value_name = "DIR")]
@@ -151,7 +151,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     }
     configure(options, &server, &connection)?;
     member::show(&server, connection)?;
-    say!("\n{advice}{}", stale_reads_advice(options).unwrap_or_default());
+    say!("\n{advice}");
     Ok(())
 }
 
@@ -162,16 +162,6 @@ fn use_new_authority(local: &mut Local<'_>) -> Result<()> {
         superuser::check_password(&server.connect("postgres")?)?;
     }
     local.use_authority(certificates::new_authority()?.into())
-}
-
-fn stale_reads_advice(options: &InitOptions) -> Option<String> {
-    (options.consistency.as_deref() == Some("synchronous")).then(|| {
-        format!(
-            "\n\nA group that is cut off from the others goes on answering reads, which may then be stale.\n\
-             To make those reads fail, run as a superuser:\n\n  ALTER DATABASE {} SET ha.stale_reads = 'error';",
-            pg_ha_model::sql::quote_identifier(&options.dbname)
-        )
-    })
 }
 
 fn refuse_standby(destination: &Destination) -> Result<()> {
@@ -205,8 +195,8 @@ fn configure(options: &InitOptions, server: &Server, connection: &Connection) ->
     if !connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
         return configure_primary(options, connection);
     }
-    let has_level = "SELECT WHERE $1::text = coalesce((SELECT CASE WHEN is_synchronous \
-                     THEN 'synchronous' ELSE 'strict' END FROM ha.write_sets WHERE covers_database), 'eventual')";
+    let has_level = "SELECT FROM ha.schema_state s \
+                      WHERE $1::text = ha.consistency() AND to_jsonb(s) ->> 'has_level' IS DISTINCT FROM 'false'";
     let is_missing = options.consistency.is_some()
         && !connection.exists(has_level, &[&options.consistency])?
         || options.backup_to.is_some() && !backups::are_configured(connection)?;

@@ -1,11 +1,13 @@
 //! `pg_ha join`: a new writable group, with a copy of the replicated databases.
 
+use pg_ha_join::terms::Wish;
 use pg_ha_model::text::shell_word;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::link::rotation;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::Session;
+use crate::cluster::terms::{Standing, TermOptions};
 use crate::cluster::{dormancy, roles, shard, superuser};
 use crate::host::programs::Programs;
 use crate::setup::destination::Destination;
@@ -16,9 +18,20 @@ use crate::setup::{failover_only, join, member};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct JoinOptions {
+    #[command(flatten)]
+    pub(crate) member: MemberOptions,
+    #[command(flatten)]
+    terms: TermOptions,
+}
+
 /// `rehearse` tries the join on a scratch server, for a dry run.
 pub(crate) fn run(
-    options: &MemberOptions,
+    JoinOptions {
+        member: options,
+        terms,
+    }: &JoinOptions,
     rehearse: fn(&Session, &Programs, &ServerOptions) -> Result<()>,
 ) -> Result<()> {
     let common = &options.server;
@@ -33,7 +46,9 @@ pub(crate) fn run(
                     if !common.dry_run {
                         adopt_parameters(&source, &connection)?;
                     }
-                    join_further_databases(options, &source, || server.connect(&connection.database()))?
+                    join_further_databases(options, terms, &source, || {
+                        server.connect(&connection.database())
+                    })?
                 }
                 Err(error) => output::warn(&format!(
                     "could not ask the cluster for further databases: {}",
@@ -48,6 +63,11 @@ pub(crate) fn run(
     let hint = "Add a group with \"pg_ha shard add\", or a member with \"pg_ha standby\".";
     shard::refuse(&source.session, "join a multi-master group", hint)?;
     rotation::require_finished(&source.session, "join")?;
+    check_terms(
+        terms,
+        &source,
+        join::programs(common, &destination, &source)?.major,
+    )?;
     for name in source.session.databases() {
         let explanation = dormancy::explain_join(&source.connection().in_database(&name)?, common.dry_run)?;
         match explanation.trim_end() {
@@ -70,21 +90,65 @@ pub(crate) fn run(
             superuser::require(&connection)?;
             let (existing, own) = (source.link.to_conninfo(), source.dsn_of(&local)?);
             if !roles::is_node(&connection)? {
-                let sql = "SELECT ha.node_join($1, $2, $3, $4)";
-                connection.cancelable(|connection| {
-                    connection.execute(sql, &[&existing, &common.name, &own, &common.region])
-                })?;
+                let node = [existing.as_str(), &common.name, &own];
+                join::begin(&connection, node, common.region.as_deref(), &terms.wish())?;
             }
             join::wait_for_join(&connection)?;
             adopt_parameters(&source, &connection)
         },
     )?;
-    join_further_databases(options, &source, || local.server()?.connect(&source.database))?;
+    join_further_databases(options, terms, &source, || {
+        local.server()?.connect(&source.database)
+    })?;
     if common.dry_run {
         return Ok(());
     }
     let server = local.server()?;
-    member::show(&server, server.connect(&source.database)?)
+    member::show(&server, server.connect(&source.database)?)?;
+    source
+        .session
+        .databases()
+        .iter()
+        .try_for_each(|name| require_no_difference(&server.connect(name)?))
+}
+
+/// Fails if the join's comparison has found rows that differ from the source's.
+fn require_no_difference(connection: &Connection) -> Result<()> {
+    let tables = connection.column(
+        "SELECT DISTINCT relation::text FROM ha.comparisons WHERE differences > 0",
+        &[],
+    )?;
+    if tables.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(format!(
+        "the node has joined, but its copy of database \"{}\" differs",
+        connection.database()
+    ))
+    .detail(format!("This concerns {}.", pg_ha_join::checks::some_of(&tables)))
+    .hint("See \"pg_ha diff\" and \"pg_ha repair\"."))
+}
+
+/// The wish for a further database. It keeps a level of its own, and otherwise gets that of the first.
+fn further_wish(terms: &TermOptions, first: &Standing, further: &Standing) -> Wish {
+    let inherited = terms.consistency.clone().or_else(|| first.level());
+    Wish {
+        consistency: inherited.filter(|_| further.level().is_none()),
+        ..terms.wish()
+    }
+}
+
+/// Fails unless the owner has made the choices that every database needs.
+fn check_terms(terms: &TermOptions, source: &Source, major: u32) -> Result<()> {
+    let first = Standing::read(source.connection())?;
+    first.check(source.connection(), &terms.wish(), major)?;
+    for name in source.session.databases().iter().skip(1) {
+        let database = source.connection().in_database(name)?;
+        let further = Standing::read(&database)?;
+        let checked = further.check(&database, &further_wish(terms, &first, &further), major);
+        checked.map_err(|error| error.within(&format!("database \"{name}\"")))?;
+    }
+    Ok(())
 }
 
 /// Finds what `ha.node_join()` would miss on the new server, which a dry run does not create.
@@ -156,6 +220,7 @@ fn adopt_parameters(source: &Source, connection: &Connection) -> Result<()> {
 /// a copy is one.
 fn join_further_databases(
     options: &MemberOptions,
+    terms: &TermOptions,
     source: &Source,
     connect: impl Fn() -> Result<Connection>,
 ) -> Result<()> {
@@ -164,7 +229,13 @@ fn join_further_databases(
         let join = || {
             let first = connect()?;
             superuser::require(&first)?;
-            join::join_database(&first, &source.connection().in_database(name)?)
+            let database = source.connection().in_database(name)?;
+            let wish = further_wish(
+                terms,
+                &Standing::read(source.connection())?,
+                &Standing::read(&database)?,
+            );
+            join::join_database(&first, &database, &wish)
         };
         let step = options.server.step(&format!("copy database \"{name}\""), join);
         if let Err(error) = step {

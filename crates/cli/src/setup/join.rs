@@ -2,16 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_join::terms::Wish;
 use pg_ha_model::marker;
 
 use super::destination::{self, Destination};
 use super::local::Local;
-use super::options::MemberOptions;
+use super::options::{MemberOptions, ServerOptions};
 use super::source::Source;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{node, roles, superuser};
 use crate::host::directory::NewDirectory;
+use crate::host::programs::Programs;
 use crate::host::settings::{self, Settings};
 use crate::host::{hba, programs};
 use crate::terminal::error::{Error, Result};
@@ -22,6 +24,20 @@ use crate::terminal::stall::Stall;
 /// How long a failed join may stay so. Its step is tried again every ten seconds, and the cause may have been fixed just
 /// now.
 const RETRY_TIME: Duration = Duration::from_secs(15);
+
+/// The source's major version. Another works too, but only if the user asks for it.
+fn wanted_major(options: &ServerOptions, destination: &Destination, source: &Source) -> Option<u32> {
+    (options.bindir.is_none() && programs::major_in(&destination.path).is_none()).then_some(source.major)
+}
+
+/// The programs that [`create_server`] will use.
+pub(crate) fn programs(
+    options: &ServerOptions,
+    destination: &Destination,
+    source: &Source,
+) -> Result<Programs> {
+    Local::programs(options, destination, wanted_major(options, destination, source))
+}
 
 /// Creates and starts the server, up to the point where it can be registered. Also returns whether it is already.
 pub(crate) fn create_server<'a>(
@@ -38,9 +54,7 @@ pub(crate) fn create_server<'a>(
     {
         return Err(destination::other_server(server).detail("It holds another PostgreSQL server."));
     }
-    // Another major version works too, but only if the user asks for it.
-    let major =
-        (common.bindir.is_none() && programs::major_in(&destination.path).is_none()).then_some(source.major);
+    let major = wanted_major(common, &destination, source);
     let mut local = Local::plan(
         common,
         destination,
@@ -97,6 +111,29 @@ pub(super) fn copy_logins(local: &Local<'_>, source: &Source) -> Result<()> {
         .get("user")
         .map_or_else(|| there.user(), str::to_owned);
     roles::put_link(&here, &link, verifier(&link)?.as_deref())
+}
+
+/// Calls `ha.node_join()`. Its first arguments are the source's DSN, and the new node's name and DSN.
+pub(crate) fn begin(
+    connection: &Connection,
+    [existing, name, own]: [&str; 3],
+    region: Option<&str>,
+    wish: &Wish,
+) -> Result<()> {
+    connection.cancelable(|connection| {
+        // The previous release's function lacks the last two.
+        let takes_terms = "SELECT FROM pg_proc WHERE oid = 'ha.node_join'::regproc AND pronargs > 4";
+        if !connection.exists(takes_terms, &[])? {
+            return connection.execute(
+                "SELECT ha.node_join($1, $2, $3, $4)",
+                &[&existing, &name, &own, &region],
+            );
+        }
+        connection.execute(
+            "SELECT ha.node_join($1, $2, $3, $4, $5, $6)",
+            &[&existing, &name, &own, &region, &wish.consistency, &wish.unlogged],
+        )
+    })
 }
 
 pub(crate) fn wait_for_join(connection: &Connection) -> Result<()> {
@@ -228,15 +265,13 @@ pub(crate) fn prepare_database(first: &Connection, database: &Connection) -> Res
 }
 
 /// Has the primary that `first` is connected to join the database of `source`, a primary of another group.
-pub(crate) fn join_database(first: &Connection, source: &Connection) -> Result<()> {
+pub(crate) fn join_database(first: &Connection, source: &Connection, wish: &Wish) -> Result<()> {
     superuser::require(source)?;
     roles::create_database_like(first, source)?;
     let database = first.in_database(&source.database())?;
     if !roles::is_node(&database)? {
         let ([name, own], [_, existing]) = (prepare_database(first, &database)?, own_node(source)?);
-        database.cancelable(|database| {
-            database.execute("SELECT ha.node_join($1, $2, $3)", &[&existing, &name, &own])
-        })?;
+        begin(&database, [&existing, &name, &own], None, wish)?;
     }
     wait_for_join(&database)
 }

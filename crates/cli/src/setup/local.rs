@@ -58,6 +58,21 @@ pub(crate) struct Local<'a> {
 }
 
 impl<'a> Local<'a> {
+    /// The programs of the server that is there, or else of `--bindir` or this major version.
+    pub(crate) fn programs(
+        options: &ServerOptions,
+        destination: &Destination,
+        major: Option<u32>,
+    ) -> Result<Programs> {
+        match &destination.server {
+            Some(server) => Ok(server.programs.clone()),
+            None => Programs::find(
+                options.bindir.as_deref(),
+                major.or(programs::major_in(&destination.path)),
+            ),
+        }
+    }
+
     /// Chooses programs, address and ports, and checks them.
     pub(crate) fn plan(
         options: &'a ServerOptions,
@@ -67,13 +82,7 @@ impl<'a> Local<'a> {
         major: Option<u32>,
         inherited: Settings,
     ) -> Result<Local<'a>> {
-        let programs = match &destination.server {
-            Some(server) => server.programs.clone(),
-            None => Programs::find(
-                options.bindir.as_deref(),
-                major.or(programs::major_in(&destination.path)),
-            )?,
-        };
+        let programs = Local::programs(options, &destination, major)?;
         let host = options.host.clone().or_else(|| Some(cluster?.host.clone()));
         let host = host.unwrap_or_else(|| "127.0.0.1".to_owned());
         machine::resolve(&host)?;

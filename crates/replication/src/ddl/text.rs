@@ -107,6 +107,24 @@ pub fn without_concurrently(text: &str) -> String {
     found.map_or_else(|| text.to_owned(), |(range, _)| replace(text, range, ""))
 }
 
+/// The statement with a logged relation wherever it creates or sets an unlogged one.
+#[must_use]
+pub fn without_unlogged(text: &str) -> String {
+    let mut edited = text.to_owned();
+    for pair in tokens(text).windows(2).rev() {
+        if let [(_, verb), (range, word)] = pair
+            && word.eq_ignore_ascii_case("unlogged")
+        {
+            if verb.eq_ignore_ascii_case("create") {
+                edited = replace(&edited, range.clone(), "");
+            } else if verb.eq_ignore_ascii_case("set") {
+                edited = replace(&edited, range.clone(), "LOGGED");
+            }
+        }
+    }
+    edited
+}
+
 /// DROP INDEX without CONCURRENTLY, ALTER INDEX or ALTER TABLE, with IF EXISTS.
 #[must_use]
 pub fn with_if_exists(text: &str) -> String {

@@ -97,7 +97,13 @@ impl Cluster {
     pub(super) fn join_others(&mut self) -> Result<()> {
         for number in 2..=NODES {
             let first = self.nodes.first().context("there is at least one node")?;
-            let node = self.operator.add("join", &format!("n{number}"), first)?;
+            // The first join chooses the level, and later ones inherit it.
+            let level: &[&str] = if number == 2 {
+                &["--consistency", "eventual"]
+            } else {
+                &[]
+            };
+            let node = self.operator.add("join", &format!("n{number}"), first, level)?;
             self.nodes.push(node);
         }
         Ok(())

@@ -41,13 +41,19 @@ impl Operator {
     /// `pg_ha init`.
     pub(super) fn init(&mut self, name: &str) -> Result<Instance> {
         let sockets = format!("unix_socket_directories={}", self.home.display());
-        self.set_up("init", name, ["--dbname", DATABASE], &["-c", &sockets])
+        self.set_up("init", name, &["--dbname", DATABASE], &["-c", &sockets])
     }
 
-    /// `pg_ha join` or `pg_ha standby`.
-    pub(super) fn add(&mut self, verb: &str, name: &str, from: &Instance) -> Result<Instance> {
+    /// `pg_ha join` or `pg_ha standby`, with further options.
+    pub(super) fn add(
+        &mut self,
+        verb: &str,
+        name: &str,
+        from: &Instance,
+        options: &[&str],
+    ) -> Result<Instance> {
         let dsn = format!("host={} port={}", from.address, from.port);
-        self.set_up(verb, name, ["--from", &dsn], &[])
+        self.set_up(verb, name, &[&["--from", &dsn], options].concat(), &[])
     }
 
     /// Prints `pg_ha status` as this server sees it.
@@ -65,20 +71,18 @@ impl Operator {
         self.servers.into_iter().for_each(Guard::disarm);
     }
 
-    fn set_up(&mut self, verb: &str, name: &str, option: [&str; 2], unshown: &[&str]) -> Result<Instance> {
+    fn set_up(&mut self, verb: &str, name: &str, options: &[&str], unshown: &[&str]) -> Result<Instance> {
         let port = self.take_port()?;
         let port_text = port.to_string();
-        let words = [
-            verb, "-D", name, "--name", name, "--port", &port_text, option[0], option[1],
-        ];
-        let shown = words.map(|word| {
+        let words = [&[verb, "-D", name, "--name", name, "--port", &port_text], options].concat();
+        let shown = words.iter().map(|&word| {
             if word.contains(' ') {
                 format!("'{word}'")
             } else {
                 word.to_owned()
             }
         });
-        let step = Step::begin(&format!("pg_ha {}", shown.join(" ")));
+        let step = Step::begin(&format!("pg_ha {}", Vec::from_iter(shown).join(" ")));
         let mut server = Instance::new(&self.bin, &self.user, &self.home, name);
         server.port = port;
         server.superuser = self.user.name()?;

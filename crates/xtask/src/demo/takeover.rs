@@ -29,8 +29,8 @@ pub(super) fn start(prefix: &Prefix, user: &ServerUser, directory: &Path) -> Res
     let mut operator = Operator::new(prefix, user, directory, FIRST_PORT);
     let first = operator.init("g1")?;
     first.sql(DATABASE, writer::TABLE)?;
-    let second = operator.add("standby", "g2", &first)?;
-    let third = operator.add("standby", "g3", &first)?;
+    let second = operator.add("standby", "g2", &first, &[])?;
+    let third = operator.add("standby", "g3", &first, &[])?;
     let group = Group {
         members: vec![first, second, third],
         database: DATABASE.to_owned(),

@@ -46,7 +46,7 @@ SELECT ha.witness_create('w1', 'host=db3 dbname=shop user=ha_link');
 SELECT ha.node_create('n1', 'host=db1 dbname=shop user=ha_link');
 
 -- On the new node
-SELECT ha.node_join('host=db1 dbname=shop user=ha_link', 'us1', 'host=us1 dbname=shop user=ha_link');
+SELECT ha.node_join('host=db1 dbname=shop user=ha_link', 'us1', 'host=us1 dbname=shop user=ha_link', consistency => 'synchronous');
 
 -- On the new node
 SELECT ha.wait_for_join('1 hour');

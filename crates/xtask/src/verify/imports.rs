@@ -144,6 +144,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
                 WAIT,
             ],
             &["logical::capture", "logical::compare", "logical::tablesync"],
+            &["logical::consistency", "logical::ddl"],
             &["group::clients", "group::fence", "router", "topology"],
         ],
     ),
@@ -199,6 +200,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "citus",
             "roles",
             "dormancy",
+            "terms",
             "dump",
             "residency",
             "certificates",
@@ -252,7 +254,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     ("serving::", "commit_check freeze requests"),
     (
         "origin::",
-        "freeze trial lock entries rules unsupported uncaptured shared_objects extension expressions \
+        "freeze trial lock entries rules unsupported uncaptured unlogged shared_objects extension expressions \
          foreign rows effects reparse repeated locked deferred prepare rebuilds capture",
     ),
 ];

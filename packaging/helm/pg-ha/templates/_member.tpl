@@ -123,6 +123,8 @@ spec:
           "PG_HA_FAILOVER_SCOPE" ($hasData | ternary $values.failoverScope "")
           "PG_HA_SYNC_REGION" ($hasData | ternary $values.syncRegion "")
           "PG_HA_JOIN" ($hasData | ternary $values.join "")
+          "PG_HA_CONSISTENCY" ($hasData | ternary $values.consistency "")
+          "PG_HA_UNLOGGED" ($hasData | ternary $values.unlogged "")
           "PG_HA_SHARDED" (and $hasData $sharding.coordinator | empty | ternary "" "on")
           "PG_HA_SHARD_OF" ($hasData | ternary $sharding.shardOf "")
           "PG_HA_ALLOW" (join "," $values.auth.allow)

@@ -11,8 +11,15 @@ use crate::harness::http;
 use crate::harness::injection::Points;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::command::operator::BARE_JOIN;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_databases_level",
+        "a join needs no level, or a further database of a synchronous cluster is eventual",
+        level,
+    )
+    .full_only(),
     Scenario::new(
         "command_databases_life",
         "two databases lose a row or a client in a failover, a join or a major upgrade",
@@ -41,15 +48,6 @@ const DATABASES: [&str; 2] = ["shop", "wiki"];
 const PAGES: &str = "CREATE TABLE pages (id bigserial PRIMARY KEY, title text)";
 const PAGE: &str = "INSERT INTO pages (title) VALUES ('tea')";
 const COUNT: &str = "SELECT count(*) FROM pages";
-
-/// Runs a statement that must succeed, and returns its warnings.
-fn warnings(user: &Operator<'_>, dsn: &str, statement: &str) -> Result<String> {
-    refused(
-        user.program("psql").args(["-XqAtw", "-d", dsn, "-c", statement]),
-        0,
-        "",
-    )
-}
 
 fn fails(user: &Operator<'_>, dsn: &str, statement: &str, wanted: &str) -> Result<()> {
     refused(
@@ -174,20 +172,29 @@ fn a_difference_is_found_and_repaired(user: &Operator<'_>) -> Result<()> {
 
 fn what_stays_local_is_reported(user: &Operator<'_>) -> Result<()> {
     let postgres = user.superuser("n1", "postgres")?;
-    let warning = warnings(user, &postgres, "CREATE ROLE solo")?;
-    ensure!(warning.contains("CREATE ROLE is not replicated"), "{warning}");
-    user.sql(&postgres, "DROP ROLE solo")?;
+    fails(
+        user,
+        &postgres,
+        "CREATE ROLE solo",
+        "CREATE ROLE is not replicated",
+    )?;
     for statement in [
         "ALTER DATABASE wiki RESET work_mem",
         "GRANT CONNECT ON DATABASE shop, wiki TO PUBLIC",
     ] {
-        let warning = warnings(user, &postgres, statement)?;
-        ensure!(
-            warning.contains("is not replicated for database \"wiki\""),
-            "{warning}"
-        );
+        fails(
+            user,
+            &postgres,
+            statement,
+            "is not replicated for database \"wiki\"",
+        )?;
     }
-    user.sql(&postgres, "CREATE DATABASE scratch")?;
+    // As one that is older than the second group.
+    user.sql(
+        &format!("{postgres} options=-cha.replicate_ddl=off"),
+        "CREATE DATABASE scratch",
+    )?;
+    user.sql(&postgres, "ALTER DATABASE scratch RESET ALL")?;
     let doctor = user.on("m1", &["doctor"])?.output()?;
     let found = String::from_utf8_lossy(&doctor.stdout);
     ensure!(found.contains("\"scratch\" on group \"n1\""), "{found}");
@@ -342,7 +349,7 @@ fn life(stage: &Stage) -> Result<()> {
 
     let start = |database| Load::start(&user, database, &[("n2", "prepared")]);
     let loads = [start("shop")?, start("wiki")?];
-    add("join", "m1", "n2", &new)?;
+    add(BARE_JOIN, "m1", "n2", &new)?;
     // It must begin on the older version.
     user.run("m1", &["database", "add", "late"])?;
     user.run("m1", &["database", "remove", "late"])?;
@@ -385,5 +392,37 @@ fn new_dsn(stage: &Stage) -> Result<()> {
     user.wait_for_value(&wiki, "SELECT priority FROM ha.node_catalog", "7")?;
     let dsn = user.sql(&wiki, "SELECT dsn FROM ha.node_catalog")?;
     ensure!(dsn.contains("keepalives=1"), "the change is undone: {dsn}");
+    Ok(())
+}
+
+fn level(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    user.run("n1", &["database", "add", "wiki"])?;
+    user.sql(
+        &user.superuser("n1", "wiki")?,
+        "CREATE UNLOGGED TABLE leader (name text PRIMARY KEY)",
+    )?;
+    let join = || user.setup(BARE_JOIN, "m1", Some("n1"));
+    refused(&mut join()?, 1, "needs a consistency level")?;
+    refused(join()?.args(["--consistency", "synchronous"]), 1, "public.leader")?;
+    ensure!(
+        !user.home.join("m1").exists(),
+        "a refused join has created its server"
+    );
+    trimmed_output(join()?.args(["--consistency", "synchronous", "--unlogged", "logged"]))?;
+    user.run("m1", &["database", "add", "blog"])?;
+    user.run("m1", &["database", "add", "logs", "--consistency", "eventual"])?;
+    trimmed_output(&mut user.setup(BARE_JOIN, "k1", Some("m1"))?)?;
+    for (database, level) in [
+        ("shop", "synchronous"),
+        ("wiki", "synchronous"),
+        ("blog", "synchronous"),
+        ("logs", "eventual"),
+    ] {
+        for node in ["n1", "m1", "k1"] {
+            user.wait_for_value(&user.superuser(node, database)?, "SELECT ha.consistency()", level)?;
+        }
+    }
     Ok(())
 }

@@ -159,7 +159,7 @@ fn a_dry_run_lists_and_refuses(user: &Operator<'_>, owner: &str) -> Result<()> {
     let plan = trimmed_output(&mut dry_run()?)?;
     for words in [
         "public.items_id_seq (134217727 values left",
-        "unlogged tables are not sent: public.cache",
+        "makes them logged: public.cache",
         "created empty: public.private",
     ] {
         ensure!(plan.contains(words), "{plan}");

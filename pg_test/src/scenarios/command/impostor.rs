@@ -138,7 +138,7 @@ fn create_cluster(hosts: &Hosts, options: &str) -> Result<()> {
          -c wal_retrieve_retry_interval=200ms {options}"
     );
     hosts.run(1, POSTGRES, &format!("{SUPERUSER}{init}"))?;
-    for (number, verb) in [(2, "standby"), (3, "standby"), (4, "join")] {
+    for (number, verb) in [(2, "standby"), (3, "standby"), (4, "join --consistency eventual")] {
         let add = format!("pg_ha {verb} -D {DATA} --name n{number} --from db1.example.com");
         hosts.run(number, POSTGRES, &format!("{SUPERUSER}{add}"))?;
     }

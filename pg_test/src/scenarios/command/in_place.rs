@@ -372,7 +372,12 @@ fn peers(stage: &Stage) -> Result<()> {
         hosts.create_group()?;
         let table = "SET ROLE shop; CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
         hosts.sql(1, "shop", table)?;
-        add_member(&hosts, 5, "join --name eu1 --region eu", DATA)?;
+        add_member(
+            &hosts,
+            5,
+            "join --consistency eventual --name eu1 --region eu",
+            DATA,
+        )?;
         let write = |total: u32| {
             for number in [1, 5] {
                 hosts.sql(

@@ -35,9 +35,9 @@ fn lost_founder(stage: &Stage) -> Result<()> {
     init(&user, &[])?;
     user.add("standby", "n2", "n1")?;
     user.add("standby", "n3", "n1")?;
-    user.add("join", "eu1", "n1")?;
     let tables = "CREATE TABLE orders (id int PRIMARY KEY); CREATE UNLOGGED TABLE cache (id int)";
     user.sql(&application(&user, "n1")?, tables)?;
+    user.add("join", "eu1", "n1")?;
     let copied = "SELECT min(cardinality(copied_to)) FROM ha.status_slots WHERE slot_type = 'logical'";
     user.wait_for_value(&superuser(&user, "n1")?, copied, "2")?;
     let founder = "SELECT node_id || ' ' || node_uid FROM ha.node_catalog WHERE node_name = 'n1'";

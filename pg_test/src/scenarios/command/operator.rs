@@ -23,6 +23,9 @@ pub(super) struct Operator<'a> {
     servers: RefCell<BTreeMap<String, (u16, Guard)>>,
 }
 
+/// The verb of [`Operator::setup`] for a join that names no level, as that of a major upgrade. `join` names `eventual`.
+pub(super) const BARE_JOIN: &str = "bare join";
+
 impl<'a> Operator<'a> {
     pub(super) fn new(stage: &'a Stage) -> Result<Self> {
         let home = stage.install.base.join(stage.name);
@@ -81,6 +84,11 @@ impl<'a> Operator<'a> {
 
     /// `init`, or with `from` one of the commands that add a server. The directory is named after the node.
     pub(super) fn setup(&self, verb: &str, name: &str, from: Option<&str>) -> Result<Command> {
+        let (verb, terms): (_, &[&str]) = match verb {
+            "join" => (verb, &["--consistency", "eventual", "--unlogged", "local"]),
+            BARE_JOIN => ("join", &[]),
+            _ => (verb, &[]),
+        };
         let mut command = self.program("pg_ha");
         command.args([
             verb,
@@ -91,6 +99,7 @@ impl<'a> Operator<'a> {
             "--port",
             &self.port(name)?.to_string(),
         ]);
+        command.args(terms);
         match from {
             Some(from) => command.args(["--from", &self.dsn(from)?]),
             None => command

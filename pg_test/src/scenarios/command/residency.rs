@@ -60,7 +60,7 @@ fn guide(stage: &Stage) -> Result<()> {
     run(
         1,
         &format!(
-            "createdb copy; pg_dump shop | psql -v ON_ERROR_STOP=1 copy; diff <(psql {rules} shop) <(psql {rules} copy); dropdb copy"
+            "PGOPTIONS=-cha.replicate_ddl=off createdb copy; pg_dump shop | psql -v ON_ERROR_STOP=1 copy; diff <(psql {rules} shop) <(psql {rules} copy); dropdb copy"
         ),
     )?;
     let password = hosts.password("postgres").unwrap_or_default();

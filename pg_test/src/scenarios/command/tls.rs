@@ -549,7 +549,12 @@ fn capture(stage: &Stage) -> Result<()> {
             refused(status.args(["status", "-d", &from]), 1, "channel_binding=disable")?;
             from += " channel_binding=disable";
         }
-        regions.set_up(2, "join", names[1], &["--from", &from])?;
+        regions.set_up(
+            2,
+            "join",
+            names[1],
+            &["--from", &from, "--consistency", "eventual"],
+        )?;
         regions.exchange(names, "streamed row")
     };
     let secrets = |name: &str| {

@@ -20,6 +20,7 @@ use super::operator::{Operator, refused};
 use super::setup::{application, init};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::command::operator::BARE_JOIN;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -201,7 +202,12 @@ fn versions(stage: &Stage) -> Result<()> {
         plan.contains("unlogged tables: public.cache") && plan.contains("pg_ha join"),
         "{plan}"
     );
-    add("join", "m1", "n1", &new)?;
+    add(BARE_JOIN, "m1", "n1", &new)?;
+    let early = user.sql(&superuser(&user, "m1")?, "CREATE TABLE early ()");
+    ensure!(
+        early.is_err_and(|error| format!("{error:#}").contains("has not got the clients")),
+        "the new group takes writes"
+    );
     await_objection(&user, &["upgrade", "--yes"], "too few working members")?;
     add("standby", "m2", "m1", &new)?;
     await_ready(&user, "n1", &[])?;
@@ -414,7 +420,8 @@ fn manual(stage: &Stage) -> Result<()> {
     user.sql(&old, "CREATE DATABASE reports")?;
     user.sql(
         &old,
-        "CREATE TABLE log (line text); SELECT ha.repset_add_table('default_insert_only', 'log'), lo_create(5)",
+        "CREATE TABLE log (line text); SELECT ha.repset_add_table('default_insert_only', 'log'), lo_create(5), \
+         ha.replicate_large_objects(false)",
     )?;
     for wanted in [
         "stay on the old group: reports",

@@ -416,7 +416,11 @@ fn reads_of_writes(stage: &Stage) -> Result<()> {
         "2000",
     )?;
 
-    session.exec("CREATE UNLOGGED TABLE leader (name text PRIMARY KEY)")?;
+    // As one that is older than the level.
+    cluster.everywhere(
+        "SET LOCAL ha.replicate_ddl = off; CREATE UNLOGGED TABLE leader (name text PRIMARY KEY); \
+         ALTER TABLE leader OWNER TO app; DELETE FROM ha.local_unlogged",
+    )?;
     let finding = "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND check_name = 'unlogged tables' AND found LIKE '%leader%'";
     two.expect(finding, "1")?;
     session.exec("SELECT ha.table_set_consistency('leader', 'eventual')")?;

@@ -12,6 +12,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::TERMS;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -71,7 +72,7 @@ fn run(stage: &Stage, count: usize) -> Result<()> {
         one.exec(&format!("DELETE FROM app.t{} WHERE v = 0", node.number))?;
         let [copies, comparisons] = requests(one, ["COPY ", "compare_rows"], || {
             node.exec(&format!(
-                "SELECT ha.node_join({}, '{}', {})",
+                "SELECT ha.node_join({}, '{}', {}{TERMS})",
                 dsn(one),
                 node.name,
                 dsn(node)

@@ -9,6 +9,7 @@ use crate::harness::node::{Node, free_port};
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::membership::support::TERMS;
 use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -93,7 +94,7 @@ fn contents(stage: &Stage) -> Result<()> {
     quiet.exec("SET log_statement = none")?;
     quiet.exec(APPLICATION)?;
     let join = format!(
-        "SELECT ha.node_join({}, 'n2', {}, region => 'eu')",
+        "SELECT ha.node_join({}, 'n2', {}, region => 'eu'{TERMS})",
         dsn(one),
         dsn(new)
     );
@@ -144,7 +145,7 @@ fn contents(stage: &Stage) -> Result<()> {
     let third = cluster.node(3)?;
     one.exec("SELECT setval('stock_id_seq', 40)")?;
     third.exec(&format!(
-        "SELECT ha.node_join({}, 'n3', {})",
+        "SELECT ha.node_join({}, 'n3', {}{TERMS})",
         dsn(new),
         dsn(third)
     ))?;
@@ -165,7 +166,7 @@ fn bad_input(stage: &Stage) -> Result<()> {
     let database = &cluster.database;
     cluster.on_all(|node| template::use_ready_database(node, database))?;
     let (join, own) = (call(&cluster, 2, 1)?, literal(&new.dsn()));
-    let through = |dsn: &str| format!("SELECT ha.node_join({}, 'n2', {own})", literal(dsn));
+    let through = |dsn: &str| format!("SELECT ha.node_join({}, 'n2', {own}{TERMS})", literal(dsn));
     new.rejects(&join, &["55000"], &["not a node"])?;
     cluster.create_node(one)?;
 

@@ -15,6 +15,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Need, Scenario, Stage};
+use crate::scenarios::membership::support::TERMS;
 use crate::scenarios::support::{SECRET, no_secret_in_logs};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -173,7 +174,11 @@ fn equals_dump(stage: &Stage) -> Result<()> {
     two.exec(
         "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC; GRANT CREATE ON SCHEMA public TO PUBLIC",
     )?;
-    two.exec(&format!("SELECT ha.node_join({}, 'n2', {})", dsn(one), dsn(two)))?;
+    two.exec(&format!(
+        "SELECT ha.node_join({}, 'n2', {}{TERMS})",
+        dsn(one),
+        dsn(two)
+    ))?;
     wait_ready(two)?;
     dumps_agree(&cluster)?;
     let findings = "SELECT object, difference FROM ha.schema_diff() UNION ALL SELECT check_name, found FROM ha.doctor() WHERE NOT ok";

@@ -55,6 +55,7 @@ fn copied(stage: &Stage) -> Result<()> {
     cluster.everywhere("CREATE ROLE ha_link LOGIN REPLICATION IN ROLE ha_replication")?;
     let dsn = literal(&format!("{} user=ha_link", one.dsn()));
     one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    one.exec("SELECT ha.replicate_large_objects(false)")?;
     one.exec(OBJECTS)?;
     one.exec("SELECT lo_from_bytea(n, int4send(n)) FROM generate_series(1001, 1700) n")?;
     let join = call(&cluster, 2, 1)?;
@@ -90,6 +91,7 @@ fn copied(stage: &Stage) -> Result<()> {
     new.expect(writer, &before)?;
     let readers = "SET LOCAL ROLE carl; SELECT convert_from(lo_get(102), 'UTF8')";
     new.expect(readers, "small")?;
+    cluster.everywhere("UPDATE ha.schema_state SET has_local_large_objects = false")?;
     let finding = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'large objects'";
     let found = "f | 706 not replicated, such as 101, 102, 103, 104, 105";
     cluster.expect_all(finding, found)

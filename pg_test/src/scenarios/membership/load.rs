@@ -13,6 +13,7 @@ use crate::harness::sql::literal;
 use crate::harness::template;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::TERMS;
 use crate::workload::tpcb::{self, Writer};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -120,7 +121,9 @@ fn two_at_once(stage: &Stage) -> Result<()> {
             let existing = literal(&cluster.node(node.number - 2)?.dsn());
             // Both names suggest the same id.
             let (name, own) = (["east7", "west7"][node.number - 3], literal(&node.dsn()));
-            node.exec(&format!("SELECT ha.node_join({existing}, '{name}', {own})"))?;
+            node.exec(&format!(
+                "SELECT ha.node_join({existing}, '{name}', {own}{TERMS})"
+            ))?;
             wait_ready(node)?;
         }
         Ok(())

@@ -12,6 +12,7 @@ pub(crate) mod load;
 pub(crate) mod old_snapshot;
 pub(crate) mod part;
 pub(crate) mod support;
+mod terms;
 pub(crate) mod waking;
 
 use crate::runner::scenario::Scenario;
@@ -30,4 +31,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     old_snapshot::SCENARIOS,
     dump::SCENARIOS,
     databases::SCENARIOS,
+    terms::SCENARIOS,
 ];

@@ -11,11 +11,23 @@ use crate::harness::template;
 use crate::runner::scenario::Stage;
 use crate::workload::tpcb::{self, Account, Branches, Schema, TABLES, Writer};
 
-/// The call by which one node joins through another.
+/// The last arguments of `ha.node_join()` for a scenario that is not about them.
+pub(crate) const TERMS: &str = ", consistency => 'eventual', unlogged => 'local'";
+
+/// The call by which one node joins through another, at the level that the cluster has.
 pub(crate) fn call(cluster: &Cluster, new: usize, existing: usize) -> Result<String> {
     let dsn = |number| Ok::<_, anyhow::Error>(literal(&cluster.node(number)?.dsn()));
+    // Either may lack the extension, and the previous release's function lacks the terms.
+    let level = cluster.node(existing)?.text("SELECT ha.consistency()");
+    let arguments = cluster
+        .node(new)?
+        .text("SELECT pronargs FROM pg_proc WHERE proname = 'node_join'");
+    let terms = match arguments.as_deref() {
+        Ok("4") => String::new(),
+        _ => TERMS.replace("eventual", level.as_deref().unwrap_or("eventual")),
+    };
     Ok(format!(
-        "SELECT ha.node_join({}, 'n{new}', {})",
+        "SELECT ha.node_join({}, 'n{new}', {}{terms})",
         dsn(existing)?,
         dsn(new)?
     ))

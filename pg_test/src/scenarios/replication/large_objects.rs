@@ -46,13 +46,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const SWITCH_ON: &str = "SELECT ha.replicate_large_objects()";
 
-/// Nodes 1 and 2 are a cluster. `before` runs on node 1 before node 2 joins.
+/// Nodes 1 and 2 are a cluster with local large objects. `before` runs on node 1 before node 2 joins.
 fn pair(stage: &Stage, nodes: usize, before: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(Plan::nodes(nodes).with("ha.retry_max", "1s"))?;
     let (one, database) = (cluster.node(1)?, &cluster.database);
     template::use_ready_database(one, database)?;
     let dsn = literal(&one.dsn());
     one.exec(&format!("SELECT ha.cluster_create('n1', {dsn})"))?;
+    one.exec("SELECT ha.replicate_large_objects(false)")?;
     one.exec(before)?;
     join(&cluster, 2, 1)?;
     Ok(cluster)

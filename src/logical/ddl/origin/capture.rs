@@ -15,7 +15,7 @@ use super::deferred::{self, Kind};
 use super::effects::Finished;
 use super::lock::{self, Turn};
 use super::prepare::{self, Prepared};
-use super::{entries, expressions, reparse, rows, unsupported};
+use super::{entries, expressions, reparse, rows, unlogged, unsupported};
 use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, Entry};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
@@ -83,6 +83,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         return Ok(None);
     }
     reparse::require_same_reading(statement, &command)?;
+    unlogged::make_logged(statement, &mut command);
     let automatic = schema_mode::is_automatic();
     // Elsewhere the server rejects CONCURRENTLY.
     let commits = statement.may_commit();

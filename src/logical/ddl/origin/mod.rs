@@ -22,4 +22,5 @@ pub(crate) mod rules;
 pub(crate) mod shared_objects;
 mod trial;
 pub(crate) mod uncaptured;
+pub(crate) mod unlogged;
 mod unsupported;

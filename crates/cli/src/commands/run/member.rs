@@ -9,6 +9,7 @@ use pg_ha_model::conninfo::pasted;
 
 use crate::cluster::connection::{Connection, INVALID_PASSWORD};
 use crate::cluster::session::Session;
+use crate::cluster::terms::TermOptions;
 use crate::cluster::{connection, node};
 use crate::host::hba::Network;
 use crate::host::settings::Settings;
@@ -199,6 +200,7 @@ pub(super) struct Member {
     pub(super) settings: Settings,
     pub(super) backups: Option<Backups>,
     pub(super) founding: Founding,
+    pub(super) terms: TermOptions,
     pub(super) restore: Option<Restore>,
     /// Copied volumes are to become a group of their own.
     pub(super) detaches: bool,

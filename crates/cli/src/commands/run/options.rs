@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_backup_policy::schedule::Schedule;
+use pg_ha_join::terms::{LEVELS, UNLOGGED_CHOICES};
 use pg_ha_model::conninfo::pasted::{self, Bare};
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
@@ -12,6 +13,7 @@ use super::member::{
 };
 use super::{access, command, configuration, sites};
 use crate::cluster::connection;
+use crate::cluster::terms::TermOptions;
 use crate::host::hba::{LINK_ROLE, Network};
 use crate::host::settings::{self, Settings};
 use crate::host::{backup_program, machine};
@@ -75,6 +77,12 @@ pub(crate) struct RunOptions {
     /// Found the group as a writable region of this member's cluster [env: PG_HA_JOIN]
     #[arg(long, value_name = "DSN")]
     join: Option<String>,
+    /// The consistency level of a new cluster, or of its first join [env: PG_HA_CONSISTENCY]
+    #[arg(long, value_name = "LEVEL")]
+    consistency: Option<String>,
+    /// What a first join does with unlogged tables: logged or local [env: PG_HA_UNLOGGED]
+    #[arg(long, value_name = "CHOICE")]
+    unlogged: Option<String>,
     /// on: found the group as the coordinator of a sharded cluster [env: PG_HA_SHARDED] [default: off]
     #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, default_missing_value = "on")]
     sharded: Option<String>,
@@ -387,6 +395,18 @@ impl Input<'_> {
         }))
     }
 
+    fn terms(&self) -> Result<TermOptions> {
+        let options = self.options;
+        Ok(TermOptions {
+            consistency: self.parsed(&options.consistency, "PG_HA_CONSISTENCY", |text| {
+                parse_among(text, &LEVELS)
+            })?,
+            unlogged: self.parsed(&options.unlogged, "PG_HA_UNLOGGED", |text| {
+                parse_among(text, &UNLOGGED_CHOICES)
+            })?,
+        })
+    }
+
     fn founding(&self, superuser: &Login) -> Result<Founding> {
         let options = self.options;
         let sharded = self.parsed(&options.sharded, "PG_HA_SHARDED", parse_boolean)?;
@@ -487,6 +507,7 @@ impl Input<'_> {
             settings: self.settings()?,
             backups: self.backups()?,
             founding: self.founding(&superuser)?,
+            terms: self.terms()?,
             region: self.parsed(&options.region, "PG_HA_REGION", parse_region)?,
             standby_of: self.standby_of()?,
             site_settings: self.site_settings()?,
@@ -533,7 +554,18 @@ fn check_standby_of(member: &Member) -> Result<()> {
     }
 }
 
+fn parse_among(text: &str, valid: &[&str]) -> std::result::Result<String, String> {
+    if valid.contains(&text) {
+        return Ok(text.to_owned());
+    }
+    Err(format!("expected one of {}", valid.join(", ")))
+}
+
 fn refuse_combinations(member: &Member) -> Result<()> {
+    if member.loads_citus() && member.terms.consistency.is_some() {
+        return Err(Error::new("a sharded cluster cannot have PG_HA_CONSISTENCY")
+            .detail("It has one writable copy of each row."));
+    }
     let (variable, hint) = match member.founding {
         Founding::Cluster => return Ok(()),
         Founding::Region(_) if member.restore.is_some() => {

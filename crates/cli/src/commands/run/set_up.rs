@@ -201,6 +201,13 @@ fn founder_command(member: &Member, volume: &Volume) -> Result<Command> {
         Founding::Region(cluster) if !volume.record.is_detached() => {
             log("founding the group, as a region of another cluster");
             command.args(["join", "--from", &cluster.to_conninfo()]);
+            command.args(
+                member
+                    .terms
+                    .unlogged
+                    .iter()
+                    .map(|choice| format!("--unlogged={choice}")),
+            );
         }
         Founding::Shard(cluster) => {
             log("founding the group, as a shard group");
@@ -220,6 +227,13 @@ fn founder_command(member: &Member, volume: &Volume) -> Result<Command> {
             command.args(declines.then_some("--no-checksums"));
         }
     }
+    command.args(
+        member
+            .terms
+            .consistency
+            .iter()
+            .map(|level| format!("--consistency={level}")),
+    );
     Ok(command)
 }
 

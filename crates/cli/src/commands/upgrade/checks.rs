@@ -82,7 +82,7 @@ pub(super) fn permission(session: &Session, old: &Group) -> Result<Option<Proble
     let sql = "SELECT quote_ident(rolname) FROM pg_roles \
                 WHERE rolname = $1 AND ha.schema_mode() = 'manual' \
                   AND NOT EXISTS (SELECT FROM ha.join_state WHERE groups <> '{}') \
-                  AND NOT has_function_privilege(oid, 'ha.node_join(text, name, text, text)', 'EXECUTE')";
+                  AND NOT has_function_privilege(oid, 'ha.node_join'::regproc, 'EXECUTE')";
     Ok(old.primary.value(sql, &[&role])?.map(|role| {
         Check::Join.problem(
             format!("Role {role} may not add a node, because the schema mode is manual"),

@@ -142,7 +142,11 @@ pub(super) fn join(deployment: &mut Deployment<'_>) -> Result<()> {
     let name = format!("eu{}", deployment.next_serial());
     let major = deployment.group.major;
     let source = format!("--from db{}.", deployment.any_with_data()?);
-    let edits: [(&str, &str); 3] = [
+    let edits: [(&str, &str); 4] = [
+        (
+            "--consistency synchronous",
+            "--consistency eventual --unlogged local",
+        ),
         ("--name eu1", &format!("--name {name}")),
         ("--from db1.", &source),
         (&data_directory(OLD), &data_directory(major)),

@@ -29,7 +29,7 @@ pub(super) fn beside_the_original(stage: &Stage) -> Result<()> {
         all.start(&originals, &originals, &[backups])?;
         all.await_ready(&originals)?;
         all.await_value(1, BACKED_UP, "t")?;
-        all.start(&[4], &[4], &[join])?;
+        all.start(&[4], &[4], &[join, ("PG_HA_CONSISTENCY", "eventual")])?;
         all.await_ready(&[4])?;
 
         // The first peer's volume lacks a commit, and the others are as after a crash.

@@ -304,7 +304,11 @@ fn regions(stage: &Stage) -> Result<()> {
         all.start(
             &[4, 5],
             &[4, 5],
-            &[("PG_HA_JOIN", &cluster), ("PG_HA_REGION", "eu")],
+            &[
+                ("PG_HA_JOIN", &cluster),
+                ("PG_HA_CONSISTENCY", "eventual"),
+                ("PG_HA_REGION", "eu"),
+            ],
         )?;
         all.await_ready(&[4, 5])?;
         all.sql(5, "INSERT INTO orders VALUES (2)")?;

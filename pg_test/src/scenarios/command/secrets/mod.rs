@@ -153,7 +153,7 @@ fn join(watch: &Watch<'_>) -> Result<()> {
     })?;
     watch.step("join", |watch| {
         watch.operate("psql -X shop -c 'CREATE TABLE orders (id serial PRIMARY KEY)'")?;
-        procedures::add(watch, 4, "join", "eu1")
+        procedures::add(watch, 4, "join --consistency eventual", "eu1")
     })?;
     watch.step("two groups", |watch| {
         watch.operate("pg_ha database add wiki; pg_ha rotate-password; pg_ha diff")

@@ -8,6 +8,7 @@ use super::super::load::Background;
 use super::super::operator::{Operator, refused};
 use super::psql;
 use crate::runner::scenario::Stage;
+use crate::scenarios::command::operator::BARE_JOIN;
 
 const SCHEMA: &str = r#"
     DROP SCHEMA public; CREATE SCHEMA public AUTHORIZATION shop; CREATE ROLE reader ROLE shop;
@@ -51,7 +52,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
         "{report}"
     );
 
-    set_up("join", "m1", &["--from", &old, "--bindir", &new_programs])?;
+    set_up(BARE_JOIN, "m1", &["--from", &old, "--bindir", &new_programs])?;
     let (before, after) = (user.sql(&old, COLUMNS)?, user.sql(&new, COLUMNS)?);
     ensure_rows!(before == after, "the columns were\n{before}\nand are\n{after}");
 

@@ -13,6 +13,7 @@ use super::super::setup::{application, init};
 use super::{await_objection, await_ready, objections, psql, superuser};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
+use crate::scenarios::command::operator::BARE_JOIN;
 
 const FUNCTIONS: &str = "
     CREATE FUNCTION inner_f(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n + 1';
@@ -238,7 +239,7 @@ pub(super) fn meaning(stage: &Stage) -> Result<()> {
          CREATE ROLE manager CREATEROLE; CREATE ROLE clerk IN ROLE pg_monitor; SELECT ha.parameter_set('work_mem', '5MB')",
     )?;
     trimmed_output(
-        user.setup("join", "m1", Some("n1"))?
+        user.setup(BARE_JOIN, "m1", Some("n1"))?
             .args(["--bindir", &new_programs]),
     )?;
     expect(

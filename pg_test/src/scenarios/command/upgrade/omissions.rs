@@ -81,7 +81,11 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
             "CREATE TABLE notes ()",
         ),
     ] {
-        user.sql(place, addition)?;
+        if addition.starts_with("CREATE DATABASE") {
+            user.sql(&format!("{place} options=-cha.replicate_ddl=off"), addition)?;
+        } else {
+            user.sql(place, addition)?;
+        }
         await_objection(&user, CHECK, objection)?;
         user.sql(cure_at, cure)?;
     }

@@ -14,6 +14,7 @@ use super::{await_route, objections};
 use crate::harness::contents::{self, Contents, differing};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
+use crate::scenarios::command::operator::BARE_JOIN;
 use crate::scenarios::support::REMOVE_INTERNAL_OPTIONS;
 
 struct Upgrade<'a> {
@@ -100,7 +101,7 @@ impl Upgrade<'_> {
     fn move_clients(&self, mut progress: impl FnMut(&str) -> Result<()>) -> Result<()> {
         trimmed_output(
             self.user
-                .setup("join", "m1", Some("n1"))?
+                .setup(BARE_JOIN, "m1", Some("n1"))?
                 .args(["--bindir", &self.new]),
         )?;
         for (options, server) in [(&[][..], "m1"), (&["--back"], "n1"), (&["--no-compare"], "m1")] {

@@ -12,6 +12,7 @@ use crate::harness::contents::{self, Contents, differing};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::runner::scenario::Stage;
+use crate::scenarios::membership::support::TERMS;
 use crate::scenarios::oracle::pair::DATABASE;
 
 const LINK: &str = "CREATE ROLE ha_link LOGIN REPLICATION BYPASSRLS IN ROLE ha_replication, pg_read_all_data";
@@ -46,7 +47,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
         }
     }
     joined.exec(&format!(
-        "SELECT ha.node_join({}, 'n2', {})",
+        "SELECT ha.node_join({}, 'n2', {}{TERMS})",
         dsn(source),
         dsn(joined)
     ))?;

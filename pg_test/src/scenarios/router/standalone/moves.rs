@@ -17,6 +17,7 @@ use crate::harness::wire::{SYNC, Wire, execute, parse, query};
 use crate::harness::{group, template};
 use crate::runner::scenario::Stage;
 use crate::scenarios::failover::sites::{Layout, Sites};
+use crate::scenarios::membership::support::TERMS;
 
 const PORT: &str = "SHOW port";
 
@@ -221,7 +222,11 @@ pub(super) fn other_group(stage: &Stage) -> Result<()> {
         "{ROLE}; CREATE TABLE t (id serial PRIMARY KEY); ALTER TABLE t OWNER TO app"
     ))?;
     old.exec(&format!("SELECT ha.cluster_create('n1', {})", dsn(old)))?;
-    new.exec(&format!("SELECT ha.node_join({}, 'n2', {})", dsn(old), dsn(new)))?;
+    new.exec(&format!(
+        "SELECT ha.node_join({}, 'n2', {}{TERMS})",
+        dsn(old),
+        dsn(new)
+    ))?;
     new.eventually("SELECT state FROM ha.status_join", "ready")?;
     let router = StandaloneRouter::start(stage, None, &addresses([old]), &[])?;
     let steps = || {
