@@ -15,7 +15,7 @@ use crate::pg::{bgworker, compat, config, redirect};
 static ADVISORY_LOCKS: GucSetting<LockScope> = GucSetting::<LockScope>::new(LockScope::local);
 static REPLICATE_NOTIFY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static COMMIT_GROUPS: GucSetting<Groups> = GucSetting::<Groups>::new(Groups::local);
-static STALE_READS: GucSetting<StaleReads> = GucSetting::<StaleReads>::new(StaleReads::allow);
+static STALE_READS: GucSetting<StaleReads> = GucSetting::<StaleReads>::new(StaleReads::error);
 static TOKEN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 
 /// Tells whether this database is strict. The first two settings are then on unless they are set.

@@ -56,7 +56,9 @@ pub(crate) fn delay() {
         && !server::interrupt_requested()
         && let Some(left) = deadline.checked_duration_since(Instant::now())
     {
-        latch::wait_quietly(left.clamp(Duration::from_millis(1), POLL_INTERVAL), wait_event);
+        if !latch::wait_after_commit(left.clamp(Duration::from_millis(1), POLL_INTERVAL), wait_event) {
+            break;
+        }
     }
 }
 

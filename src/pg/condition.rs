@@ -36,6 +36,13 @@ impl Condition {
         };
     }
 
+    /// Has the next [`Self::wake_all`] set this process's latch. Test the condition afterwards, and end with
+    /// [`Self::stop_waiting`].
+    pub(crate) fn listen(&self) {
+        // SAFETY: an initialized variable; an abort or exit takes this process off its list.
+        unsafe { pg_sys::ConditionVariablePrepareToSleep(self.0.get()) };
+    }
+
     pub(crate) fn stop_waiting(&self) {
         // SAFETY: does nothing unless this process is on a list.
         unsafe { pg_sys::ConditionVariableCancelSleep() };

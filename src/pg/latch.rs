@@ -107,6 +107,18 @@ pub(crate) fn wait_quietly(timeout: Duration, what: u32) {
     }
 }
 
+/// As [`wait_quietly`], for a transaction that has committed. False if the postmaster has died: an exit would try to abort
+/// the transaction, and panic.
+pub(crate) fn wait_after_commit(timeout: Duration, what: u32) -> bool {
+    let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_POSTMASTER_DEATH;
+    // SAFETY: MyLatch is this process's own latch, valid for its life.
+    unsafe {
+        let occurred = pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, milliseconds(timeout), what) as u32;
+        pg_sys::ResetLatch(pg_sys::MyLatch);
+        occurred & pg_sys::WL_POSTMASTER_DEATH == 0
+    }
+}
+
 /// A timeout in the range that the server's wait functions accept.
 pub(super) fn milliseconds(timeout: Duration) -> i64 {
     i64::try_from(timeout.as_millis())

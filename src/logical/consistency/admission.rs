@@ -375,6 +375,12 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         true => slot.blocked_by.read(|text| text.to_option()),
         false => Some("the token worker, which is not running".to_owned()),
     };
+    if blocked_by.as_deref() == Some(tokens::FIRST_CONTACT) {
+        return write_sets::awaits_contact(format!(
+            "could not obtain the token of write set \"{}\"",
+            set.name
+        ));
+    }
     let part = catalog::holder_name(set.id).map(|holder| write_sets::part_hint(&holder));
     let advice = match blocked_by
         .as_ref()

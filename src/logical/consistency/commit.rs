@@ -198,7 +198,9 @@ pub(crate) fn wait() {
     };
     WAIT.set(None);
     let readers = (wait.level == CommitGroups::Live).then(|| Readers::now(wait.is_ddl, wait.work));
+    let mut is_alive = true;
     loop {
+        database.confirmed.listen();
         // A group that has been parted meanwhile will not answer.
         let has_changed = database.seen_generation.load(Acquire) > wait.generation;
         let others = if has_changed {
@@ -217,15 +219,15 @@ pub(crate) fn wait() {
         if confirmed >= wait.level.needed(others) && left.is_none() {
             break;
         }
-        if server::interrupt_requested() {
-            Report::new(Code::ERRCODE_WARNING, "canceling the wait for other groups, and terminating the connection")
+        if !is_alive || server::interrupt_requested() {
+            Report::new(Code::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN, "canceling the wait for other groups, and terminating the connection")
                 .detail(format!("The transaction has committed here, but only {confirmed} of {others} other groups have confirmed it."))
                 .hint("See ha.status_subscriptions and ha.exceptions on the other groups.")
                 .warn();
             xact::withhold_acknowledgement();
             break;
         }
-        database.confirmed.wait(
+        is_alive = latch::wait_after_commit(
             left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL)),
             wait.wait_event,
         );

@@ -145,11 +145,16 @@ pub(super) fn verify(sets: &[Rc<WriteSet>], tables: &[Oid], lacks: impl Fn(u32) 
 }
 
 fn no_lease(set: &WriteSet) -> Report {
+    let message = format!("could not obtain a read lease for write set \"{}\"", set.name);
+    let blocked_by = tokens::slot(set.slot).and_then(|slot| slot.blocked_by.read(|text| text.to_option()));
+    if blocked_by.as_deref() == Some(tokens::FIRST_CONTACT) {
+        return write_sets::awaits_contact(message);
+    }
     let holder = catalog::holder_name(set.id)
         .map(|name| format!(" Group \"{name}\" has the token, as far as this group knows."));
     Report::new(
         Code::ERRCODE_LOCK_NOT_AVAILABLE,
-        format!("could not obtain a read lease for write set \"{}\"", set.name),
+        message,
     )
     .detail(format!(
         "This group may lack acknowledged commits, and \"ha.stale_reads\" is \"error\".{}",

@@ -3,6 +3,7 @@
 //! It asks for the tokens that sessions wait for, admits writers to those that are here, and hands them over. It renews
 //! and grants the read [`leases`]. It talks to other groups only through the change streams. A [`TokenPolicy`] decides; nothing that it knows must survive.
 
+mod contact;
 mod handover;
 mod leases;
 mod observe;
@@ -18,6 +19,7 @@ use pg_ha_replication::consistency::policy::{Action, TokenPolicy};
 use pg_ha_replication::consistency::succession::{Choice, Succession};
 use pg_ha_replication::consistency::token::GroupId;
 
+use self::contact::Contact;
 use self::leases::Lessor;
 use self::observe::{Appliers, Catalog, Row};
 use super::deadlock;
@@ -61,6 +63,7 @@ struct Worker {
     lessor: Lessor,
     followers: Followers,
     appliers: Appliers,
+    contact: Contact,
 }
 
 pub(crate) fn run() {
@@ -86,6 +89,7 @@ pub(crate) fn run() {
         lessor: Lessor::default(),
         followers: Followers::default(),
         appliers: Appliers::default(),
+        contact: Contact::new(),
     };
     let mut last_logged = LastLogged::default();
     loop {
@@ -122,13 +126,15 @@ impl Worker {
             true => READ_INTERVALS.1,
             false => READ_INTERVALS.0,
         };
-        let (catalog, read_at) = match self.catalog.take() {
+        let (mut catalog, read_at) = match self.catalog.take() {
             Some((catalog, at, of)) if of == version && at.elapsed() < interval(&catalog) => (catalog, at),
             _ => (bgworker::read(|| Catalog::read(self.here))?, Instant::now()),
         };
         if catalog.rows.is_empty() || shmem::local_node().is_none() {
             bgworker::exit(0);
         }
+        self.contact.step(self.shared, &catalog)?;
+        catalog.set_contact(self.shared.has_contact.load(Acquire), self.here);
         self.kept
             .retain(|id, _| catalog.rows.iter().any(|row| row.id == *id));
         let mut next = interval(&catalog).saturating_sub(read_at.elapsed());

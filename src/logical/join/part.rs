@@ -396,12 +396,13 @@ fn even_out_rows(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult
     Ok(())
 }
 
-/// Opens a node for writes that has parted, or has moved its clients.
+/// Opens a node for writes that has parted, has moved its clients, or waits for its first contact with the other groups.
 pub(crate) fn node_accept_writes() -> SqlResult<bool> {
     reject_in_recovery("accept writes")?;
+    let was_waiting = crate::shmem::tokens::assume_contact();
     let has_parted = join_state::lock()? == Some(Step::Parted);
     if has_parted {
         join_state::delete()?;
     }
-    Ok(move_clients::take_back()? || has_parted)
+    Ok(move_clients::take_back()? || has_parted || was_waiting)
 }

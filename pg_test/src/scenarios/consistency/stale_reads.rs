@@ -65,7 +65,7 @@ fn refused(stage: &Stage) -> Result<()> {
 
     disable(&cluster, one, two)?;
     one.expect(BUMP, "1")?;
-    two.expect(READ, "0")?;
+    two.expect(&format!("SET LOCAL ha.stale_reads = allow; {READ}"), "0")?;
     let error = fails(&mut reader, READ, "55P03")?.full_text();
     ensure!(
         error.contains("read lease") && error.contains("\"n1\""),

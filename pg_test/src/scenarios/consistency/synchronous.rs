@@ -63,7 +63,7 @@ const SCHEMA: &str = "CREATE TABLE counter (id int PRIMARY KEY, n int); INSERT I
 const COMMITTING: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'postgres' AND backend_type = 'client backend' AND wait_event_type = 'Extension'";
 
 fn reads(stage: &Stage) -> Result<()> {
-    let cluster = synchronous(stage, Plan::nodes(2), SCHEMA)?;
+    let cluster = synchronous(stage, Plan::nodes(2).with("ha.stale_reads", "allow"), SCHEMA)?;
     let mut sessions = [app(cluster.node(1)?)?, app(cluster.node(2)?)?];
     cluster.expect_all(
         "SELECT ha.consistency(), current_setting('ha.commit_groups')",

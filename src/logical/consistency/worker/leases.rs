@@ -96,7 +96,7 @@ impl Lessor {
                 applied: applied.collect(),
                 relayed: catalog.rows.iter().filter_map(|row| relayed(row, now)).collect(),
             };
-            let can_read = !is_closed && catalog.rows.iter().all(Row::is_complete);
+            let can_read = !is_closed && catalog.has_contact && catalog.rows.iter().all(Row::is_complete);
             if can_read && shared.has_succeeded() && !request.applied.is_empty() {
                 send(catalog::LEASE_REQUEST_MESSAGE, &request)?;
             }

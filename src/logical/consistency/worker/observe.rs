@@ -33,6 +33,8 @@ pub(super) struct Row {
     pub(super) arrival: u32,
     /// Why this group lacks writes that it has received.
     obstacle: Option<String>,
+    /// The token is here, but the group lacks [`tokens::Tokens::has_contact`].
+    is_in_doubt: bool,
 }
 
 struct Group {
@@ -47,6 +49,7 @@ pub(super) struct Catalog {
     name: String,
     others: Vec<Group>,
     pub(super) can_lose_commits: bool,
+    pub(super) has_contact: bool,
 }
 
 /// The progress of this group's appliers: each one's position, and when it was last seen to move or to be idle.
@@ -70,7 +73,7 @@ impl Appliers {
 
 impl Row {
     pub(super) fn is_complete(&self) -> bool {
-        self.obstacle.is_none()
+        self.obstacle.is_none() && !self.is_in_doubt
     }
 }
 
@@ -108,6 +111,7 @@ impl Catalog {
                 name: String::new(),
                 others: Vec::new(),
                 can_lose_commits: false,
+                has_contact: false,
             });
         }
         let mut others = spi::read(
@@ -139,6 +143,7 @@ impl Catalog {
                 token,
                 arrival,
                 obstacle,
+                is_in_doubt: false,
             }))
         })?;
         let rows: Vec<Row> = rows.into_iter().flatten().collect();
@@ -155,7 +160,24 @@ impl Catalog {
             name: own.map(|group| group.name).unwrap_or_default(),
             others,
             can_lose_commits,
+            has_contact: false,
         })
+    }
+
+    pub(super) fn set_contact(&mut self, has_contact: bool, here: GroupId) {
+        self.has_contact = has_contact;
+        for row in &mut self.rows {
+            row.is_in_doubt = !has_contact && row.token.holder == here;
+        }
+    }
+
+    /// Whether all other groups stream to this one, or one that has contact itself has applied its WAL beyond `start`. Only
+    /// such a group asks for leases, and two groups that were removed together must not vouch for each other.
+    pub(super) fn has_heard_since(&self, start: u64) -> bool {
+        let vouches =
+            |(_, stream): (_, &Subscription)| stream.peer.lease_request.read(|last| last.applied) > start;
+        let mut providers = self.others.iter().filter(|group| group.subscription_id.is_some());
+        providers.all(Group::is_heard) || self.running_streams().any(vouches)
     }
 
     pub(super) fn other_groups(&self) -> impl Iterator<Item = GroupId> {
@@ -260,6 +282,9 @@ impl Catalog {
         const ASYNC: &str = "this group's sync policy to be other than async";
         if let Some(obstacle) = &row.obstacle {
             return obstacle.clone();
+        }
+        if row.is_in_doubt {
+            return tokens::FIRST_CONTACT.to_owned();
         }
         if row.token.holder == facts.here {
             let writers = long_writers.iter().map(|pid| match pid {
