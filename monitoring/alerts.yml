@@ -88,6 +88,12 @@ groups:
         annotations:
           summary: "Changes of {{ $labels.subscription }} are in quarantine on {{ $labels.name }}. See ha.exceptions."
           runbook: "docs/guides/alerts.md#pghaexceptionspending"
+      - alert: PgHaLostWrites
+        expr: pg_ha_lost_writes > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} acknowledged writes to {{ $labels.table }} have lost a conflict on {{ $labels.name }}. To lose none: SELECT ha.table_set_consistency('{{ $labels.table }}', 'strict')"
+          runbook: "docs/guides/alerts.md#pghalostwrites"
       - alert: PgHaSlotRetainsWal
         expr: pg_ha_slot_retained_bytes > 10 * 1024 * 1024 * 1024
         for: 10m

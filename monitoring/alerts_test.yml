@@ -20,6 +20,7 @@ tests:
       - { series: 'pg_ha_write_set_holder_unreachable{scope="g",name="n1",write_set="default",holder="us"}', values: _x10 1x120 }
       - { series: 'pg_ha_subscription_lag_bytes{scope="g",name="n1",subscription="s"}', values: 1000x9 300000000x120 }
       - { series: 'pg_ha_subscription_exceptions{scope="g",name="n1",subscription="s"}', values: 0x9 2x120 }
+      - { series: 'pg_ha_lost_writes{scope="g",name="n1",table="users"}', values: _x10 50x120 }
       - { series: 'pg_ha_slot_retained_bytes{scope="g",name="n1",slot="a"}', values: 1000x9 11000000000x120 }
       - { series: 'pg_ha_slot_lost{scope="g",name="n1",slot="a"}', values: 0x9 1x120 }
       - { series: 'pg_ha_import_running{scope="g",name="n1",database="d"}', values: 1x9 0x120 }
@@ -122,6 +123,13 @@ tests:
             exp_annotations:
               summary: "Changes of s are in quarantine on n1. See ha.exceptions."
               runbook: "docs/guides/alerts.md#pghaexceptionspending"
+      - alertname: PgHaLostWrites
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, scope: g, name: n1, table: users }
+            exp_annotations:
+              summary: "50 acknowledged writes to users have lost a conflict on n1. To lose none: SELECT ha.table_set_consistency('users', 'strict')"
+              runbook: "docs/guides/alerts.md#pghalostwrites"
       - alertname: PgHaSlotRetainsWal
         eval_time: 80m
         exp_alerts:

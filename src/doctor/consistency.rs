@@ -6,7 +6,7 @@ use std::time::Duration;
 use pg_ha_join::checks::some_of;
 
 use crate::guc;
-use crate::logical::catalog::{schema_mode, strict_checks, write_sets};
+use crate::logical::catalog::{choices, schema_mode, strict_checks, write_sets};
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
 use crate::pg::lock_table::LockTable;
@@ -20,6 +20,7 @@ pub(super) fn checks(may_connect: bool) -> SqlResult<Vec<Check>> {
     let mut checks = Vec::from_iter(suggestion()?);
     if !write_sets::all().is_empty() {
         checks.push(prerequisites()?);
+        checks.extend(first_contact());
         checks.extend(lost_tokens()?);
         checks.extend(super::tokens::checks(may_connect)?);
         checks.extend(prepared_writers()?);
@@ -51,6 +52,26 @@ fn prerequisites() -> SqlResult<Check> {
     ))
 }
 
+fn first_contact() -> Option<Check> {
+    let waits = |slot: &tokens::TokenSlot| {
+        slot.blocked_by.read(|text| text.to_option()).as_deref() == Some(tokens::FIRST_CONTACT)
+    };
+    let sets = write_sets::all();
+    sets.iter()
+        .filter_map(|set| tokens::slot(set.slot))
+        .any(waits)
+        .then(|| {
+            let found = format!("this group has a token, but waits for {}", tokens::FIRST_CONTACT);
+            Check::new(
+                "tokens after a restart",
+                false,
+                found,
+                "they can be used",
+                write_sets::CONTACT_HINT,
+            )
+        })
+}
+
 fn lost_tokens() -> SqlResult<Vec<Check>> {
     let sql = "SELECT DISTINCT write_set::text, group_name::text FROM ha.write_sets JOIN ha.parted_nodes ON node_id = holder";
     Ok(read(sql, &[], |row| {
@@ -67,14 +88,16 @@ fn lost_tokens() -> SqlResult<Vec<Check>> {
 
 /// Software that was written for one server may keep its leader or its locks there.
 fn unlogged_tables() -> SqlResult<Option<Check>> {
-    let tables: Vec<String> = read(
-        "SELECT oid::regclass::text FROM pg_class \
+    let mut tables: Vec<String> = read(
+        "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class \
           WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace <> 'ha'::regnamespace \
             AND coalesce(pg_partition_root(oid), oid) NOT IN (SELECT relation FROM ha.table_consistency WHERE write_set_id IS NULL) \
             AND EXISTS (SELECT FROM ha.subscription_catalog) ORDER BY 1",
         &[],
         |row| row.get(1),
     )?;
+    let declared = choices::local_unlogged()?;
+    tables.retain(|table| !declared.contains(table));
     Ok((write_sets::is_database_strict() && !tables.is_empty()).then(|| {
         Check::new(
             "unlogged tables",
@@ -117,17 +140,7 @@ fn prepared_writers() -> SqlResult<Vec<Check>> {
 /// A check that suggests strict consistency for tables with recent conflicts. It passes, since resolving conflicts is
 /// what an eventual table is for.
 fn suggestion() -> SqlResult<Option<Check>> {
-    let tables: Vec<String> = read(
-        "SELECT relation::text FROM (SELECT relation, count(*) FROM ha.conflict_history \
-                                     WHERE at > now() - interval '1 day' \
-                                       AND conflict_type IN ('insert_exists', 'update_exists', 'update_origin_differs', 'multiple_unique_conflicts') \
-                                     GROUP BY 1) conflicts \
-          WHERE relation IN (SELECT oid FROM pg_class) AND ha.write_set_of(relation) IS NULL \
-            AND relation NOT IN (SELECT relation FROM ha.column_merge_rules) AND relation <> 'ha.large_object_chunks'::regclass \
-          ORDER BY count DESC, 1",
-        &[],
-        |row| row.get(1),
-    )?;
+    let tables: Vec<String> = read(pg_ha_replication::conflict::LOST_WRITES, &[], |row| row.get(1))?;
     Ok((!tables.is_empty()).then(|| {
         let found = format!("acknowledged writes to {} lost a conflict within a day; ha.table_set_consistency() with strict prevents that", some_of(&tables));
         Check::new("consistency", true, found, "the level that the application needs", "")

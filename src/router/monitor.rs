@@ -87,6 +87,7 @@ const VIEWS: &[Section] = &[
                      WHERE group_name = holder AND status IN ('down', 'failed', 'disabled') AND NOT pg_is_in_recovery()) AS lost_holder \
            FROM ha.status_write_sets ORDER BY write_set",
     ),
+    ("lost_writes", pg_ha_replication::conflict::LOST_WRITES),
     (
         "regions",
         "SELECT region, relay, bytes_behind, extract(epoch FROM time_behind) AS seconds_behind, \
@@ -125,7 +126,13 @@ const VIEWS: &[Section] = &[
 ];
 
 /// The sections that each further database has rows in.
-const PER_DATABASE: [&str; 4] = ["subscriptions", "comparisons", "write_sets", "exceptions"];
+const PER_DATABASE: [&str; 5] = [
+    "subscriptions",
+    "comparisons",
+    "write_sets",
+    "lost_writes",
+    "exceptions",
+];
 
 /// These wait for other servers.
 const DOCTOR: &[Section] = &[

@@ -83,6 +83,9 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         if !report.regions.is_empty() {
             object["regions"] = report.regions.into();
         }
+        if !report.lost_writes.is_empty() {
+            object["lost_writes"] = report.lost_writes.into();
+        }
         if !report.imports.is_empty() {
             object["imports"] = report.imports.into();
         }

@@ -30,6 +30,9 @@ mod tests;
 pub mod tombstone_batch;
 pub mod tombstone_hash;
 pub mod types;
+
+/// The query for the tables with lost writes. Its columns are `table`, `writes` and `cure`.
+pub const LOST_WRITES: &str = include_str!("lost_writes.sql");
 mod unique;
 
 use pg_ha_model::{NodeId, PgTimestamp};

@@ -331,6 +331,10 @@ fn add_replication(out: &mut Exposition, snapshot: &Snapshot) {
         }
         out.add_columns("pg_ha_write_set", WRITE_SET, &pairs, row);
     }
+    for row in snapshot.rows("lost_writes").iter().filter(|_| !snapshot.server.in_recovery) {
+        let columns = [("lost_writes", "writes", "Acknowledged writes that have lost a conflict within a day. ha.table_set_consistency() prevents that.")];
+        out.add_columns("pg_ha", &columns, &in_database(("table", text(row, "table")), row), row);
+    }
     for row in snapshot.rows("imports") {
         let columns = [
             ("running", "running", "1 if the subscription of an import runs."),

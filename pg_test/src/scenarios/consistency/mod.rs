@@ -11,6 +11,7 @@ mod isolation;
 mod membership;
 mod postgres_18;
 mod postgres_19;
+mod promises;
 mod serializable;
 mod silence;
 mod stale_reads;
@@ -30,6 +31,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     synchronous::SCENARIOS,
     silence::SCENARIOS,
     stale_reads::SCENARIOS,
+    promises::SCENARIOS,
     handover::SCENARIOS,
     membership::SCENARIOS,
     waits::SCENARIOS,

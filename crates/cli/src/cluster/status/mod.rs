@@ -95,6 +95,7 @@ pub(crate) fn collect(
                 report.regions.extend(other.regions);
                 report.subscriptions.extend(other.subscriptions);
                 report.slots.extend(other.slots);
+                report.lost_writes.extend(other.lost_writes);
                 report.findings.extend(other.findings);
                 if other.shards.is_coordinators() {
                     report.shards = other.shards;
@@ -155,6 +156,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) ->
         .extend(known.nodes.into_iter().filter(|row| !is_member(row)));
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
+    report.lost_writes.extend(known.lost_writes);
     report.regions = known.regions;
     report.imports = known.imports;
     report.shards = known.shards;
@@ -254,6 +256,7 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
         report.findings.extend(index_jobs::findings(connection, &name));
+        report.lost_writes = lost_writes(connection, &name);
         // Only a superuser may ask, and an older catalog lacks the function.
         report.imports = connection
             .objects("SELECT * FROM ha.import_subscriptions()", &[])
@@ -304,11 +307,24 @@ fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
     Ok(rows.map(|mut row| row["row"].take()).collect())
 }
 
+/// The tables of the connected database in which this primary has seen writes lose. An older catalog gives none.
+fn lost_writes(connection: &Connection, node: &str) -> Vec<Value> {
+    let mut rows = connection
+        .objects(pg_ha_replication::conflict::LOST_WRITES, &[])
+        .unwrap_or_default();
+    for row in &mut rows {
+        row["node_name"] = json!(node);
+        row["database"] = json!(connection.database());
+    }
+    rows
+}
+
 /// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
 fn add_database(first: &Connection, database: &str, local: &Value, report: &mut ClusterStatus) -> Result<()> {
     let connection = first.in_database(database)?;
     let node = local["node_name"].as_str().unwrap_or_default();
     report.findings.extend(index_jobs::findings(&connection, node));
+    report.lost_writes.extend(lost_writes(&connection, node));
     let mut further = subscriptions(&connection, node)?;
     further
         .iter_mut()
@@ -347,6 +363,14 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
     if let Ok(Some(other)) = connection.value("SELECT moved_to FROM ha.status_move", &[]) {
         let why = format!("its clients were moved to group \"{other}\"");
         add(why, "\"pg_ha upgrade --dry-run\" shows the next step.");
+    }
+    let awaits_clients = "SELECT FROM ha.schema_state WHERE awaits_clients AND EXISTS (SELECT FROM ha.subscriptions) \
+                             AND NOT EXISTS (SELECT FROM ha.status_move WHERE moved_to IS NOT NULL)";
+    if connection.exists(awaits_clients, &[]).unwrap_or(false) {
+        add(
+            "it has joined for a major upgrade".to_owned(),
+            "\"pg_ha upgrade\" moves the clients to it.",
+        );
     }
     findings
 }

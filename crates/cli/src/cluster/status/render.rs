@@ -16,6 +16,9 @@ pub(crate) fn tables(report: &ClusterStatus) -> String {
     if !report.subscriptions.is_empty() {
         tables.push_str(&format!("\n\n{}", subscriptions(&report.subscriptions)));
     }
+    if !report.lost_writes.is_empty() {
+        tables.push_str(&format!("\n\n{}", lost_writes(&report.lost_writes)));
+    }
     if !report.slots.is_empty() {
         tables.push_str(&format!("\n\n{}", slots(&report.slots)));
     }
@@ -23,6 +26,24 @@ pub(crate) fn tables(report: &ClusterStatus) -> String {
         tables.push_str(&format!("\n\n{}", imports(&report.imports)));
     }
     tables
+}
+
+fn lost_writes(tables: &[Value]) -> String {
+    let cells = |row: &Value| {
+        ["node_name", "database", "table", "writes", "cure"]
+            .map(|key| text(&row[key]))
+            .to_vec()
+    };
+    output::table(
+        &[
+            "Seen on",
+            "Database",
+            "Table",
+            "Writes lost in a day",
+            "To lose none",
+        ],
+        &tables.iter().map(cells).collect::<Vec<_>>(),
+    )
 }
 
 fn imports(imports: &[Value]) -> String {

@@ -14,6 +14,7 @@ pub(crate) struct ClusterStatus {
     /// Those that are behind or lost.
     pub(crate) slots: Vec<Value>,
     pub(crate) imports: Vec<Value>,
+    pub(crate) lost_writes: Vec<Value>,
     pub(crate) findings: Vec<Value>,
     /// Empty unless the cluster is sharded.
     pub(crate) shards: Shards,

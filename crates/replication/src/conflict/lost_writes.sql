@@ -1,0 +1,14 @@
+-- The acknowledged writes that have lost a conflict within a day, by table, with the call that prevents it. Only the newest
+-- entries are read, so that a scrape stays cheap. Of two merged rows, one write is lost if their other columns differ.
+SELECT relation::text AS "table", count(*) AS writes,
+       CASE relation WHEN 'ha.large_object_chunks'::regclass THEN 'SELECT ha.set_consistency(''synchronous'')'
+            ELSE format('SELECT ha.table_set_consistency(%L, ''strict'')', relation) END AS cure
+  FROM ha.conflicts c
+ WHERE conflict_id > (SELECT max(conflict_id) - 100000 FROM ha.conflicts) AND at > now() - interval '1 day'
+   AND conflict_type NOT IN ('delete_missing', 'update_missing')
+   AND (resolution <> 'merge' OR (SELECT local_row - array_agg(column_name::text) <> remote_row - array_agg(column_name::text)
+                                    FROM ha.column_merge_rules m
+                                   WHERE m.relation IN (c.relation, pg_partition_root(c.relation))))
+ GROUP BY relation
+HAVING relation IN (SELECT oid FROM pg_class) AND ha.write_set_of(relation) IS NULL
+ ORDER BY 2 DESC, 1
