@@ -6,6 +6,7 @@
 
 mod connection_limits;
 mod crowding;
+mod outage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -294,6 +295,8 @@ pub struct Pools<B, W> {
     contended: BTreeSet<u32>,
     /// The servers that have no connections to spare, and until when that counts.
     crowded: BTreeMap<u32, u64>,
+    /// The servers that cannot be connected to, and since when.
+    outages: BTreeMap<u32, u64>,
 }
 
 impl<B, W> Default for Pools<B, W> {
@@ -309,6 +312,7 @@ impl<B, W> Default for Pools<B, W> {
             last_id: 0,
             contended: BTreeSet::new(),
             crowded: BTreeMap::new(),
+            outages: BTreeMap::new(),
         }
     }
 }
@@ -515,6 +519,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
 
     /// A backend has been opened.
     pub fn opened(&mut self, key: SubpoolKey, backend: B, now: u64) {
+        self.outages.remove(&key.node);
         let subpool = self.subpool(key);
         (subpool.opening, subpool.retry_at) = (subpool.opening - 1, 0);
         subpool.limit = backend.pool_limit();

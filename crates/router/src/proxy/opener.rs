@@ -337,6 +337,7 @@ pub(super) fn open(
         old.terminate();
         old.await_exit(false, Some(CONNECT_TIMEOUT));
     }
+    let began = shared.now();
     let topology = shared.host.topology();
     let member = topology.member(subpool.node).cloned().unwrap_or_default();
     let result = match topology.member(subpool.node) {
@@ -386,29 +387,19 @@ pub(super) fn open(
         shared.send(client, ClientEvent::Failed(subpool, error.clone()));
     }
     if error.code == "08001" {
-        send_away(shared, subpool);
+        send_away(shared, subpool, began);
     }
 }
 
 /// The primary cannot be connected to from here, although the controller may reach it over connections that are open. Ends
-/// the clients that have waited for it for `ha.router_refuse_after`.
-fn send_away(shared: &Shared, subpool: SubpoolKey) {
-    let (limit, now) = (shared.host.config().refuse_after_ms * 1000, shared.now());
+/// the clients for which that has lasted `ha.router_refuse_after`. The attempt that has just failed `began` then.
+fn send_away(shared: &Shared, subpool: SubpoolKey, began: u64) {
+    let limit = shared.host.config().refuse_after_ms * 1000;
     if limit == 0 {
         return;
     }
-    let overdue: Vec<_> = shared.with_state(|state| {
-        let waiting = state
-            .pools
-            .subpools()
-            .get(&subpool)
-            .into_iter()
-            .flat_map(|known| &known.waiting);
-        waiting
-            .filter(|(_, since)| now >= since + limit)
-            .map(|(client, _)| *client)
-            .collect()
-    });
+    let now = shared.now();
+    let overdue = shared.with_state(|state| state.pools.note_unreachable(subpool, began, now, limit));
     for client in overdue {
         shared.send(client, ClientEvent::Failed(subpool, login::cut_off()));
     }

@@ -113,8 +113,6 @@ fn start_group(stage: &Stage, variant: Variant, taps: &Taps) -> Result<(Arc<Clus
     let mut plan = routed(group::plan(3))
         .with("ha.router_retry", retry)
         .with("ha.router_wait_timeout", "3min")
-        // With the default, a router refuses clients during this failover of thousands of backends.
-        .with("ha.router_refuse_after", "0")
         .with("ha.router_max_backends", "2900")
         .with("max_connections", "3000");
     for number in 1..=3 {
