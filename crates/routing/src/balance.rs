@@ -26,6 +26,19 @@ pub fn is_current(topology: &Topology, member: &Member, max_lag: u64) -> bool {
             .map_or(topology.primary.is_none(), |lag| lag <= max_lag)
 }
 
+/// The position that a standby must have replayed to be near enough to the primary.
+pub fn least_position(topology: &Topology, max_lag: u64) -> u64 {
+    let primary = topology.primary.and_then(|id| topology.member(id));
+    primary
+        .filter(|_| max_lag > 0)
+        .map_or(0, |primary| primary.lsn.saturating_sub(max_lag))
+}
+
+/// Whether a standby has lost its group, so that nobody knows how far it is behind.
+pub fn is_isolated(member: &Member) -> bool {
+    member.state == "isolated" && !member.readable
+}
+
 /// The standby for the read with this running number; None means the primary.
 pub fn choose(
     topology: &Topology,

@@ -17,8 +17,8 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{
-    LISTENS, LOGIN, OWN_LOGIN, POSITION, REPORTED, SETTINGS, channels, client_statement, login, note,
-    outcome, second_attempt, sequences, settings, shared_listener, statements,
+    LISTENS, LOGIN, OWN_LOGIN, POSITION, SETTINGS, channels, client_statement, login, note, outcome,
+    second_attempt, sequences, settings, shared_listener, statements,
 };
 use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
@@ -179,10 +179,6 @@ fn await_within(position: u64) {
     };
     if is_settled {
         return;
-    }
-    // A pinned client would get this standby again.
-    if REPORTED.with_borrow(|reported| reported.lasting.is_some_and(|report| report.pins.any())) {
-        return await_position(position);
     }
     let check_interrupts = || {
         pgrx::check_for_interrupts!();

@@ -286,10 +286,11 @@ impl Client {
         }
         match stage {
             Stage::Checking => welcome::finish_check(self, context)?,
-            Stage::Probing(position)
-                if checkout.backend.replayed >= position || checkout.backend.link.pins.any() =>
-            {
+            Stage::Probing(position) if checkout.backend.replayed >= position => {
                 self.state.step(Event::Ready);
+            }
+            Stage::Probing(position) if checkout.backend.link.pins.any() => {
+                attachment::probe_again(self, position, context)?;
             }
             Stage::Probing(position) => {
                 let subpool = checkout.subpool;
@@ -488,7 +489,7 @@ impl Client {
         if self.peer.is_read_only {
             // The first request was checked while it could still go to another server.
             let missing = (!begins)
-                .then(|| attachment::missing_position(self, context))
+                .then(|| attachment::missing_position(self, 0, context))
                 .flatten();
             self.session.require_position(missing.unwrap_or(0));
         }

@@ -2,6 +2,7 @@
 //! long answer turns out to need the primary.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -18,6 +19,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "router_reads_later",
         "a later statement on the read port misses its role's commit, or a split read is refused after its first rows",
         later,
+    )
+    .full_only(),
+    Scenario::new(
+        "router_reads_pinned",
+        "a pinned client of the read port misses its role's commits, or reads far behind the primary",
+        pinned,
     )
     .full_only(),
     Scenario::new(
@@ -79,6 +86,50 @@ fn later(stage: &Stage) -> Result<()> {
     in_transactions(&cluster, &mut reader).context("open transactions")?;
     late_refusals(&cluster).context("late refusals")?;
     lag_in_session_mode(&cluster).context("session mode")
+}
+
+fn pinned(stage: &Stage) -> Result<()> {
+    let cluster = trio(stage, |plan| plan.with("ha.router_max_lag", "1MB"))?;
+    drop(prepare(&cluster)?);
+    let primary = cluster.node(1)?;
+    let standby = cluster.node(2)?;
+    let mut writer = connect(&cluster, primary)?;
+    let pin = || {
+        standby.exec("SELECT pg_wal_replay_resume()")?;
+        let reader = wait::until("a client is pinned to the standby", TIMEOUT, || {
+            let mut reader = Wire::connect(primary.router_read_port(), "postgres", &cluster.database, &[])?;
+            reader.check(
+                "SELECT pg_is_in_recovery() AND pg_try_advisory_lock_shared(1)",
+                "t",
+            )?;
+            Ok(Probe::Ready(reader))
+        })?;
+        standby.exec("SELECT pg_wal_replay_pause()")?;
+        standby.eventually("SELECT pg_get_wal_replay_pause_state()", "paused")?;
+        anyhow::Ok(reader)
+    };
+
+    let mut reader = pin()?;
+    let value = writer.run(WRITE)?;
+    reader.send(&[&query(READ)])?;
+    wait::holds("the standby is paused", Duration::from_secs(1), || {
+        standby.expect(READ, "0")
+    })?;
+    standby.exec("SELECT pg_wal_replay_resume()")?;
+    reader.expect(&value)?;
+
+    let mut reader = pin()?;
+    writer.run(WRITE)?;
+    let answer = reader.check(READ, "ERROR 40001")?;
+    ensure!(reader.has_ended(&answer)?, "the client has got {answer:?}");
+
+    // The router knows of these commits only by the standby's lag.
+    let mut reader = pin()?;
+    primary.exec("CREATE TABLE bulk AS SELECT generate_series(1, 100000)")?;
+    wait::until("the client is sent away", TIMEOUT, || {
+        reader.check(READ, "ERROR 40001").map(Probe::Ready)
+    })
+    .map(drop)
 }
 
 /// Opens a transaction on the standby, and then commits a write that this does not replay. Returns the new value.

@@ -6,6 +6,7 @@ use pg_ha_routing::client::{Event, Stage};
 use pg_ha_routing::pool::{Access, Hold, Usage};
 use pg_ha_routing::session::refuses_second_attempt;
 use pg_ha_routing::time::micros;
+use pg_ha_routing::wire::SqlError;
 use pg_ha_routing::{balance, wire};
 
 use super::connected::{Client, End};
@@ -15,6 +16,8 @@ use crate::proxy::context::Context;
 
 /// How long a backend waits for the Bind of a client that has prepared a statement without Sync.
 const AWAIT_BIND_FOR: Duration = Duration::from_millis(100);
+/// How long a pinned client's transaction waits for its standby.
+const AWAIT_STANDBY_FOR: Duration = Duration::from_secs(5);
 
 /// Begins a transaction on a retained backend. An unpinned client gives it up if that is not allowed now.
 fn resume(client: &mut Client, context: &mut Context) {
@@ -29,8 +32,15 @@ fn resume(client: &mut Client, context: &mut Context) {
     };
     let topology = context.topology.serving(&client.pool.database);
     let lags = |member| !balance::is_current(topology, member, context.config.max_lag_bytes);
-    let must_leave =
-        !is_pinned && !checkout.is_on_primary() && topology.member(subpool.node).is_some_and(lags);
+    // A pinned client cannot leave. It waits for a standby that lags in `check_position`, and for an isolated one here.
+    let is_unfit = |member| {
+        if is_pinned {
+            balance::is_isolated(member)
+        } else {
+            lags(member)
+        }
+    };
+    let must_leave = !checkout.is_on_primary() && topology.member(subpool.node).is_some_and(is_unfit);
     let may_begin = !must_leave
         && context.with_state(|state| {
             state.pools.may_begin(subpool, is_pinned)
@@ -46,8 +56,8 @@ fn resume(client: &mut Client, context: &mut Context) {
     }
 }
 
-/// The position that its reads must see, unless its backend is known to have that.
-pub(super) fn missing_position(client: &Client, context: &Context) -> Option<u64> {
+/// The position that its reads must see, and at least `floor`, unless its backend is known to have that.
+pub(super) fn missing_position(client: &Client, floor: u64, context: &Context) -> Option<u64> {
     let checkout = client
         .state
         .checkout()
@@ -56,13 +66,38 @@ pub(super) fn missing_position(client: &Client, context: &Context) -> Option<u64
         .topology
         .member(checkout.subpool.node)
         .map_or(0, |member| member.replay_lsn);
-    Some(queue::required_position(client))
+    Some(queue::required_position(client).max(floor))
         .filter(|position| *position > checkout.backend.replayed.max(reported))
 }
 
-/// Lets a standby wait for the pool's last commit, unless it is known to have it.
+/// Asks the standby of a pinned client again, which it cannot leave. In the end it is disconnected, so that its next
+/// connection goes to another server.
+pub(super) fn probe_again(client: &mut Client, position: u64, context: &mut Context) -> Result<(), End> {
+    let began = client.state.checkout().map_or(0, |it| it.transaction_began);
+    if context.now >= began + micros(AWAIT_STANDBY_FOR) {
+        let error = SqlError::new("40001", "terminating connection because its standby is behind")
+            .detail("The session's state pins it to a standby that lacks the role's last commit, or exceeds \"ha.router_max_lag\".")
+            .hint("Connect again.");
+        return Err(error.into());
+    }
+    client.session.await_position(position, &mut context.to_server);
+    send_commands(client, context)
+}
+
+/// Lets a standby wait for the pool's last commit, unless it is known to have it. A pinned client's standby must also be
+/// near enough to the primary.
 fn check_position(client: &mut Client, context: &mut Context) {
-    let missing = missing_position(client, context);
+    let is_pinned = client
+        .state
+        .checkout()
+        .is_some_and(|it| it.backend.link.pins.any());
+    let floor = if is_pinned {
+        let topology = context.topology.serving(&client.pool.database);
+        balance::least_position(topology, context.config.max_lag_bytes)
+    } else {
+        0
+    };
+    let missing = missing_position(client, floor, context);
     if let Some(position) = missing {
         client.session.await_position(position, &mut context.to_server);
     }
