@@ -96,6 +96,13 @@ pub(super) fn duration(interval: Interval) -> Duration {
     Duration::from_micros(u64::try_from(micros.max(0)).unwrap_or(u64::MAX))
 }
 
+/// The most that an interval can span in the calendar: a year has 366 days, and a month 31.
+pub(super) fn longest_duration(interval: Interval) -> Duration {
+    let months = u64::try_from(interval.months()).unwrap_or(0);
+    let further_days = months / 12 * 6 + months % 12;
+    duration(interval).saturating_add(Duration::from_secs(further_days * 86_400))
+}
+
 /// The length in microseconds; `None` if infinite. As in PostgreSQL, a month is 30 days and a year 365.25.
 pub(super) fn interval_length(interval: &Interval) -> Option<i64> {
     const DAY: i64 = 86_400_000_000;

@@ -5,7 +5,7 @@ use pgrx::datum::Interval;
 use pgrx::pg_extern;
 use serde_json::Value;
 
-use super::arguments::{duration, optional, required};
+use super::arguments::{duration, longest_duration, optional, required};
 use crate::backup::commands::{self, NewConfig};
 use crate::backup::status;
 use crate::pg::error::or_raise;
@@ -23,7 +23,7 @@ fn backup_configure(
         driver: optional(driver),
         location: optional(location),
         schedule: optional(schedule),
-        retention: retention.map(duration),
+        retention: retention.map(longest_duration),
         verify_schedule: optional(verify_schedule),
     }));
 }

@@ -74,9 +74,7 @@ fn without_previous_defaults(mut new: NewConfig, present: Option<&Config>) -> Sq
     if would_reset {
         return Err(
             not_ready("cannot reset the schedule or the retention before the extension is updated")
-                .detail(
-                    "An omitted argument cannot be told from a schedule of NULL or a retention of 7 days.",
-                )
+                .detail("An omitted argument looks like a schedule of NULL or a retention of 7 days.")
                 .hint("Pass other values, or run ALTER EXTENSION pg_ha UPDATE."),
         );
     }

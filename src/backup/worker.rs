@@ -8,6 +8,7 @@ use pg_ha_backup_policy::config::{Config, SAVED_CONFIGURATION};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
 use pg_ha_backup_policy::registry::coordinator::{self, Facts};
 use pg_ha_backup_policy::registry::{Job, Mark, Record, State, Task, newest_good, unusable};
+use pg_ha_backup_policy::succession::{RETURN_MARK, UPGRADE_MARK};
 use pg_ha_model::{Lsn, Millis};
 use serde_json::json;
 
@@ -16,7 +17,7 @@ use super::auditor::Auditor;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
-use crate::group::membership;
+use crate::group::{clients, membership};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{identity, state_dir};
@@ -52,6 +53,8 @@ struct Worker {
     searched: (u64, Instant),
     /// The same for the repositories that are ahead of others.
     searched_ahead: (u64, Instant),
+    /// Whether the WAL says that the group's clients have moved to another.
+    has_marked_move: bool,
 }
 
 pub(crate) fn run() {
@@ -75,6 +78,7 @@ pub(crate) fn run() {
         auditor: Auditor::default(),
         searched: (0, Instant::now()),
         searched_ahead: (0, Instant::now()),
+        has_marked_move: false,
     };
     let mut errors = LastLogged::default();
     loop {
@@ -125,6 +129,12 @@ impl Worker {
         if !may_commit || server::in_recovery() {
             self.auditor.cancel();
             return Ok(());
+        }
+        let has_moved = clients::stored().moved.is_some();
+        if has_moved != self.has_marked_move {
+            restore_point(if has_moved { UPGRADE_MARK } else { RETURN_MARK })?;
+            switch_wal()?;
+            self.has_marked_move = has_moved;
         }
         if self.active.is_none() {
             self.auditor
@@ -202,6 +212,10 @@ impl Worker {
         };
         let mut step = coordinator::step(config, &registry.queue, &registry.records, &facts);
         if let Some(job) = step.queue.jobs.first_mut().filter(|_| step.mark) {
+            // A restore sees only the WAL after its backup.
+            if self.has_marked_move {
+                restore_point(UPGRADE_MARK)?;
+            }
             job.mark = Some(mark(facts.history.timeline)?);
         }
         step.records.iter().try_for_each(registry::store)?;
@@ -293,19 +307,26 @@ fn standbys() -> (Vec<String>, Vec<String>) {
     (healthy, reachable)
 }
 
+/// Tells a restore whether another group has the later commits.
+fn restore_point(name: &str) -> SqlResult<()> {
+    bgworker::read(|| spi::execute("SELECT pg_catalog.pg_create_restore_point($1)", &[name.into()])).map(drop)
+}
+
+/// Completes the segment, and returns its end.
+fn switch_wal() -> SqlResult<Option<Lsn>> {
+    let sql = "SELECT pg_catalog.pg_switch_wal()::text";
+    let end = bgworker::read(|| spi::write(sql, &[], |row| row.get::<String>(1)))?;
+    Ok(end.first().and_then(|end| end.parse().ok()))
+}
+
 /// Commits an empty transaction, at which a recovery to any earlier time can stop, and completes its segment.
 fn mark(timeline: u32) -> SqlResult<Mark> {
     let lsn = pg::current_wal();
-    let text = |sql| bgworker::read(|| spi::write(sql, &[], |row| row.get::<String>(1)));
-    text("SELECT pg_catalog.pg_current_xact_id()::text")?;
-    let end = text("SELECT pg_catalog.pg_switch_wal()::text")?;
+    bgworker::read(|| spi::execute("SELECT pg_catalog.pg_current_xact_id()", &[]))?;
     Ok(Mark {
         timeline,
         lsn,
-        end: end
-            .first()
-            .and_then(|end| end.parse::<Lsn>().ok())
-            .map_or(lsn, |end| end.0),
+        end: switch_wal()?.map_or(lsn, |end| end.0),
         at: super::now(),
     })
 }

@@ -54,23 +54,54 @@ fn best<'a>(all: &'a [(u32, Contents)], target: Target, label: Option<&str>) -> 
     })
 }
 
-/// The repository for a restore to `target`, from the backup with `label` if one is given; and the other readable ones.
-pub(crate) fn choose(
-    location: Repository,
-    target: Target,
-    label: Option<&str>,
-) -> Result<(Repository, Vec<u32>)> {
-    if driver::repos(&location)?.len() == 1 {
-        return Ok((location, Vec::new()));
+/// The repository for a restore.
+pub(crate) struct Choice {
+    pub(crate) repository: Repository,
+    /// The other readable ones.
+    pub(crate) others: Vec<u32>,
+    /// Why the end of its WAL may not be the group's last commit.
+    doubt: Option<String>,
+}
+
+impl Choice {
+    /// For a restore without a target, which would take an early end of the WAL for the present.
+    pub(crate) fn require_newest(&self) -> Result<()> {
+        let Some((doubt, repo)) = self.doubt.as_ref().zip(self.repository.repo) else {
+            return Ok(());
+        };
+        Err(Error::new(doubt.as_str()).hint(format!(
+            "To restore as far as repo{repo} reaches, pass --repo {repo}, or leave only that one in pgBackRest's configuration."
+        )))
     }
-    let all = readable(&location)?;
+}
+
+/// Chooses for a restore to `target`, from the backup with `label` if one is given.
+pub(crate) fn choose(location: Repository, target: Target, label: Option<&str>) -> Result<Choice> {
+    let repos = driver::repos(&location)?;
+    let all = if repos.len() > 1 {
+        readable(&location)?
+    } else {
+        Vec::new()
+    };
     let Some((repo, chosen)) = best(&all, target, label) else {
-        return Ok((location, Vec::new()));
+        return Ok(Choice {
+            repository: location,
+            others: Vec::new(),
+            doubt: None,
+        });
     };
     eprintln!("using repo{repo}");
-    for (other, _) in all.iter().filter(|(_, contents)| contents.newest > chosen.newest) {
-        eprintln!("warning: repo{other} has later WAL than repo{repo}, but no suitable backup");
-    }
+    let doubt = repos
+        .iter()
+        .find_map(|other| match all.iter().find(|(it, _)| it == other) {
+            None => Some(format!("repo{other} cannot be read, and may have later commits")),
+            Some((_, contents)) => (contents.newest > chosen.newest)
+                .then(|| format!("repo{other} has later WAL than repo{repo}, but no suitable backup")),
+        });
     let others = all.iter().map(|(other, _)| *other).filter(|other| other != repo);
-    Ok((location.only(*repo), others.collect()))
+    Ok(Choice {
+        repository: location.only(*repo),
+        others: others.collect(),
+        doubt,
+    })
 }

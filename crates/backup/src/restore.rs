@@ -20,6 +20,7 @@ use pg_ha_model::{Lsn, Release};
 
 use self::directory::NewDirectory;
 use self::sharded::ShardedCopy;
+use crate::choice::Choice;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
@@ -48,7 +49,7 @@ pub(crate) struct Options {
     /// For sharded data: stop at any target, not at a restore point; the copy cannot be attached to other groups
     #[arg(long)]
     this_group_only: bool,
-    /// Restore from this very location, although the group has gone on in another after an upgrade in place
+    /// Restore from this very location, although the group has gone on in another after a major upgrade
     #[arg(long)]
     this_location_only: bool,
     /// The timeline to follow [default: the newest]
@@ -134,7 +135,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Goal::Target(target) => target,
         Goal::Name(_) => Target::End,
     };
-    let (repository, others) = choice::choose(repository, target, options.backup.as_deref())?;
+    let choice = choice::choose(repository, target, options.backup.as_deref())?;
+    if matches!(goal, Goal::Target(Target::End)) {
+        choice.require_newest()?;
+    }
+    let Choice {
+        repository, others, ..
+    } = choice;
     let store = driver::open(&repository)?;
     process::catch_signals()?;
     let mut directory = NewDirectory::claim(&data)?;
@@ -184,7 +191,7 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
     let (data, progress) = (&recovery.destination.data, recovery.progress);
     let recovered = recovery.run(goal, options.target_timeline, options.backup.as_deref())?;
     if recovered.ends_at_upgrade && !options.this_location_only {
-        return Err(Error::new("this location ends at an upgrade in place, and lacks the new version's commits").hint(
+        return Err(Error::new("this location ends at an upgrade, and can lack the new version's commits").hint(
             "Pass the new version's location to --from. For the rows at the time of the upgrade, add --this-location-only.",
         ));
     }

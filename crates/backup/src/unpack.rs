@@ -33,7 +33,7 @@ pub(crate) fn run(options: Options) -> Result<String> {
         location: options.from,
         repo: None,
     };
-    let (repository, _others) = choice::choose(repository, Target::End, None)?;
+    let repository = choice::choose(repository, Target::End, None)?.repository;
     let store = driver::open(&repository)?;
     let destination = Destination {
         data: options.pgdata,

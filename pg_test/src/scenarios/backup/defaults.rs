@@ -50,6 +50,8 @@ fn omitted_arguments(stage: &Stage, driver: &'static str) -> Result<()> {
     test.expect(values, "NULL | 30 days")?;
     configure("retention => '40 days'")?;
     test.expect(values, "NULL | 40 days")?;
+    configure("retention => '1 year 1 month'")?;
+    test.expect(values, "NULL | 397 days")?;
     test.expect("SELECT verification FROM ha.backups", "NULL")?;
 
     test.exec("SELECT ha.backup_disable()")?;

@@ -154,6 +154,9 @@ fn two(stage: &Stage) -> Result<()> {
     write_to(&test, 2)?;
     test.destroy()?;
     set_available(&test, 1, true)?;
+    set_available(&test, 2, false)?;
+    test.expect_refusal(&[], "repo2 cannot be read, and may have later commits")?;
+    set_available(&test, 2, true)?;
     test.expect_rows(&[], 5)?;
     test.expect_rows(&["--repo", "repo1"], 4)
 }

@@ -1,8 +1,9 @@
 //! What `pg_upgrade` would carry over, and a join does not.
 
 use anyhow::Result;
+use testkit::command::trimmed_output;
 
-use super::super::operator::Operator;
+use super::super::operator::{Operator, refused};
 use super::super::setup::init;
 use super::{await_objection, await_ready, superuser};
 use crate::runner::scenario::Stage;
@@ -30,7 +31,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     )?;
     user.sql(&old, "SELECT ha.config_set('sync_policy', 'async')")?;
     user.sql(&old, "CREATE UNLOGGED TABLE cache (id int)")?;
-    testkit::command::trimmed_output(
+    trimmed_output(
         user.setup("join", "m1", Some("n1"))?
             .args(["-c", "archive_mode=on"]),
     )?;
@@ -89,5 +90,23 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
         await_objection(&user, CHECK, objection)?;
         user.sql(cure_at, cure)?;
     }
-    await_ready(&user, "n1", &[])
+    await_ready(&user, "n1", &[])?;
+    old_location(&user)
+}
+
+/// After the move, the old group's location lacks every new commit, also once it has a later backup.
+fn old_location(user: &Operator<'_>) -> Result<()> {
+    let port = user.port("restored")?.to_string();
+    let restore = || {
+        let mut command = user.program("pg_ha");
+        command.args(["restore", "-D", "restored", "--port", &port, "--from", "old"]);
+        command
+    };
+    user.run("n1", &["upgrade", "--to", "m1", "--yes"])?;
+    user.run("n1", &["backup"])?;
+    refused(&mut restore(), 1, "ends at an upgrade")?;
+    user.run("n1", &["upgrade", "--back", "--yes"])?;
+    user.run("n1", &["backup"])?;
+    trimmed_output(&mut restore())?;
+    trimmed_output(user.program("pg_ha").args(["stop", "-D", "restored"])).map(drop)
 }
