@@ -35,6 +35,9 @@ pub(crate) struct StandbyOptions {
     /// Take the data from the group's newest backup and its WAL archive, instead of from the primary
     #[arg(long)]
     from_backup: bool,
+    /// Do not ask before the standby takes private data to another region
+    #[arg(short, long)]
+    yes: bool,
 }
 
 pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
@@ -72,7 +75,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         citus::require_installed(&local.programs)?;
     }
     let registered = source.check_newcomer(&local, true)?;
-    warn_of_private_data(&source, common.region.as_deref())?;
+    confirm_private_data(&source, options)?;
     let networks = source.admit(&local)?;
     // The archive has the WAL that follows a backup.
     let copies = local.destination.server.is_none() && repository.is_none() && !common.dry_run;
@@ -165,19 +168,26 @@ impl Upstream {
 }
 
 /// Residency rules do not hold within a group.
-fn warn_of_private_data(source: &Source, region: Option<&str>) -> Result<()> {
-    let sql = "SELECT FROM ha.nodes WHERE node_name = $1 AND region <> $2";
-    if let Some(region) = region
-        && source.connection().exists(sql, &[&source.node.name, &region])?
-        // A further database that admits no login must not keep a standby from being added.
-        && residency::has_rules(&source.session).unwrap_or(false)
+fn confirm_private_data(source: &Source, options: &StandbyOptions) -> Result<()> {
+    let common = &options.member.server;
+    let Some(region) = &common.region else {
+        return Ok(());
+    };
+    let is_new_region = "SELECT FROM ha.nodes WHERE group_name = $1 AND kind NOT IN ('former', 'witness') HAVING bool_and(region <> $2)";
+    let group = &source.session.group;
+    // A further database that admits no login must not keep a standby from being added.
+    if !source.connection().exists(is_new_region, &[group, region])?
+        || !residency::has_rules(&source.session).unwrap_or(false)
     {
-        output::warn(&format!(
-            "the standby takes the private data of group \"{}\" to region \"{region}\"",
-            source.session.group
-        ));
+        return Ok(());
     }
-    Ok(())
+    let consequence =
+        format!("The standby would take the private data of group \"{group}\" to region \"{region}\".");
+    if common.dry_run {
+        say!("{consequence}");
+        return Ok(());
+    }
+    output::confirm(&consequence, options.yes)
 }
 
 /// Creates a temporary slot, and returns its name. Until the standby has its own, any checkpoint, such as that of

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::session::Session;
 use crate::cluster::status;
+use crate::cluster::status::backups::Backups;
 use crate::cluster::status::render;
 use crate::terminal::error::Result;
 use crate::terminal::output;
@@ -55,6 +56,11 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         );
         say!("{}", render::tables(&report));
     }
+    // An outdated catalog may lack the view.
+    let backups = Backups::read(&session.connection).ok();
+    if let Some(backups) = backups.as_ref().filter(|_| !options.json) {
+        say!("\n{backups}");
+    }
     // After the tables, and not while watching: the checks wait for each node that is down.
     if options.watch.is_none() {
         let own_checks = report.findings.len();
@@ -79,7 +85,7 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
     if options.json {
         let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
                             "subscriptions": report.subscriptions, "slots": report.slots,
-                            "findings": report.findings});
+                            "findings": report.findings, "backups": backups});
         if !report.regions.is_empty() {
             object["regions"] = report.regions.into();
         }

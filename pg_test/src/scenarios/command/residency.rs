@@ -126,14 +126,12 @@ fn upgrade(stage: &Stage) -> Result<()> {
         1,
         "no other group has the private data",
     )?;
-    let abroad = user
-        .setup("standby", "n3", Some("n1"))?
-        .args(["--region", "us", "--bindir", &old, "--dry-run"])
-        .output()?;
-    ensure!(
-        String::from_utf8_lossy(&abroad.stderr).contains("takes the private data"),
-        "{abroad:?}"
-    );
+    refused(
+        user.setup("standby", "n3", Some("n1"))?
+            .args(["--region", "us", "--bindir", &old]),
+        1,
+        "would take the private data",
+    )?;
     let to_new = ["upgrade", "--to", "m1", "--yes"];
     refused(
         &mut user.on("n1", &["upgrade", "--to", "n2", "--yes", "--force"])?,

@@ -76,7 +76,11 @@ fn group(stage: &Stage) -> Result<()> {
     user.add("standby", "n2", "n1")?;
     // Through a standby, and never to be promoted.
     trimmed_output(user.setup("standby", "n3", Some("n2"))?.args(["--priority", "0"]))?;
-    ensure!(user.run("n1", &["status"])?.ends_with("No findings."));
+    let status = user.run("n1", &["status"])?;
+    ensure!(
+        status.contains("\nBackups: none.") && status.ends_with("No findings."),
+        "{status}"
+    );
     user.sql(&application(&user, "n3")?, ORDERS)?;
     user.sql(&application(&user, "n2")?, ORDER)?;
 

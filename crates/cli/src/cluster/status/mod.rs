@@ -3,6 +3,7 @@
 //! It only reads, so it works on a fenced or isolated member. A group that cannot be asked is shown as the connected
 //! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
 
+pub(crate) mod backups;
 mod index_jobs;
 pub(crate) mod render;
 mod rows;

@@ -249,6 +249,8 @@ fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result
             log(&format!("becoming a {what} of {primary}"));
             let mut command = own_command()?;
             command.args([what, "--from", &member.superuser.dsn(primary)?.to_conninfo()]);
+            // Nobody can be asked, and the container's definition names its region.
+            command.args((member.role != Role::Witness).then_some("--yes"));
             command
         }
         None => founder_command(member, volume)?,
