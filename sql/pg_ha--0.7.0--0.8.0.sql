@@ -45,6 +45,18 @@ BEGIN
 END
 $suspend$;
 
+-- Members -----------------------------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.node_set(name, text, text) IS
+    'sets an option of a node: dsn, region, priority (0 to 1000; the highest is preferred and 0 is never promoted), '
+    'nofailover (on: never promoted automatically), nosync (on: commits never wait for it), noloadbalance (on: gets no '
+    'reads from routers, and fails the HTTP check /replica), reporting (on: all three, and no vote; its own read port '
+    'still leads to it) or weight (0 to 1000, default 100: its share of the routers'' reads). A new dsn also applies to '
+    'the local subscription to that node''s group, which reconnects';
+COMMENT ON COLUMN ha.nodes.options IS
+    'the options nofailover, nosync, noloadbalance, reporting and weight, if ha.node_set() has set them. pg_ha may add '
+    'keys of its own';
+
 -- Backups -----------------------------------------------------------------------------------------------------
 
 CREATE OR REPLACE FUNCTION ha.backup_configure(driver text = NULL, location text = NULL, schedule text = 'unchanged',

@@ -121,7 +121,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
     checks.extend(slots::copies(&members));
     checks.extend(takeover::same_for_clients(&members));
     // Two members never fail over by themselves.
-    if members.len() > 2 + crate::status::regions::remote_learners() {
+    if members.len() > 2 + crate::status::regions::lasting_learners() {
         checks.push(failover_check(&candidates(faults)?, &members));
     }
     Ok(checks)

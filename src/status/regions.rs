@@ -2,6 +2,8 @@
 
 use crate::pg;
 use crate::shmem::{self, layout};
+use pg_ha_model::NodeId;
+use pg_ha_model::group::{Entries, REPORTING};
 
 /// One row of `ha.status_regions`.
 pub(crate) struct RegionRow {
@@ -69,13 +71,22 @@ pub(crate) fn crossing_streams(region: &str) -> Vec<String> {
         .collect()
 }
 
-/// How many members have no part in a failover because they are in a remote region.
-pub(crate) fn remote_learners() -> usize {
+/// How many members have no part in a failover, because they are in a remote region or reporting.
+pub(crate) fn lasting_learners() -> usize {
+    let entries = crate::node::entries::all();
+    let is_reporting = |id: u32| {
+        NodeId::new(id).is_ok_and(|node| entries.contains_key(&Entries::member_key(node, REPORTING)))
+    };
     shmem::area().map_or(0, |area| {
-        area.group.read(|group| {
-            let members = group.members.iter().take(group.count as usize);
-            members.filter(|member| member.is_remote && !member.votes).count()
-        })
+        let members = area.group.read(|group| group.members);
+        let is_lasting = |member: &&layout::MemberView| member.is_remote || is_reporting(member.node_id);
+        let count = area.group.read(|group| group.count as usize);
+        members
+            .iter()
+            .take(count)
+            .filter(is_lasting)
+            .filter(|member| !member.votes)
+            .count()
     })
 }
 

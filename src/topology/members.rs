@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::NodeId;
-use pg_ha_model::group::Entries;
+use pg_ha_model::group::{Entries, REPORTING};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
@@ -226,6 +226,20 @@ fn check_lost_commits(node: &Node) -> SqlResult<()> {
 pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
     if option == "weight" {
         return set_weight(node);
+    }
+    let is_own = || require_local_node().is_ok_and(|local| local.node_id == node.node_id);
+    if option == REPORTING && is_own() {
+        // The controller of a group of one may not run yet.
+        return match node.options[REPORTING].as_bool() {
+            Some(true) => Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("cannot make \"{}\" a reporting standby", node.node_name),
+            )
+            .detail("It is the primary.")
+            .hint("Switch over first.")),
+            _ if is_member(node) => set(node.node_id, option, "false".to_owned()),
+            _ => Ok(()),
+        };
     }
     if !is_member(node) {
         // A group of one needs its DSN once members rejoin after a forced promotion. It may not be bootstrapped yet.

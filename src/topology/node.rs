@@ -570,7 +570,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
                 options.insert(option.clone(), weight.into());
             }
         }
-        "nofailover" | "noloadbalance" | "nosync" => {
+        "nofailover" | "noloadbalance" | "nosync" | "reporting" => {
             let on = options::parse_boolean(&option, &required(value)?)?;
             if let Some(options) = node.options.as_object_mut() {
                 options.insert(option.clone(), on.into());
@@ -582,7 +582,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
                 format!("unrecognized node option \"{option}\""),
             )
             .detail(format!("Node \"{name}\" was not changed."))
-            .hint("Valid options are dsn, region, priority, nofailover, nosync, noloadbalance and weight."));
+            .hint("Valid options are dsn, region, priority, nofailover, nosync, noloadbalance, reporting and weight."));
         }
     }
     catalog::lock()?;

@@ -688,6 +688,9 @@ impl FailoverView<'_> {
         if self.state.is_remote(node) {
             return because("it is outside the primary's region, and failover_scope is region");
         }
+        if self.state.is_reporting(node) {
+            return because("it is a reporting standby");
+        }
         if !member.data_voter() {
             return because("it has no vote yet");
         }

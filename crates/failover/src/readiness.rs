@@ -133,9 +133,9 @@ pub(crate) fn region_obstacle(failover: &FailoverView<'_>, region: &str) -> Opti
     if state.region_of(primary) == Some(region) {
         return None;
     }
-    candidates.retain(|member| !state.is_delayed(member.id.node));
+    candidates.retain(|member| !state.is_delayed(member.id.node) && !state.is_reporting(member.id.node));
     if candidates.is_empty() {
-        return Some("it has only delayed standbys".to_owned());
+        return Some("it has only delayed or reporting standbys".to_owned());
     }
     let describe = |member: &&Member| {
         Some(format!(

@@ -161,7 +161,7 @@ impl PlannedStop {
             },
         };
         let is_taken = view.turn.is_some_and(|(turn, _)| turn == own);
-        if is_taken || !turn::prepares_stops(view, state) {
+        if is_taken || !turn::prepares_stops(view, state) || is_bystander(view, state) {
             return Outcome::Done;
         }
         if self.request.wait_ms == 0 {
@@ -244,6 +244,11 @@ impl PlannedStop {
             }
         }
     }
+}
+
+/// Whether this is a reporting standby that has given up its vote. Nothing depends on it.
+fn is_bystander(view: &MemberView, state: &GroupState) -> bool {
+    state.is_reporting(view.me) && state.voters().all(|member| member.id.node != view.me)
 }
 
 fn make_contact(view: &MemberView, state: &GroupState) -> Outcome {
@@ -337,7 +342,7 @@ fn has_caught_up(view: &MemberView, state: &GroupState) -> bool {
 
 /// Why a planned stop of this member could hold writes up. None: it could not.
 pub fn why_needed(view: &MemberView) -> Option<String> {
-    let state = view.state.as_ref()?;
+    let state = view.state.as_ref().filter(|state| !is_bystander(view, state))?;
     let other_turn =
         turn::current(view, state).filter(|turn| turn.node != view.me && turn::prepares_stops(view, state));
     if let Some(turn) = other_turn {

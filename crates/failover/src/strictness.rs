@@ -154,6 +154,7 @@ pub(crate) fn could_confirm(state: &GroupState, primary: NodeId, member: &Member
         && member.kind == MemberKind::Data
         && !member.nosync
         && !state.is_delayed(node)
+        && !state.is_reporting(node)
         && (state.failover_scope() != FailoverScope::Region
             || state.region_of(node) == state.region_of(primary))
 }

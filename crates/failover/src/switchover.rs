@@ -112,6 +112,12 @@ pub(crate) fn check_start(
             member_names(failover.state, &[target])
         ));
     }
+    if let Some(target) = target.filter(|target| failover.state.is_reporting(*target)) {
+        return SwitchoverStart::NoTarget(format!(
+            "{} is a reporting standby; turn its option reporting off first",
+            member_names(failover.state, &[target])
+        ));
+    }
     let able = able(failover, target);
     if able.is_empty() {
         return SwitchoverStart::NoTarget(match target {

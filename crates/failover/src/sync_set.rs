@@ -43,6 +43,7 @@ pub fn desired(state: &GroupState, primary: NodeId, streaming: &BTreeSet<NodeId>
         .map(|member| member.id.node)
         // After a restart or a failover it neither streams nor reports until its delay has passed.
         .filter(|node| !state.is_delayed(*node))
+        .filter(|node| !state.is_reporting(*node))
         .partition(|node| is_well_placed(state, primary, *node));
     let streams = |node: &NodeId| streaming.contains(node);
     let mut named: Vec<NodeId> = able.iter().copied().filter(streams).collect();

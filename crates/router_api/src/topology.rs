@@ -57,6 +57,8 @@ pub struct Member {
     pub weight: u32,
     /// It gets no reads.
     pub noloadbalance: bool,
+    /// It is the router's own server and a reporting standby, so that read port leads to it despite `noloadbalance`.
+    pub takes_own_reads: bool,
     /// It is not promoted automatically.
     pub nofailover: bool,
     /// Commits do not wait for it.

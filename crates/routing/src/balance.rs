@@ -9,13 +9,19 @@ pub struct Demand {
     pub max_lag: u64,
     /// A standby that is known to have replayed this far is preferred.
     pub position: u64,
-    /// A primary in the router's region is preferred to a standby elsewhere. Under `failover_scope = region` it always is.
-    pub prefers_near_primary: bool,
+    /// It has come to the read-write port. A primary in the router's region is then preferred to a standby elsewhere, as
+    /// it always is under `failover_scope = region`.
+    pub is_split: bool,
 }
 
 /// Whether a member may get reads, whatever its lag.
 pub fn takes_reads(member: &Member) -> bool {
     member.readable && !member.noloadbalance && member.weight > 0 && member.drain.is_none()
+}
+
+/// Whether a member may get the reads of its own router's read port, and of no other.
+pub fn takes_own_reads(member: &Member) -> bool {
+    member.readable && member.takes_own_reads && member.drain.is_none()
 }
 
 /// Whether a standby is near enough to the primary. The lag is unknown while there is none, and reads should go on then.
@@ -46,7 +52,17 @@ pub fn choose(
     number: u64,
     is_usable: impl Fn(&Member) -> bool,
 ) -> Option<&Member> {
-    let region = topology.local_member().map_or("", |member| &member.region);
+    let own = topology.local_member();
+    let region = own.map_or("", |member| &member.region);
+    let reporting = own.filter(|member| {
+        !demand.is_split
+            && takes_own_reads(member)
+            && is_current(topology, member, demand.max_lag)
+            && is_usable(member)
+    });
+    if reporting.is_some() {
+        return reporting;
+    }
     let standbys = || {
         topology.members.iter().filter(|member| {
             takes_reads(member) && is_current(topology, member, demand.max_lag) && is_usable(member)
@@ -55,7 +71,7 @@ pub fn choose(
     let rank = |member: &Member| (member.region == region, member.replay_lsn >= demand.position);
     let best = standbys().map(rank).max()?;
     let primary = topology.primary.and_then(|id| topology.member(id));
-    let prefers_near_primary = demand.prefers_near_primary || topology.home_region.is_some();
+    let prefers_near_primary = demand.is_split || topology.home_region.is_some();
     if !best.0 && prefers_near_primary && primary.is_some_and(|primary| primary.region == region) {
         return None;
     }
@@ -131,7 +147,7 @@ mod tests {
         assert_eq!(
             shares(
                 Demand {
-                    prefers_near_primary: true,
+                    is_split: true,
                     ..demand
                 },
                 none_near

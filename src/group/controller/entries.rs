@@ -56,18 +56,19 @@ impl Controller {
 
     /// Whether every other member is known to run a later release than the previous one.
     pub(super) fn are_all_upgraded(&self) -> bool {
-        let Some(local) = &self.view.local else {
-            return false;
-        };
-        let is_upgraded = |node: &NodeId| {
-            let peer = self.view.peer_status.get(node);
-            *node == local.me.node
-                || peer.and_then(|peer| Release::of(&peer.member_status.extension_version))
-                    > Some(Release::PREVIOUS)
-        };
-        local
-            .state()
-            .is_some_and(|state| state.members.keys().all(is_upgraded))
+        let state = self.view.state();
+        state.is_some_and(|state| state.members.keys().all(|node| self.is_upgraded(*node)))
+    }
+
+    /// Whether a member is known to run this release.
+    pub(super) fn is_upgraded(&self, node: NodeId) -> bool {
+        let peer = self.view.peer_status.get(&node);
+        self.view
+            .local
+            .as_ref()
+            .is_some_and(|local| local.me.node == node)
+            || peer.and_then(|peer| Release::of(&peer.member_status.extension_version))
+                > Some(Release::PREVIOUS)
     }
 
     /// Lets `sync_strict = auto` act once all members know it.

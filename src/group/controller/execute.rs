@@ -56,8 +56,8 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `ha.restart_command` may take to end the server.
 const RESTART_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn is_remote_learner(state: &GroupState, node: NodeId) -> bool {
-    state.is_remote(node) && state.voters().all(|member| member.id.node != node)
+fn is_lasting_learner(state: &GroupState, node: NodeId) -> bool {
+    (state.is_remote(node) || state.is_reporting(node)) && state.voters().all(|member| member.id.node != node)
 }
 
 impl Controller {
@@ -331,7 +331,7 @@ impl Controller {
         state
             .into_iter()
             .flat_map(followers)
-            .filter(|follower| !state.is_some_and(|state| is_remote_learner(state, follower.node)))
+            .filter(|follower| !state.is_some_and(|state| is_lasting_learner(state, follower.node)))
             .filter(|follower| follower.sender.streams && self.view.is_responsive(follower.node))
             .filter(|follower| self.view.rules().is_none_or(|rules| !rules.lags(follower.node)))
             .map(|follower| follower.sender.pid)

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::progress::Standstill;
 use pg_ha_failover::{BLOCKED_PORT, ServerRole};
 
+use pg_ha_model::Millis;
 use pg_ha_model::group::MemberKind;
 use pgrx::prelude::*;
 
@@ -22,6 +23,8 @@ use crate::pg::thread::Job;
 use crate::pg::{disk, server, wal};
 use crate::shmem::mailbox::request::MemberFault;
 
+/// A paused replay counts as standing still once it has left WAL waiting for this long.
+const PAUSE_LIMIT: Millis = Millis(10_000);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A probe that takes this long means that the disk hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +44,7 @@ pub(super) struct Monitor {
 
     processes: StalledProcesses,
     replay: Standstill,
+    pause: Standstill,
     /// Since when replay has been waiting for higher settings.
     shortfall_since: Option<Instant>,
     restarted_at: Option<Instant>,
@@ -88,6 +92,12 @@ impl Monitor {
             && !(is_paused || wal::recovery_waits_for_delay() || wal::recovery_waits_for_reads())
             && (status.streams || !wal::recovery_waits_for_wal());
         self.replay.observe(now(), status.replayed, has_work);
+        // A delayed standby gets no reads anyway, and is paused to rescue rows.
+        let is_held_up = is_paused && status.replayed < status.end.lsn && !wal::has_apply_delay();
+        self.pause.observe(now(), status.replayed, is_held_up);
+        if self.pause.stall() >= Some(PAUSE_LIMIT) {
+            return Some(MemberFault::paused_replay().reason);
+        }
         let processes = self.processes.check().map(str::to_owned);
         let replay = || format!("its WAL replay stands still at {}", status.replayed);
         match (self.replay.stall(), processes) {

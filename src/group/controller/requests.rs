@@ -7,7 +7,7 @@ use pg_ha_failover::request::{
     Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, force, no_member, plan,
 };
 use pg_ha_failover::{commits, start_delay, strictness};
-use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SETTINGS};
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, REPORTING, RaftRole, SETTINGS};
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
@@ -97,6 +97,20 @@ impl Controller {
         }
     }
 
+    fn set_reporting(&self, node_id: u32, is_on: bool) -> Result<Handling, RequestError> {
+        let local = self.view.local.as_ref().ok_or_else(no_member)?;
+        let state = local.state().ok_or_else(no_member)?;
+        let Some(target) = member(state, node_id) else {
+            // A node of another group.
+            return Ok(Handling::Answer(Value::Bool(false)));
+        };
+        let may_be_old = |member: &Member| {
+            let has_log = member.raft_role == RaftRole::Voter || state.has_held_log(member.id);
+            has_log && !self.is_upgraded(member.id.node)
+        };
+        plan::set_reporting(&local.core, target.id.node, is_on, may_be_old).map(Handling::Submit)
+    }
+
     fn dispatch(&mut self, request: Request) -> Result<Handling, RequestError> {
         use Handling::{Answer, Submit};
         let core = self
@@ -115,6 +129,11 @@ impl Controller {
                 Submit(plan::add_member(new_member(&new, state?)?))
             }
             Request::RemoveMember { node_id } => Submit(plan::remove_member(member(state?, node_id))),
+            Request::SetMember {
+                node_id,
+                option,
+                value,
+            } if option == REPORTING => self.set_reporting(node_id, value == "true")?,
             Request::SetMember {
                 node_id,
                 option,

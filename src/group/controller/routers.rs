@@ -386,6 +386,10 @@ impl Controller {
             let is_current = local.membership.left_behind.is_none();
             // A member that waits after a takeover has rows that the group has lost.
             described.noloadbalance |= !is_current && local.core.view().takes_over_by_region();
+            if state.is_reporting(member.id.node) {
+                described.takes_own_reads = is_local && !described.noloadbalance;
+                described.noloadbalance = true;
+            }
             if state.confirmed() == Some(member.id.node) && runs && writable && is_current {
                 primary = Some(id);
             }

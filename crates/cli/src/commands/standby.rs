@@ -35,6 +35,9 @@ pub(crate) struct StandbyOptions {
     /// Take the data from the group's newest backup and its WAL archive, instead of from the primary
     #[arg(long)]
     from_backup: bool,
+    /// A standby for reports: it has no vote, confirms no commits, and only its own read port leads to it
+    #[arg(long)]
+    reporting: bool,
     /// Do not ask before the standby takes private data to another region
     #[arg(short, long)]
     yes: bool,
@@ -123,6 +126,12 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
                     .execute(sql, &[&common.name, &dsn, &priority, &common.region])
             },
         )?;
+    }
+    if options.reporting {
+        common.step("make it a reporting standby", || {
+            let sql = "SELECT ha.node_set($1, 'reporting', 'on')";
+            source.connection().execute(sql, &[&common.name])
+        })?;
     }
     checksums::match_primary(&local, source.connection())?;
     local.start()?;

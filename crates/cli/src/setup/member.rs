@@ -14,6 +14,8 @@ use crate::host::server::Server;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 
+const REPORTING: &str = "SELECT node_name FROM ha.nodes WHERE options ->> 'reporting' = 'true'";
+
 /// How long a new member may make no progress before that counts as a failure.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same while its server starts, recovers or is rebuilt, and may be waiting for a slow archive or a checkpoint.
@@ -64,7 +66,8 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
         let sql = format!(
             "SELECT s.role, s.state, s.lsn - '0/0' AS position, s.lag_bytes, s.node_name, \
                     to_jsonb(s) ->> 'bytes_done' AS copied, \
-                    e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 OR {IS_REMOTE} AS ready, \
+                    e.eligible OR e.priority = 0 OR s.role <> 'standby' OR count(*) OVER own < 3 OR {IS_REMOTE} \
+                      OR s.node_name IN ({REPORTING}) AS ready, \
                     min(s.node_name::text) FILTER (WHERE s.role = 'primary') OVER own AS primary_name \
                FROM ha.status s LEFT JOIN ha.explain_failover() e USING (node_name) \
              WINDOW own AS (PARTITION BY s.group_name)"
@@ -195,10 +198,22 @@ pub(crate) fn rejection(primary: &str, cause: &str) -> Error {
 pub(crate) fn show_group(session: &Session) -> Result<()> {
     show_session(session)?;
     let group = GroupView::read(&session.connection)?;
-    if group.mode != SiteMode::HomeVotes && group.members.len() == 2 {
+    let reporting = session.connection.query(REPORTING, &[])?;
+    let is_reporting = |name: &str| reporting.iter().any(|row| row.text("node_name") == name);
+    let voters = group.members.iter().filter(|it| !is_reporting(&it.name)).count();
+    if group.mode == SiteMode::HomeVotes || voters % 2 == 1 {
+        return Ok(());
+    }
+    if voters == 2 {
         say!(
             "\nA group of two cannot fail over, and stops writes if either member is down. Add another standby or a \
              witness."
+        );
+    } else {
+        say!(
+            "\nThe group has {voters} voters, and survives the loss of no more of them than with {}. Add a witness, or take \
+             one standby's vote: SELECT ha.node_set(NAME, 'reporting', 'on').",
+            voters - 1
         );
     }
     Ok(())

@@ -65,7 +65,7 @@ fn awaited_voters(failover: &FailoverView<'_>, target: NodeId) -> Vec<NodeId> {
     state
         .members
         .values()
-        .filter(|member| member.raft_role == RaftRole::Learner)
+        .filter(|member| member.raft_role == RaftRole::Learner && !state.is_reporting(member.id.node))
         .filter(|member| state.region_of(member.id.node) == state.region_of(target))
         .filter(|member| member.id.node == target || could_vote(member.id.node, member.kind))
         .map(|member| member.id.node)

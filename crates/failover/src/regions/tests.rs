@@ -155,3 +155,25 @@ fn commits_wait_in_the_region_that_the_settings_name() {
     state.settings.sync_strict = true;
     assert_eq!(wanted(&state, &[2, 3, 4]), rule(&[4, 5, 6], 2));
 }
+
+#[test]
+fn a_reporting_standby_leaves_the_sync_set_and_then_loses_its_vote() {
+    let (view, mut state) = two_sites(&[1, 2, 3, 4, 5, 6]);
+    state.settings.failover_scope = FailoverScope::Group;
+    state.coverage = vec![rule(&[2, 3, 4], 1)];
+    confirm(&mut state);
+    let key = pg_ha_model::group::Entries::member_key(node(4), pg_ha_model::group::REPORTING);
+    state.entries.replace(&key, None, Some("on")).unwrap();
+    let all = state.members.keys().copied().collect();
+    assert!(!desired(&state, node(1), &all).standbys.contains(&node(4)));
+    assert!(!state.is_electable(&state.members[&node(4)]));
+    confirm(&mut state);
+    assert_eq!(moves(&view, &state), []);
+    state.coverage = vec![rule(&[2, 3], 1)];
+    assert_eq!(moves(&view, &state), demote(4));
+    assert_eq!(state.confirm_voters(), None, "the voters' entry stays");
+
+    // A forced promotion has made it the primary.
+    state.coverage = vec![SyncRule::alone(SyncPolicy::Quorum, node(4))];
+    assert!(state.should_vote(&state.members[&node(4)]));
+}

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    Command, EntryError, GroupState, Member, MemberChange, MemberId, MemberKind, Readmission, RestartPlan,
-    Schedule, SettingError,
+    Command, Entries, EntryError, GroupState, Member, MemberChange, MemberId, MemberKind, REPORTING,
+    Readmission, RestartPlan, Schedule, SettingError,
 };
 use pg_ha_model::{NodeId, PgTimestamp};
 
@@ -77,6 +77,44 @@ pub fn set_member(state: &GroupState, node: NodeId, option: &str, value: &str) -
         || Plan::Propose(Command::SetMember { node, change }, goal),
         Plan::Done,
     ))
+}
+
+/// Makes a member a reporting standby, or an ordinary one. `may_be_old` says whether a member that has the log may run
+/// the previous release, which would not accept the move of the vote.
+pub fn set_reporting(
+    core: &MemberLoop,
+    node: NodeId,
+    is_on: bool,
+    may_be_old: impl Fn(&Member) -> bool,
+) -> Result<Plan, RequestError> {
+    let state = core.state().ok_or_else(no_member)?;
+    let key = Entries::member_key(node, REPORTING);
+    let expected = state.entries.get(&key).map(str::to_owned);
+    if is_on && expected.is_none() {
+        let name = member_names(state, &[node]);
+        let refusal = RequestError::new("55000", format!("cannot make {name} a reporting standby"));
+        if state.primary() == Some(node) {
+            return Err(refusal.detail("It is the primary.").hint("Switch over first."));
+        }
+        if state
+            .members
+            .get(&node)
+            .is_some_and(|it| it.kind == MemberKind::Witness)
+        {
+            return Err(refusal
+                .detail("It is a witness, which has no data.")
+                .hint("Name a standby."));
+        }
+        if let Some(old) = state.members.values().find(|member| may_be_old(member)) {
+            return Err(refusal
+                .detail(format!(
+                    "Member \"{}\" runs the previous release, or has not answered.",
+                    old.name
+                ))
+                .hint("Upgrade and start all members first."));
+        }
+    }
+    set_entry(core, key, expected, is_on.then(|| "on".to_owned()))
 }
 
 /// Pauses or resumes automatic failover.

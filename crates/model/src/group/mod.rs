@@ -67,7 +67,7 @@ pub enum MemberKind {
 /// Whether a member's vote counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
-    /// It receives the log and has no vote: it is new, or outside the region that votes.
+    /// It receives the log and has no vote: it is new, reporting, or outside the region that votes.
     Learner,
     /// It votes.
     Voter,
@@ -209,6 +209,8 @@ pub const TEXT_MAX_BYTES: usize = 8192;
 
 /// The member option with which a delayed standby marks itself.
 pub const DELAYED: &str = "delayed";
+/// The member option of a standby for reports.
+pub const REPORTING: &str = "reporting";
 
 /// The replicated state of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -275,7 +277,16 @@ impl GroupState {
 
     /// Whether an automatic failover may choose a member.
     pub fn is_electable(&self, member: &Member) -> bool {
-        member.electable() && !self.is_delayed(member.id.node) && !self.is_remote(member.id.node)
+        let node = member.id.node;
+        member.electable() && !self.is_delayed(node) && !self.is_reporting(node) && !self.is_remote(node)
+    }
+
+    /// Whether a member is a standby for reports, which has no part in the group's decisions. The option rests while a
+    /// forced promotion has made it the primary.
+    pub fn is_reporting(&self, node: NodeId) -> bool {
+        self.entries.get(&Entries::member_key(node, REPORTING)).is_some()
+            && self.primary() != Some(node)
+            && self.coverage.last().is_none_or(|rule| rule.primary != node)
     }
 
     /// Whether a member is a standby with `recovery_min_apply_delay`.

@@ -64,7 +64,7 @@ impl GroupState {
         self.settings.sync_region
     }
 
-    /// Whether a setting about regions is on, or votes are still being restored.
+    /// Whether a setting about regions is on, or votes have moved and are not all restored.
     pub fn uses_regions(&self) -> bool {
         self.settings.region_setting().is_some() || self.entries.get(APPLIED_VOTERS).is_some()
     }
@@ -100,17 +100,24 @@ impl GroupState {
     /// region, or always if that region has no data.
     pub fn should_vote(&self, member: &Member) -> bool {
         let is_data_nearby = |other: &Member| other.kind == MemberKind::Data && other.region == member.region;
-        !self.is_remote(member.id.node)
+        let is_well_placed = !self.is_remote(member.id.node)
             || self.target_region() == Some(member.region.as_str())
-            || !self.members.values().any(is_data_nearby)
+            || !self.members.values().any(is_data_nearby);
+        is_well_placed && !self.is_reporting(member.id.node)
     }
 
-    /// Whether a vote may be given or taken. Where votes move between regions, the primary must have applied the last
+    /// Whether a member may be without a vote for good.
+    fn has_lasting_learners(&self) -> bool {
+        self.failover_scope() == FailoverScope::Region
+            || self.members.keys().any(|node| self.is_reporting(*node))
+    }
+
+    /// Whether a vote may be given or taken. Where members can lose their votes, the primary must have applied the last
     /// move. It could otherwise collect leases from a majority that shares no member with the present one.
     pub fn may_move_vote(&self) -> bool {
         match self.applied_voters() {
             Some((_, voters)) => voters == self.voter_list(),
-            None => self.failover_scope() == FailoverScope::Group,
+            None => !self.has_lasting_learners(),
         }
     }
 
@@ -118,8 +125,7 @@ impl GroupState {
     /// again, the command removes the entry.
     pub fn confirm_voters(&self) -> Option<Command> {
         let applied = self.applied_voters();
-        let is_restored =
-            self.failover_scope() == FailoverScope::Group && self.voters().count() == self.members.len();
+        let is_restored = !self.has_lasting_learners() && self.voters().count() == self.members.len();
         let value = match (self.may_move_vote(), applied) {
             (false, _) => {
                 let serial = applied.map_or(0, |(serial, _)| serial.wrapping_add(1));

@@ -229,7 +229,7 @@ fn routes(topology: &Topology) -> Routes {
     let moved = topology.moved.as_ref();
     Routes {
         primary: topology.primary,
-        standbys: ids(balance::takes_reads),
+        standbys: ids(|member| balance::takes_reads(member) || balance::takes_own_reads(member)),
         draining: ids(|member| member.drain.is_some()),
         moved: moved.map(|moved| (moved.databases().cloned().collect(), Box::new(routes(&moved.to)))),
     }

@@ -26,6 +26,7 @@ mod postgres_19;
 mod process_state;
 mod reads;
 mod release;
+mod reporting;
 mod saved_password;
 mod session;
 mod sharing;
@@ -70,6 +71,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     listeners::SCENARIOS,
     fresh_reads::SCENARIOS,
     reads::SCENARIOS,
+    reporting::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,
     process_state::SCENARIOS,

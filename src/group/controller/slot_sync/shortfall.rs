@@ -84,7 +84,7 @@ impl SlotSync {
         let local = view.local.as_ref()?;
         let state = local.state()?;
         let member = state.members.get(&node)?;
-        if member.kind != MemberKind::Data || state.is_delayed(node) {
+        if member.kind != MemberKind::Data || state.is_delayed(node) || state.is_reporting(node) {
             return None;
         }
         let (missing, reported) = if node == local.me.node {

@@ -178,7 +178,8 @@ impl Facts {
             plan.obstacles
                 .push(format!("The state of \"{name}\" is \"{}\"{why}.", target.state));
         } else if !changes_site && !target.votes {
-            plan.obstacles.push(format!("\"{name}\" has no vote yet."));
+            plan.obstacles
+                .push(format!("\"{name}\" has no vote yet, or is a reporting standby."));
         }
         plan.obstacles.extend(
             self.missing_slots(target)

@@ -47,7 +47,7 @@ pub(super) fn choose_subpool(client: &Client, request: &[u8], context: &mut Cont
         let demand = Demand {
             max_lag: context.config.max_lag_bytes,
             position: required_position(client),
-            prefers_near_primary: is_split,
+            is_split,
         };
         context.reads += 1;
         let standby = balance::choose(topology, demand, context.reads, |member| {
