@@ -8,8 +8,8 @@ use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
 use crate::commands::{
-    backup, compare, database, import, init, part, restore, router, service, shard, standby, status, tls,
-    uninstall, upgrade,
+    backup, compare, database, events, import, init, part, restore, router, service, shard, standby, status,
+    tls, uninstall, upgrade,
 };
 use crate::host::directory::install_file;
 use crate::host::hba::Network;
@@ -86,7 +86,7 @@ pub(crate) enum Command {
 /// The commands that connect to a running member.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Show nodes, subscriptions and findings
+    /// Show whether writes work, the members and the findings
     Status {
         #[command(flatten)]
         options: status::StatusOptions,
@@ -101,6 +101,13 @@ pub(crate) enum ClientCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show the events of all members, in one order
+    Events {
+        #[command(flatten)]
+        options: events::EventsOptions,
         #[command(flatten)]
         target: Target,
     },
@@ -286,6 +293,15 @@ pub(crate) enum ClientCommand {
 }
 
 impl ClientCommand {
+    /// Whether it takes a data directory. It then leaves root by itself, and keeps a way to systemd.
+    pub(crate) fn works_on_files(&self) -> bool {
+        match self {
+            ClientCommand::Upgrade { options, .. } => options.data_directory().is_some(),
+            ClientCommand::Shard { action, .. } => action.server().is_some(),
+            _ => false,
+        }
+    }
+
     /// The connection options from the innermost position to the outermost, except those before the subcommand.
     pub(crate) fn targets(&self) -> Vec<&Target> {
         use ClientCommand::*;
@@ -301,6 +317,7 @@ impl ClientCommand {
             Status { target, .. }
             | RestorePoint { target, .. }
             | Doctor { target, .. }
+            | Events { target, .. }
             | History { target, .. }
             | Switchover { target, .. }
             | Promote { target, .. }

@@ -7,6 +7,7 @@ use clap::{Command, CommandFactory, FromArgMatches};
 use pg_ha_model::conninfo::pasted;
 
 use crate::arguments::Arguments;
+use crate::terminal::outcome;
 
 const WIDTH: usize = 100;
 
@@ -27,7 +28,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
         "Start and stop",
         &["start", "stop", "restart", "service", "router"],
     ),
-    ("Inspect", &["status", "doctor", "history", "help"]),
+    ("Inspect", &["status", "doctor", "events", "history", "help"]),
     (
         "Operate a group",
         &[
@@ -67,6 +68,7 @@ const EXAMPLES: &[&str] = &[
     "pg_ha status",
     "pg_ha status --watch -d 'host=db1,db2,db3 user=postgres'",
     "pg_ha doctor --host db1.example.com",
+    "pg_ha events --since yesterday",
     "pg_ha history",
     "pg_ha switchover n2 --dry-run",
     "pg_ha switchover n2",
@@ -106,6 +108,7 @@ const EXAMPLES: &[&str] = &[
 pub(crate) fn arguments_or_exit() -> Arguments {
     with_sections(definition())
         .try_get_matches()
+        .inspect(outcome::read_options)
         .and_then(|matches| Arguments::from_arg_matches(&matches))
         .unwrap_or_else(|error| exit(&without_secrets(error)))
 }
@@ -135,6 +138,7 @@ fn without_secrets(mut error: clap::Error) -> clap::Error {
 pub(crate) fn definition() -> Command {
     Arguments::command()
         .after_help(OVERVIEW)
+        .mut_subcommands(outcome::with_option)
         .mut_subcommands(|subcommand| with_examples(subcommand, "pg_ha"))
 }
 

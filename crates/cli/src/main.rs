@@ -11,30 +11,38 @@ mod help;
 mod host;
 mod setup;
 
+use std::io::Write;
+
 use clap::CommandFactory;
 use pg_ha_model::Conninfo;
 
 use crate::arguments::{Arguments, ClientCommand, Command};
 use crate::cluster::session::Session;
+use crate::cluster::stopped_member::{Answered, ask_any};
 use crate::cluster::{access, operations, target};
 use crate::commands::{
-    backup, compare, database, doctor, dry_run, group, import, init, join, part, rejoin, restore,
+    backup, compare, database, doctor, dry_run, events, group, import, init, join, part, rejoin, restore,
     restore_point, rotate_password, router, run, server, service, shard, standby, status, tls, uninstall,
     upgrade, witness,
 };
+use crate::host::systemd::split;
 use crate::setup::options::ServerOptions;
 use crate::terminal::error::Result;
-use crate::terminal::{interrupt, output};
+use crate::terminal::{interrupt, outcome, output};
 
 fn main() {
     let arguments = help::arguments_or_exit();
     interrupt::install();
-    let outcome = run(&arguments);
-    if let Err(error) = &outcome {
+    let result = run(&arguments);
+    if let Err(error) = &result {
         output::step(&error.to_string());
     }
+    if outcome::is_wanted() {
+        // A reader that has left is no failure.
+        let _ = writeln!(std::io::stdout(), "{}", outcome::describe(&result));
+    }
     // Nothing waits for the threads that ask other members.
-    pg_ha_router::exit(if matches!(outcome, Ok(true)) { 0 } else { 1 })
+    pg_ha_router::exit(if matches!(result, Ok(true)) { 0 } else { 1 })
 }
 
 /// Runs the subcommand. Returns false if it worked, but found something.
@@ -53,7 +61,11 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Client(command) => {
             let mut targets = command.targets();
             targets.push(&arguments.target);
-            return run_client(command, &target::parameters(&targets)?);
+            let parameters = target::parameters(&targets)?;
+            if !target::names_role(&parameters) && !command.works_on_files() {
+                split::become_default_user()?;
+            }
+            return run_client(command, &parameters);
         }
         _ if !arguments.target.is_empty() => refuse_connection_options(),
         Command::Init(options) => make_server(&options.server, || init::run(options))?,
@@ -110,9 +122,15 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
     };
     let no_copies = "Its groups hold different rows. \"pg_ha doctor\" checks the cluster.";
     match command {
-        ClientCommand::Status { options, .. } => status::run(parameters, options)?,
+        ClientCommand::Status { options, .. } => drop(ask_any(parameters, |at| status::run(at, options))?),
         ClientCommand::Doctor { all, json, .. } => {
-            return doctor::run(parameters, *all, *json);
+            let answer = ask_any(parameters, |at| doctor::run(at, *all, *json))?;
+            return Ok(matches!(answer, Answered::AsAsked(true)));
+        }
+        ClientCommand::Events { options, .. } => {
+            let (Answered::AsAsked(is_complete) | Answered::ByAnother(is_complete)) =
+                ask_any(parameters, |at| events::run(at, options))?;
+            return Ok(is_complete);
         }
         ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
         ClientCommand::Switchover {

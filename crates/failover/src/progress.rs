@@ -4,7 +4,7 @@
 //! the position moves. Its *lag* is the time that it needs to reach a position of the primary. The sync set, planned
 //! operations and the status all use this one judgement.
 
-use pg_ha_model::{Lsn, Millis};
+use pg_ha_model::{Lsn, Millis, marker};
 
 /// A position that has work to do counts as stalled when it has not moved for this long. A lag this long counts too.
 pub const STALL_TIME: Millis = Millis(3_000);
@@ -109,7 +109,8 @@ impl Progress {
 /// A clause for messages about a stalled standby.
 pub fn describe_stall(duration: Millis) -> String {
     format!(
-        "it lacks WAL of the primary, and has flushed none for {} s",
+        "it lacks WAL of the primary, and {} for {} s",
+        marker::NOT_FLUSHING,
         duration.0 / 1000
     )
 }

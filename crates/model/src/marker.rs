@@ -18,6 +18,9 @@ pub const COMMITS_STOP: &str = "commits stop";
 /// In the `last_error` of a member that has missed a forced promotion.
 pub const MISSED_PROMOTION: &str = "a forced promotion has started generation";
 
+/// In the `last_error` of a stalled standby that confirms no commits.
+pub const NOT_FLUSHING: &str = "has flushed none";
+
 /// In the `last_error` of a join that the cluster has given up.
 pub const JOIN_ENDED: &str = "has ended the join";
 

@@ -24,6 +24,7 @@ pub(crate) mod shard_directory;
 pub(crate) mod site_change;
 pub(crate) mod sites;
 pub(crate) mod status;
+pub(crate) mod stopped_member;
 pub(crate) mod superuser;
 pub(crate) mod target;
 pub(crate) mod terms;

@@ -32,6 +32,16 @@ impl Target {
     }
 }
 
+/// Whether the user has chosen the role to log in as, here or through libpq's environment.
+pub(crate) fn names_role(parameters: &Conninfo) -> bool {
+    ["user", "service"]
+        .iter()
+        .any(|keyword| parameters.get(keyword).is_some())
+        || ["PGUSER", "PGSERVICE"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some())
+}
+
 /// The parameters that the options give; an earlier target wins. As in psql, a connection string wins over the rest.
 pub(crate) fn parameters(targets: &[&Target]) -> Result<Conninfo> {
     let first =

@@ -40,7 +40,7 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
         return Ok(failed == 0);
     }
     if !rows.is_empty() {
-        say!("{}\n", render::findings(&rows));
+        say!("{}\n", render::findings(&rows, None));
     }
     match failed {
         0 => say!("All {total} checks passed."),
@@ -48,7 +48,7 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
     }
     if is_standby {
         say!(
-            "This is a standby. Only the primary checks subscriptions, slots and failover; \
+            "This is a standby. Only the primary checks replication and failover; \
              \"pg_ha status\" includes its findings."
         );
     }

@@ -8,7 +8,7 @@ use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, SiteMode};
 use crate::cluster::{operations, shard_addresses, watch};
 use crate::terminal::error::Result;
-use crate::terminal::output;
+use crate::terminal::{outcome, output};
 
 /// How long a change of primary that was under way already gets to end.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ pub(crate) fn make_primary(
     let name = node.unwrap_or(&session.name).to_owned();
     let sql = "SELECT FROM ha.status WHERE node_name = $1 AND role = 'primary' AND state = 'running'";
     if session.connection.exists(sql, &[&name])? {
-        say!("Node \"{name}\" is the primary already.");
+        output::unchanged(&format!("Node \"{name}\" is the primary already."));
         return shard_addresses::await_stored(&mut session);
     }
     let mut observer = session.reopen()?;
@@ -108,6 +108,7 @@ pub(crate) fn set_paused(session: &Session, paused: bool) -> Result<()> {
     let changed = session
         .connection
         .exists(&format!("SELECT WHERE ha.{function}()"), &[])?;
+    outcome::set_changed(changed);
     let already = if changed { "" } else { " already" };
     say!(
         "Automatic failover of group \"{}\" is {state}{already}.",

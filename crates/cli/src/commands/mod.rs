@@ -5,6 +5,7 @@ pub(crate) mod compare;
 pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod dry_run;
+pub(crate) mod events;
 pub(crate) mod group;
 pub(crate) mod import;
 pub(crate) mod init;

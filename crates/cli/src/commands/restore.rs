@@ -99,7 +99,7 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     options.user.drop_root()?;
     let path = directory::absolute(&options.data_directory)?;
     if options.if_not_exists && holds_server(&path) {
-        say!("\"{}\" holds a server already.", path.display());
+        crate::terminal::output::unchanged(&format!("\"{}\" holds a server already.", path.display()));
         return Ok(());
     }
     let from = locate(options)?;

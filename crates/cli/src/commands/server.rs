@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::host::machine;
 use crate::host::server::Server;
+use crate::host::service;
+use crate::host::systemd::drop_in;
+use crate::host::systemd::split::{self, UserOption};
 use crate::terminal::error::Result;
+use crate::terminal::output;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LocalServer {
@@ -14,18 +17,27 @@ pub(crate) struct LocalServer {
     /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
     #[arg(long, value_name = "DIR")]
     bindir: Option<PathBuf>,
+    #[command(flatten)]
+    user: UserOption,
 }
 
 pub(crate) fn start(options: &LocalServer, foreground: bool) -> Result<()> {
-    machine::refuse_root()?;
+    if foreground {
+        options.user.drop_root()?;
+    } else {
+        options.user.split()?;
+    }
     let server = Server::open(&options.data_directory, options.bindir.as_deref())?;
     if foreground {
         return Err(server.exec());
     }
     server.wait_for_transition()?;
-    match server.is_running() {
-        true => say!("The server is running already."),
-        false => server.start()?,
+    if server.is_running() {
+        output::unchanged("The server is running already.");
+        return Ok(());
     }
-    Ok(())
+    match drop_in::of(&server.data_directory).filter(|_| split::has_root()) {
+        Some(unit) => service::start_unit(&server, &unit.name),
+        None => server.start(),
+    }
 }

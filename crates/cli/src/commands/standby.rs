@@ -10,6 +10,7 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::sites::GroupView;
 use crate::cluster::{citus, node, residency};
 use crate::host::directory::{self, NewDirectory};
+use crate::host::raft_log;
 use crate::host::server::Server;
 use crate::host::{hba, machine, programs, settings};
 use crate::setup::checksums;
@@ -29,9 +30,9 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(crate) struct StandbyOptions {
     #[command(flatten)]
     pub(crate) member: MemberOptions,
-    /// Preference in a failover, from 0 (never) to 1000
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=1000))]
-    priority: u16,
+    /// Preference in a failover, from 0 (never) to 1000 [default: 100]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(..=1000))]
+    priority: Option<u16>,
     /// Take the data from the group's newest backup and its WAL archive, instead of from the primary
     #[arg(long)]
     from_backup: bool,
@@ -47,6 +48,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     let common = &options.member.server;
     let destination = Destination::inspect(common)?;
     if destination.is_member {
+        report_ignored(&destination, options);
         return member::resume(&destination, &options.member);
     }
     let mut source = Source::open(&options.member.from)?;
@@ -119,7 +121,10 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
                 common.name, source.session.group
             ),
             || {
-                let (dsn, priority) = (source.dsn_of(&local)?, options.priority.to_string());
+                let (dsn, priority) = (
+                    source.dsn_of(&local)?,
+                    options.priority.unwrap_or(100).to_string(),
+                );
                 let sql = "SELECT ha.standby_create($1, $2, $3, $4)";
                 source
                     .connection()
@@ -146,6 +151,29 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
                 WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
     source.connection().execute(sql, &[&slot.flatten()])?;
     member::show_group(&source.session)
+}
+
+/// Names the options that an existing member does not have.
+fn report_ignored(destination: &Destination, options: &StandbyOptions) {
+    let server = destination.server.as_ref();
+    let Some(state) = server.and_then(|server| raft_log::read(&server.state_directory()).ok()) else {
+        return;
+    };
+    for own in state
+        .members
+        .values()
+        .filter(|it| it.name == options.member.server.name)
+    {
+        if options
+            .priority
+            .is_some_and(|priority| u32::from(priority) != own.priority)
+        {
+            output::step("--priority is ignored; use ha.node_set().");
+        }
+        if options.reporting && !state.is_reporting(own.id.node) {
+            output::step("--reporting is ignored; use ha.node_set().");
+        }
+    }
 }
 
 /// The member from which the standby copies: the primary, or in a remote region the relay.

@@ -48,11 +48,18 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         .connection
         .value("SELECT now()::timestamptz(0)", &[])?
         .unwrap_or_default();
+    let verdict = status::verdict::judge(&report);
     if !options.json {
         let clear = options.watch.is_some() && std::io::stdout().is_terminal();
+        let line = [Some(verdict.summary().as_str()), verdict.advice()]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join(" ");
         say!(
-            "{}Connected to {name} at {now}\n",
-            if clear { "\x1b[H\x1b[2J" } else { "" }
+            "{}{}\nConnected to {name} at {now}\n",
+            if clear { "\x1b[H\x1b[2J" } else { "" },
+            output::printable(&line)
         );
         say!("{}", render::tables(&report));
     }
@@ -86,6 +93,8 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
                             "subscriptions": report.subscriptions, "slots": report.slots,
                             "findings": report.findings, "backups": backups});
+        object["verdict"] = json!({"writes": verdict.writes.as_str(), "seconds": verdict.lasted,
+                                   "summary": verdict.summary(), "advice": verdict.advice()});
         if !report.regions.is_empty() {
             object["regions"] = report.regions.into();
         }
@@ -104,7 +113,7 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
             None => say!("{object:#}"),
         }
     } else if !report.findings.is_empty() {
-        say!("\n{}", render::findings(&report.findings));
+        say!("\n{}", render::findings(&report.findings, verdict.advice()));
     } else if options.watch.is_none() {
         say!("\nNo findings.");
     }

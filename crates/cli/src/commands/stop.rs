@@ -9,7 +9,9 @@ use pg_ha_model::group::Turn;
 
 use crate::cluster::planned_stop;
 use crate::host::server::{self, Server};
-use crate::host::{directory, machine};
+use crate::host::systemd::root::Request;
+use crate::host::systemd::split::{self, UserOption};
+use crate::host::{directory, service};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -29,6 +31,8 @@ pub(crate) struct StopOptions {
     /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
     #[arg(long, value_name = "DIR")]
     bindir: Option<PathBuf>,
+    #[command(flatten)]
+    user: UserOption,
     /// Wait for this member's turn, switch over, and let the routers finish their transactions first
     #[arg(long)]
     planned: bool,
@@ -45,8 +49,21 @@ pub(crate) struct StopOptions {
 
 /// Returns false if a dry run finds that the member is needed.
 pub(crate) fn run(options: &StopOptions) -> Result<bool> {
-    machine::refuse_root()?;
+    options.user.split()?;
     let server = Server::open(&options.data_directory, options.bindir.as_deref());
+    if let Ok(server) = &server
+        && split::has_root()
+        && !options.dry_run
+        && let Some(unit) = service::running_unit(server).filter(|_| service::is_managed(server))
+    {
+        // The unit would start the server again. Its own stop is a planned one.
+        split::ask(&Request::Stop(unit.clone()))?;
+        if archives(server) {
+            require_archived(&server.data_directory)?;
+        }
+        say!("The server has stopped, through {unit}.");
+        return Ok(true);
+    }
     // A planned stop also works while a package upgrade has removed the server's programs.
     let postmaster = Postmaster::find(&options.data_directory).filter(|_| options.planned);
     let Some(postmaster) = postmaster else {
@@ -57,7 +74,7 @@ pub(crate) fn run(options: &StopOptions) -> Result<bool> {
                     require_archived(&server.data_directory)?;
                 }
             }
-            _ => say!("The server is not running."),
+            _ => output::unchanged("The server is not running."),
         }
         return Ok(true);
     };

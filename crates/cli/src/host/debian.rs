@@ -107,6 +107,14 @@ impl DebianCluster {
     }
 }
 
+/// The data directories of all registered clusters.
+pub(crate) fn data_directories() -> Vec<PathBuf> {
+    let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+    let clusters = entries(CONFIGURATION.into()).flat_map(|version| entries(version.path()));
+    let named = clusters.filter_map(|cluster| named_data_directory(&cluster.path().join("postgresql.conf")));
+    named.map(PathBuf::from).collect()
+}
+
 /// The last `data_directory` in a configuration file and those that it includes. Patroni moves it to an included one.
 fn named_data_directory(file: &Path) -> Option<String> {
     let mut assignments = configuration_file::assignments(file).into_iter().flatten();

@@ -10,6 +10,7 @@ pub(crate) mod last_start;
 pub(crate) mod machine;
 pub(crate) mod password;
 pub(crate) mod programs;
+pub(crate) mod raft_log;
 mod rights;
 pub(crate) mod server;
 pub(crate) mod service;

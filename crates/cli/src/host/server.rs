@@ -271,6 +271,14 @@ impl Server {
         error.detail(parts.join("\n"))
     }
 
+    /// The last FATAL or PANIC among the last lines of the log, or else its last line. An earlier one is some session's.
+    pub(crate) fn last_words(&self) -> Option<String> {
+        let lines = last_lines(&self.log(), 0)?;
+        let is_fatal = |line: &&str| ["FATAL:", "PANIC:"].iter().any(|level| line.contains(level));
+        let line = lines.lines().rfind(is_fatal).or(lines.lines().last())?;
+        Some(line.to_owned())
+    }
+
     /// Starts the server and waits until it accepts connections.
     pub(crate) fn start(&self) -> Result<()> {
         self.start_with(self.pg_ctl("start"))

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::Conninfo;
+
 use super::adoption;
 use super::options::ServerOptions;
 use crate::cluster::connection::Connection;
@@ -10,9 +12,11 @@ use crate::cluster::local_login::LocalLogin;
 use crate::cluster::roles;
 use crate::cluster::session::Session;
 use crate::host::directory::{self, Contents};
+use crate::host::raft_log;
 use crate::host::server::Server;
 use crate::host::{machine, service, settings};
 use crate::terminal::error::{Cause, Error, Result};
+use crate::terminal::outcome;
 use crate::terminal::output::{self, Progress};
 use crate::terminal::poll::Poll;
 use crate::terminal::stall::Stall;
@@ -134,6 +138,8 @@ impl Destination {
             "The server is node \"{}\" already; its settings stay as they are.",
             options.name
         ));
+        report_ignored(server, options);
+        outcome::set_changed(false);
         if !server.is_running() {
             options.step("start the server", || service::start(server))?;
         }
@@ -174,6 +180,38 @@ impl Destination {
         let database = server.setting("ha.database").filter(|name| !name.is_empty());
         let connection = connect_when_settled(server, database.as_deref().unwrap_or("postgres"))?;
         Ok(Some((server, connection)))
+    }
+}
+
+/// Names the options that a member does not have, since they apply only when it is set up.
+fn report_ignored(server: &Server, options: &ServerOptions) {
+    let ignored = |option: &str, instead: &str| output::step(&format!("{option} is ignored; {instead}."));
+    for (name, value) in &options.settings {
+        if server.setting(name).as_ref() != Some(value) {
+            ignored(&format!("--set {name}"), "use ha.parameter_set() or ALTER SYSTEM");
+        }
+    }
+    if options.port.is_some_and(|port| server.port() != Some(port)) {
+        ignored("--port", "a member keeps its port");
+    }
+    if !options.allow.is_empty() {
+        ignored("--allow", "use \"pg_ha allow\"");
+    }
+    let state = raft_log::read(&server.state_directory()).ok();
+    let mut members = state.iter().flat_map(|state| state.members.values());
+    let Some(own) = members.find(|member| member.name == options.name) else {
+        return;
+    };
+    if options
+        .region
+        .as_ref()
+        .is_some_and(|region| *region != own.region)
+    {
+        ignored("--region", "use ha.node_set()");
+    }
+    let dsn = Conninfo::parse(&own.dsn).unwrap_or_default();
+    if options.host.is_some() && options.host.as_deref() != dsn.get("host") {
+        ignored("--host", "use ha.node_set()");
     }
 }
 

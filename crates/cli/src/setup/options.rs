@@ -68,6 +68,7 @@ impl ServerOptions {
             return Ok(());
         }
         interrupt::RESUMABLE.store(true, SeqCst);
+        crate::terminal::outcome::set_changed(true);
         output::step(&format!("- {what}"));
         perform()
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod error;
 pub(crate) mod interrupt;
+pub(crate) mod outcome;
 #[macro_use]
 pub(crate) mod output;
 pub(crate) mod poll;

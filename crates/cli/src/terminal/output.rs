@@ -6,15 +6,29 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::error::{Context, Error, Result};
+use super::outcome;
 
 pub(crate) use pg_ha_model::text::{bytes, duration};
 
 /// Like `println!`, but a closed pipe is no reason to panic.
 macro_rules! say {
-    ($($argument:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stdout(), $($argument)*);
-    }};
+    ($($argument:tt)*) => {
+        $crate::terminal::output::result(&format!($($argument)*))
+    };
+}
+
+/// Writes a line to stdout, unless that is kept for the [`outcome`].
+pub(crate) fn result(text: &str) {
+    if outcome::is_wanted() {
+        return step(text);
+    }
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+/// Says that there was nothing to do.
+pub(crate) fn unchanged(text: &str) {
+    outcome::set_changed(false);
+    result(text);
 }
 
 /// Writes a line to stderr.

@@ -12,7 +12,7 @@ use devkit::extension::Profile;
 use devkit::process::trimmed_output;
 use devkit::server::Major;
 
-use super::{Tree, copy, normalize_modes, notices, put};
+use super::{Tree, copy, copy_manual, normalize_modes, notices, put};
 use crate::arm64::{self, Arm64};
 
 const COMMAND: &str = "pg_ha";
@@ -194,6 +194,10 @@ fn add_documentation(release: &Release<'_>, tree: &Tree, package: &Package) -> R
         &devkit::layout::repository().join("CHANGELOG.md"),
         &directory.join("changelog"),
     )?;
+    // The command's package is on every host, and exists once for all versions of the server.
+    if package.name == "pg-ha" {
+        copy_manual(&tree.root, &directory)?;
+    }
     let mut date = Command::new("date");
     date.args(["--utc", "--rfc-email"]);
     if let Ok(epoch) = std::env::var("SOURCE_DATE_EPOCH") {

@@ -228,7 +228,6 @@ impl Tree {
             "packaging/install.sh",
             "packaging/pg_ha@.service",
             "packaging/pg_ha-router.service",
-            "README.md",
             "monitoring/alerts.yml",
             "monitoring/grafana_dashboard.json",
         ] {
@@ -237,6 +236,7 @@ impl Tree {
                 &self.root.join(file.trim_start_matches("packaging/")),
             )?;
         }
+        copy_manual(&repository, &self.root)?;
         put(
             &self.root.join("LICENSE"),
             &fs::read_to_string(repository.join("LICENSE"))?,
@@ -272,6 +272,13 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::copy(from, to)
         .map(drop)
         .with_context(|| format!("cannot copy {}", from.display()))
+}
+
+/// Copies the README and the manual, between which the links and the alerts' runbooks then lead.
+fn copy_manual(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir_all(to)?;
+    let parts = ["README.md", "CHANGELOG.md", "docs"].map(|name| from.join(name));
+    process::trimmed_output(Command::new("cp").arg("-R").args(parts).arg(to)).map(drop)
 }
 
 fn put(file: &Path, text: &str) -> Result<()> {

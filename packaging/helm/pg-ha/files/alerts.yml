@@ -1,7 +1,7 @@
 # Prometheus alert rules for pg_ha. Scrape /metrics of every node with the job name "pg_ha".
 # The label "scope" is the group, and "name" is the node that reports. Adjust the thresholds to your workload.
 # Groups of the same name are told apart by the labels "cluster" and "namespace", where your Prometheus adds them.
-# The annotation "runbook" is the section of the manual that says what to do, as a path in the source tree.
+# The annotation "runbook" is the section of the manual that says what to do, as a path below /usr/share/doc/pg-ha.
 groups:
   - name: pg_ha
     rules:

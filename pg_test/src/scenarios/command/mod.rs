@@ -26,6 +26,7 @@ mod load;
 mod machines;
 mod members;
 mod minor_upgrade;
+mod night;
 mod operator;
 mod outcomes;
 mod package_hosts;
@@ -75,6 +76,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     link_password::SCENARIOS,
     tls::SCENARIOS,
     setup::SCENARIOS,
+    night::SCENARIOS,
     repeated::SCENARIOS,
     from_backup::SCENARIOS,
     outcomes::SCENARIOS,

@@ -9,11 +9,13 @@ pub(crate) mod render;
 mod rows;
 mod shards;
 mod stopped;
+pub(crate) mod verdict;
 
 use std::collections::BTreeSet;
 
 use pg_ha_failover::slots::CANNOT_CONTINUE;
 use pg_ha_model::marker;
+use pg_ha_model::verdict::{Concern, RESUME};
 use serde_json::{Value, json};
 
 use self::rows::{ClusterStatus, finding};
@@ -23,6 +25,7 @@ use super::node::Node;
 use super::session::{self, Login, Session};
 use super::sites::{self, SiteMode};
 use crate::terminal::error::{Error, Result};
+use crate::terminal::output::text;
 
 /// The primary of the connected standby.
 pub(crate) struct Primary {
@@ -231,7 +234,10 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     let nodes = rows(
         "SELECT to_jsonb(s) || jsonb_build_object('replay_lag', extract(epoch FROM replay_lag), \
                 'lease_remaining', extract(epoch FROM lease_remaining), 'clock_skew', extract(epoch FROM clock_skew), \
-                'last_seen_ago', extract(epoch FROM clock_timestamp() - last_seen)) AS row FROM ha.status s",
+                'last_seen_ago', extract(epoch FROM clock_timestamp() - last_seen), \
+                'priority', (SELECT min(priority) FROM ha.nodes n WHERE n.node_name = s.node_name), \
+                'reporting', EXISTS (SELECT FROM ha.nodes n WHERE n.node_name = s.node_name AND options ->> 'reporting' = 'true')) \
+             AS row FROM ha.status s",
     )?;
     let local = nodes
         .iter()
@@ -292,11 +298,17 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         .iter()
         .filter_map(|row| stopped::on_ddl(&name, row));
     report.findings.extend(stopped);
-    report.findings.extend(closed_gate(
-        connection,
-        &local,
-        &format!("group {}", local["group_name"]),
-    ));
+    let gates = closed_gate(connection, &local, &format!("group {}", local["group_name"]));
+    report.closed_gate = gates.first().map(|gate| Concern {
+        what: format!("the group {}", text(&gate["found"])),
+        advice: text(&gate["hint"]),
+    });
+    report.findings.extend(gates);
+    report.is_paused = candidates
+        .iter()
+        .any(|row| text(&row["reason"]).contains(marker::PAUSED));
+    let least = connection.value(verdict::LEAST_STANDBYS, &[]).ok().flatten();
+    report.least_standbys = least.and_then(|count| count.parse().ok()).unwrap_or(1);
     Ok((name, report))
 }
 
@@ -382,7 +394,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     let members: Vec<&Value> = nodes
         .iter()
         .filter(|node| node["group_name"] == local["group_name"])
-        .filter(|node| mode != SiteMode::HomeVotes || node["votes"] != false)
+        .filter(|node| node["votes"] != false || mode != SiteMode::HomeVotes && node["reporting"] != true)
         .collect();
     let subject = format!("group {}", local["group_name"]);
     let mut findings = Vec::new();
@@ -402,11 +414,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
     let absent = members.iter().filter(|node| is_absent(node)).count();
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
-    let names_promotion = |node: &Value| {
-        let error = node["last_error"].as_str();
-        error.is_some_and(|error| error.contains(marker::MISSED_PROMOTION))
-    };
-    if local["state"] == "detached" && nodes.iter().any(names_promotion) {
+    if verdict::is_left_behind(local, nodes) {
         add(
             &format!("a forced promotion has left {name} behind; the other rows show the group before it"),
             "Another member is the primary now: run pg_ha status there.",
@@ -420,8 +428,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     } else if is_cut_off || local["state"] == "isolated" {
         add(
             &format!("{name} cannot reach a majority; the other rows show what it heard last"),
-            "The others may work without it: run pg_ha status on one of them.\n\
-             Only if they are stopped for good: pg_ha promote --force, which can lose commits.",
+            "Only if the others are stopped for good: pg_ha promote --force, which can lose commits.",
         );
     } else if !members
         .iter()
@@ -429,10 +436,7 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     {
         add("no primary takes writes", &reasons);
     } else if reasons.contains(marker::PAUSED) {
-        add(
-            "automatic failover is paused",
-            "Turn it on again with: pg_ha resume",
-        );
+        add("automatic failover is paused", RESUME);
     } else if members.len() == 2 {
         let hint = match mode {
             SiteMode::HomeVotes => "Add a standby or a witness in the primary's region.",

@@ -1,5 +1,7 @@
 //! The text of `pg_ha status` and `pg_ha doctor`.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::rows::ClusterStatus;
@@ -80,6 +82,9 @@ pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {
             .next()
             .is_some_and(|first| known.any(|other| other != first))
     };
+    let shows_votes = has_sites || nodes.iter().any(|node| node["votes"] == false);
+    let priorities = nodes.iter().filter(|node| node["role"] != "witness");
+    let priorities: BTreeSet<i64> = priorities.filter_map(|node| node["priority"].as_i64()).collect();
     let rows = nodes.iter().map(|node| {
         let healthy = matches!(node["state"].as_str(), Some("running" | "streaming" | "delayed"));
         // The findings say what is wrong with it.
@@ -93,6 +98,9 @@ pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {
                 None => "not seen".to_owned(),
             });
         }
+        if node["reporting"] == true {
+            notes.push("reporting".to_owned());
+        }
         if node["pending_restart"] == true {
             notes.push("restart pending".to_owned());
         }
@@ -102,8 +110,8 @@ pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {
             }
         }
         let state = text(&node["state"]);
-        let of_sites = |key: &str| {
-            if has_sites {
+        let shown_if = |is_shown: bool, key: &str| {
+            if is_shown {
                 yes_or_no(&node[key])
             } else {
                 String::new()
@@ -132,14 +140,15 @@ pub(super) fn nodes(nodes: &[Value], has_sites: bool) -> String {
             } else {
                 text(&node["timeline"])
             },
-            of_sites("upstream"),
-            of_sites("votes"),
+            shown_if(has_sites, "upstream"),
+            shown_if(shows_votes, "votes"),
+            shown_if(priorities.len() > 1 && node["role"] != "witness", "priority"),
             notes.join(", "),
         ]
     });
     let headings = [
         "Region", "Group", "Node", "Address", "Role", "State", "Sync", "Lag", "Timeline", "Upstream",
-        "Votes", "Note",
+        "Votes", "Priority", "Note",
     ];
     output::table(&headings, &rows.collect::<Vec<_>>())
 }
@@ -295,8 +304,10 @@ fn lag(bytes: &Value, seconds: &Value) -> String {
     }
 }
 
-pub(crate) fn findings(findings: &[Value]) -> String {
+/// Each piece of advice appears once, and not at all if it has been `given`.
+pub(crate) fn findings(findings: &[Value], given: Option<&str>) -> String {
     let mut lines = Vec::new();
+    let mut advised: BTreeSet<String> = given.map(str::to_owned).into_iter().collect();
     for finding in findings {
         let passed = finding["ok"] == true;
         let (check, found) = (text(&finding["check_name"]), text(&finding["found"]));
@@ -315,7 +326,10 @@ pub(crate) fn findings(findings: &[Value]) -> String {
                     .as_str()
                     .map(|wanted| format!("   wanted: {wanted}")),
             );
-            lines.extend(text(&finding["hint"]).lines().map(|line| format!("   {line}")));
+            let hint = text(&finding["hint"]);
+            if advised.insert(hint.clone()) {
+                lines.extend(hint.lines().map(|line| format!("   {line}")));
+            }
         }
     }
     lines

@@ -1,5 +1,6 @@
 //! The rows that make up a cluster's status.
 
+use pg_ha_model::verdict::Concern;
 use serde_json::{Value, json};
 
 use super::shards::Shards;
@@ -18,6 +19,10 @@ pub(crate) struct ClusterStatus {
     pub(crate) findings: Vec<Value>,
     /// Empty unless the cluster is sharded.
     pub(crate) shards: Shards,
+    /// These three are of the connected group, as in [`pg_ha_model::verdict::Facts`].
+    pub(super) least_standbys: usize,
+    pub(super) is_paused: bool,
+    pub(super) closed_gate: Option<Concern>,
 }
 
 pub(super) fn finding(node: &str, check: &str, found: &str, hint: Option<&str>) -> Value {

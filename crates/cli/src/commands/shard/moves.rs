@@ -51,6 +51,7 @@ pub(super) fn rebalance(mut session: Session, block_writes: bool) -> Result<()> 
             Ok(is_done.then_some(()))
         })?;
     }
+    crate::terminal::outcome::set_changed(job.is_some());
     let already = if job.is_some() { "" } else { " already" };
     say!("The shards are balanced{already}.");
     show_groups(&mut session)

@@ -76,7 +76,7 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
     if !problems.is_empty() {
         say!("Put this right first:");
         options.print(&problems);
-        say!();
+        say!("");
     }
     let region = old
         .primary

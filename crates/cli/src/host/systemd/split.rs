@@ -90,6 +90,15 @@ impl UserOption {
     }
 }
 
+/// For a command that logs in to a server: root goes on as the default user, if there is one.
+pub(crate) fn become_default_user() -> Result<()> {
+    let user = User::from_name(DEFAULT_USER).ok().flatten();
+    match user.filter(|_| machine::user_id() == 0) {
+        Some(user) => become_user(&user),
+        None => Ok(()),
+    }
+}
+
 fn become_user(user: &User) -> Result<()> {
     let failed = || format!("could not become user \"{}\"", user.name);
     unistd::initgroups(&CString::new(user.name.as_str()).context(failed)?, user.gid)

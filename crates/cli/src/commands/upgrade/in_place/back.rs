@@ -10,7 +10,7 @@ use pg_ha_backup_policy::succession::RETURN_MARK;
 
 use super::super::UpgradeOptions;
 use super::super::problem::Check;
-use super::description::{self, Description};
+use super::description::Description;
 use super::journal::{Journal, Workspace};
 use super::layout::{self, Side};
 use super::members::{self, Contact, Members};
@@ -18,6 +18,7 @@ use super::plan::{self, Answer, BackStep, Clearance, Position, Role, Step};
 use super::preparation::OldMember;
 use super::{clone, founding, pg_upgrade};
 use crate::cluster::connection::Connection;
+use crate::host::raft_log;
 use crate::host::server::Server;
 use crate::host::service;
 use crate::terminal::error::{Error, Result};
@@ -58,7 +59,7 @@ pub(super) fn without_journal(data: &Path, options: &UpgradeOptions) -> Result<b
 pub(super) fn run(workspace: &Workspace, journal: &mut Journal, options: &UpgradeOptions) -> Result<bool> {
     let mut known = journal.description.members.clone();
     // The new group may have gained members.
-    if let Ok(state) = description::read_log(&journal.layout.state(Side::New)) {
+    if let Ok(state) = raft_log::read(&journal.layout.state(Side::New)) {
         let mut added = Description::of(&state).members;
         added.retain(|member| known.iter().all(|other| other.name != member.name));
         known.extend(added);
@@ -213,7 +214,7 @@ pub(super) fn return_to_old(
     interrupt::RESUMABLE.store(true, SeqCst);
     if journal.position.back.is_none() && journal.description.retirement.is_none() {
         // The journal has not recorded it if the step that retires the group was interrupted.
-        let state = description::read_log(&journal.layout.state(Side::Old))?;
+        let state = raft_log::read(&journal.layout.state(Side::Old))?;
         journal.description.retirement = Description::of(&state).retirement;
     }
     while journal.position.back != Some(BackStep::Done) {

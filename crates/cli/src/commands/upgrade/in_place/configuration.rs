@@ -12,12 +12,12 @@ use pg_ha_model::group::passwords;
 use pg_ha_model::{auto_conf, record};
 use pg_ha_tls::Files;
 
-use super::description;
 use super::description::{PARAMETER, feeds_backups};
 use super::files;
 use super::journal::{Journal, Workspace};
 use super::layout::{DATA_ENTRIES, DISABLED_FILE, Layout, MAIN_FILE, Place, STAGING, Side};
 use super::plan::{Role, Step};
+use crate::host::raft_log;
 use crate::host::{directory, programs, settings};
 use crate::terminal::error::{Context, Error, Result};
 
@@ -186,7 +186,7 @@ pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     let inherited = journal.description.lineage.clone();
     let lineage = inherited.unwrap_or_else(|| old_identifier.cast_unsigned().to_string());
     entries.insert(LINEAGE.to_owned(), lineage);
-    let old_state = description::read_log(&old.state_directory)?;
+    let old_state = raft_log::read(&old.state_directory)?;
     let secrets = old_state
         .entries
         .iter()

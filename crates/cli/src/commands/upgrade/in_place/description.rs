@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use pg_ha_backup_policy::config::{self, Config, Driver, Repository};
-use pg_ha_consensus::{Consensus, Options, Record};
 use pg_ha_failover::retirement;
-use pg_ha_model::group::{GroupState, MemberId, MemberKind};
-use pg_ha_model::{NodeId, record};
+use pg_ha_model::group::{GroupState, MemberKind};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::connection::Connection;
-use crate::terminal::error::{Error, Result};
+use crate::host::raft_log;
+use crate::terminal::error::Result;
 
 /// The key of a parameter's entry is this and its name.
 pub(super) const PARAMETER: &str = "parameter.";
@@ -38,33 +37,6 @@ pub(super) struct Description {
     /// Set if this group has itself replaced another. An older journal lacks it.
     #[serde(default)]
     pub(super) lineage: Option<String>,
-}
-
-/// What a member's Raft log has committed. Its server need not run, and a witness knows its members only from there.
-pub(super) fn read_log(state_directory: &Path) -> Result<GroupState> {
-    let path = state_directory.join("consensus");
-    let file = std::fs::read(&path).unwrap_or_default();
-    let payloads = record::decode_all(&file).0.into_iter();
-    let records = payloads
-        .map(Record::decode)
-        .collect::<std::result::Result<_, _>>();
-    // No member has this id, so the reader stands for no election.
-    let reader = MemberId {
-        node: NodeId::MIN,
-        incarnation: u32::MAX,
-    };
-    let started = records
-        .ok()
-        .and_then(|records| Consensus::start(reader, Options::default(), records).ok());
-    started
-        .and_then(|(consensus, _)| consensus.state().cloned())
-        .ok_or_else(|| {
-            Error::new(format!(
-                "could not read the group's state from \"{}\"",
-                path.display()
-            ))
-            .hint("The server must be a member of a group. See \"pg_ha doctor\".")
-        })
 }
 
 impl Description {
@@ -98,7 +70,7 @@ impl Description {
             .map(|row| (row.text("option").to_owned(), row.text("value").to_owned()));
         Ok(Description {
             settings: settings.collect(),
-            ..Description::of(&read_log(state_directory)?)
+            ..Description::of(&raft_log::read(state_directory)?)
         })
     }
 

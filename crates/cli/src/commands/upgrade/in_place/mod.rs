@@ -32,6 +32,7 @@ use self::preparation::Prepared;
 use super::UpgradeOptions;
 use super::problem::Check;
 use crate::host::programs::Programs;
+use crate::host::raft_log;
 use crate::host::systemd::split::UserOption;
 use crate::host::{directory, settings};
 use crate::terminal::error::{Error, Result};
@@ -224,7 +225,7 @@ fn finish(workspace: &Workspace, mut journal: Journal, options: &UpgradeOptions)
 /// Fails unless the new group is in service, with every member of the old one.
 fn require_complete(journal: &Journal, options: &UpgradeOptions) -> Result<()> {
     let own = members::connect_locally(&journal.layout.new.server(), &journal.identity.database)?;
-    if retirement::is_retired(&description::read_log(&journal.layout.new.state)?) {
+    if retirement::is_retired(&raft_log::read(&journal.layout.new.state)?) {
         return Err(Error::new("the upgrade has been given up").hint("Run this command with --back."));
     }
     let sql = "SELECT FROM ha.status WHERE node_name = $1 AND state IN ('running', 'streaming', 'delayed')";

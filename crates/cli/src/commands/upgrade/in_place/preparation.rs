@@ -24,6 +24,7 @@ use crate::cluster::session::Session;
 use crate::cluster::superuser;
 use crate::host::last_start::LastStart;
 use crate::host::programs::Programs;
+use crate::host::raft_log;
 use crate::host::server::Server;
 use crate::host::settings;
 use crate::setup::{backups, destination};
@@ -52,7 +53,7 @@ impl OldMember {
         let database = server.setting("ha.database").filter(|name| !name.is_empty());
         let mut connection = members::connect_locally(&server, database.as_deref().unwrap_or("postgres"))?;
         let state_directory = server.state_directory();
-        let state = description::read_log(&state_directory)?;
+        let state = raft_log::read(&state_directory)?;
         let read = |file: &str, field: &str| {
             let bytes = std::fs::read(state_directory.join(file)).ok()?;
             let value: serde_json::Value = serde_json::from_slice(record::unseal(&bytes).ok()?).ok()?;
@@ -167,10 +168,7 @@ pub(super) fn check_programs(workspace: &Workspace, data: &Path, options: &Upgra
 fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Result<Journal> {
     let (connection, is_primary) = (&old.session.connection, old.role == Role::Primary);
     if is_primary {
-        obstacles::of_group(
-            &old.session,
-            &description::read_log(&old.server.state_directory())?,
-        )?;
+        obstacles::of_group(&old.session, &raft_log::read(&old.server.state_directory())?)?;
     }
     let (layout, own) = (old.layout(programs)?, &options.in_place);
     obstacles::of_layout(&layout, connection)?;

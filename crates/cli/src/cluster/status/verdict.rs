@@ -1,0 +1,68 @@
+//! The facts for the [verdict](pg_ha_model::verdict), from the rows of a status.
+
+use pg_ha_model::marker;
+use pg_ha_model::verdict::{self, Concern, Facts, Member, Verdict};
+use serde_json::Value;
+
+use super::rows::ClusterStatus;
+use crate::terminal::output::text;
+
+pub(super) const LEAST_STANDBYS: &str = "SELECT value FROM ha.config WHERE option = 'sync_count' \
+    AND EXISTS (SELECT FROM ha.config WHERE option = 'sync_strict' AND value = 'on')";
+
+fn has_marker(node: &Value, marker: &str) -> bool {
+    node["last_error"]
+        .as_str()
+        .is_some_and(|error| error.contains(marker))
+}
+
+pub(super) fn is_left_behind(local: &Value, nodes: &[Value]) -> bool {
+    local["state"] == "detached"
+        && nodes
+            .iter()
+            .any(|node| has_marker(node, marker::MISSED_PROMOTION))
+}
+
+fn member(node: &Value) -> Member {
+    Member {
+        name: text(&node["node_name"]),
+        state: text(&node["state"]),
+        is_primary: node["role"] == "primary",
+        is_local: node["is_local"] == true,
+        votes: node["votes"] != false,
+        is_awaited: node["sync_state"] == "sync" || node["sync_state"] == "quorum",
+        is_flush_stalled: has_marker(node, marker::NOT_FLUSHING),
+        silent_for: node["last_seen_ago"].as_f64(),
+    }
+}
+
+fn of_subscription(row: &Value) -> Option<Concern> {
+    let link = format!("{} from {}", text(&row["node_name"]), text(&row["provider_node"]));
+    let what = match row["status"].as_str()? {
+        status @ ("down" | "failed" | "disabled") => format!("the subscription of {link} is {status}"),
+        _ if row["exceptions"].as_i64()? > 0 => {
+            format!("the subscription of {link} has changes in quarantine")
+        }
+        _ => return None,
+    };
+    let advice = format!("Run pg_ha doctor on {}.", text(&row["node_name"]));
+    Some(Concern { what, advice })
+}
+
+/// The verdict on the connected member's group.
+pub(crate) fn judge(report: &ClusterStatus) -> Verdict {
+    let local = report.nodes.iter().find(|node| node["is_local"] == true);
+    let local = local.unwrap_or(&Value::Null);
+    let members = report
+        .nodes
+        .iter()
+        .filter(|node| node["group_name"] == local["group_name"]);
+    verdict::judge(&Facts {
+        members: members.map(member).collect(),
+        least_standbys: report.least_standbys,
+        is_paused: report.is_paused,
+        is_left_behind: is_left_behind(local, &report.nodes),
+        closed_gate: report.closed_gate.clone(),
+        other: report.subscriptions.iter().find_map(of_subscription),
+    })
+}

@@ -1,0 +1,104 @@
+//! Failure story: at night, the command fails as root or beside a stopped server, or leaves its reader to work out whether
+//! writes are accepted.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use testkit::command::trimmed_output;
+
+use super::operator::Operator;
+use super::setup::init;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "command_night",
+    "status has no verdict, fails beside a stopped server, or a second run hides that it has changed nothing",
+    night,
+)
+.full_only()];
+
+fn has_changed(command: &mut Command) -> Result<bool> {
+    let outcome: Value = serde_json::from_str(&trimmed_output(command.arg("--json"))?)?;
+    ensure!(outcome["ok"] == true, "{outcome}");
+    Ok(outcome["changed"] == true)
+}
+
+fn await_verdict(user: &Operator<'_>, name: &str, wanted: &str) -> Result<()> {
+    wait::until(wanted, TIMEOUT, || {
+        let status = user.run(name, &["status"])?;
+        Ok(Probe::when(status.starts_with(wanted), status))
+    })
+}
+
+fn night(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    user.add("standby", "n2", "n1")?;
+    ensure!(has_changed(
+        user.setup("standby", "n3", Some("n1"))?
+            .args(["--priority", "50"])
+    )?);
+    let said = trimmed_output(user.setup("standby", "n4", Some("n1"))?.arg("--reporting"))?;
+    ensure!(said.contains("reporting") && !said.contains("voters"), "{said}");
+    await_verdict(&user, "n2", "Writes are accepted.\n")?;
+    let status = user.run("n2", &["status"])?;
+    ensure!(
+        status.contains("Votes  Priority") && status.ends_with("No findings."),
+        "{status}"
+    );
+
+    ensure!(!has_changed(&mut user.setup("standby", "n3", Some("n1"))?)?);
+    let again = user
+        .setup("standby", "n3", Some("n1"))?
+        .args(["--priority", "7", "-c", "work_mem=9MB"])
+        .output()?;
+    let again = String::from_utf8_lossy(&again.stderr);
+    ensure!(
+        again.contains("--priority is ignored") && again.contains("--set work_mem is ignored"),
+        "{again}"
+    );
+    ensure!(has_changed(&mut user.on("n1", &["pause"])?)?);
+    ensure!(!has_changed(&mut user.on("n1", &["pause"])?)?);
+
+    // n1 stops, and cannot start again.
+    trimmed_output(user.program("pg_ha").args(["stop", "-D", "n1"]))?;
+    await_verdict(&user, "n2", "Writes are REFUSED, for ")?;
+    let socket = user.home.join("missing");
+    let mut start = user.program("pg_ctl");
+    start.args(["start", "-D", "n1", "-l", "n1.log", "-o"]);
+    ensure!(
+        !start
+            .arg(format!("-k {}", socket.display()))
+            .output()?
+            .status
+            .success()
+    );
+    let beside = |subcommand: &str| {
+        let mut command = user.program("pg_ha");
+        command.args([subcommand, "-p", &user.port("n1")?.to_string()]);
+        anyhow::Ok(command.env("PGDATA", user.home.join("n1")).output()?)
+    };
+    let status = beside("status")?;
+    let [said, steps] = [&status.stdout, &status.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(
+        said.matches("pg_ha resume").count() == 1 && steps.contains("is down") && steps.contains("FATAL:"),
+        "{status:?}"
+    );
+    ensure!(beside("doctor")?.status.code() == Some(1));
+
+    user.run("n2", &["resume"])?;
+    await_verdict(&user, "n2", "Writes are accepted, but n1 is ")?;
+    trimmed_output(user.program("pg_ha").args(["start", "-D", "n1"]))?;
+    await_verdict(&user, "n2", "Writes are accepted.\n")?;
+    let events: Vec<Value> = serde_json::from_str(&user.run("n3", &["events", "--json", "-n", "1000"])?)?;
+    ensure!(events.is_sorted_by_key(|event| event["epoch"].as_f64()));
+    for name in ["n1", "n2", "n3", "n4"] {
+        ensure!(
+            events.iter().any(|event| event["node_name"] == name),
+            "{name} has no event"
+        );
+    }
+    Ok(())
+}
