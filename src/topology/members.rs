@@ -216,7 +216,7 @@ fn check_lost_commits(node: &Node) -> SqlResult<()> {
         Code::ERRCODE_WARNING,
         format!("node \"{name}\" may have commits that the primary lacks"),
     )
-    .detail("A forced promotion has left it behind, and it has not returned since.")
+    .detail("A forced promotion has left it behind, and it has not rejoined since.")
     .hint("If you need those commits, keep its files. Adding that server to the group again discards them.")
     .warn();
     Ok(())

@@ -128,7 +128,7 @@ impl Controller {
                 })?;
                 Submit(plan::add_member(new_member(&new, state?)?))
             }
-            Request::RemoveMember { node_id } => Submit(plan::remove_member(member(state?, node_id))),
+            Request::RemoveMember { node_id } => Submit(plan::remove_member(core?, node_id)?),
             Request::SetMember {
                 node_id,
                 option,

@@ -384,8 +384,9 @@ impl Controller {
             let runs = matches!(described.state.as_str(), "running" | "failing");
             // The primary of a stale generation may not know yet that it is one.
             let is_current = local.membership.left_behind.is_none();
-            // A member that waits after a takeover has rows that the group has lost.
-            described.noloadbalance |= !is_current && local.core.view().takes_over_by_region();
+            // Its members have rows that the group has lost, and are no majority of it however many they are.
+            described.noloadbalance |= !is_current;
+            described.reachable &= is_current || is_local;
             if state.is_reporting(member.id.node) {
                 described.takes_own_reads = is_local && !described.noloadbalance;
                 described.noloadbalance = true;
@@ -419,7 +420,10 @@ impl Controller {
             ..group.topology
         };
         group.topology.assess_standbys();
-        if primary.is_none() {
+        if local.membership.left_behind.is_some() {
+            // Longer than any limit.
+            group.cut_off_ms = u32::MAX.into();
+        } else if primary.is_none() {
             group.cut_off_ms = cut_off_for(&self.view, state, local.me.node, described_at).as_millis() as u64;
         }
         group.schedule = state.schedule.map(|schedule| {

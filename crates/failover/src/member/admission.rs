@@ -214,11 +214,14 @@ impl MemberLoop {
         {
             return Ok(());
         }
-        if let Some(left) = state.detached.iter().find(|member| member.id == sender) {
+        let left = state.left_behind().find(|member| member.id == sender);
+        if let Some(left) = left {
+            let founder = state.members.get(&state.founder.node);
             let rejection = self.left_behind(format!(
                 "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; to readmit it, \
                  run SELECT ha.rejoin('{0}')",
-                left.name, self.name
+                left.name,
+                founder.map_or("another member", |founder| &founder.name)
             ));
             if packet.wants_back {
                 let command = readmit_command(state, left);

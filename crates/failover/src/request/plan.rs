@@ -35,11 +35,21 @@ pub fn add_member(member: Member) -> Plan {
     Plan::Propose(Command::AddLearner(member), goal)
 }
 
-/// Removes a member. None: the node belongs to another group.
-pub fn remove_member(member: Option<&Member>) -> Plan {
-    match member {
-        Some(member) => Plan::Propose(Command::RemoveMember(member.id), Goal::NoMember(member.id.node)),
-        None => Plan::Done(Reply::Flag(false)),
+/// Removes a member, also one that a forced promotion has left behind. Any other node belongs to another group.
+pub fn remove_member(core: &MemberLoop, node_id: u32) -> Result<Plan, RequestError> {
+    let state = core.state().ok_or_else(no_member)?;
+    let is_it = |member: &&Member| u32::from(member.id.node.get()) == node_id;
+    if let Some(member) = state.members.values().find(is_it) {
+        let goal = Goal::NoMember(member.id.node);
+        return Ok(Plan::Propose(Command::RemoveMember(member.id), goal));
+    }
+    match state
+        .left_behind()
+        .find(is_it)
+        .map(|it| state.drop_left_behind(it.id))
+    {
+        Some(Command::SetEntry { key, expected, value }) => set_entry(core, key, expected, value),
+        _ => Ok(Plan::Done(Reply::Flag(false))),
     }
 }
 
@@ -262,7 +272,7 @@ pub fn rejoin(member: &MemberLoop, name: Option<&str>) -> Result<Plan, RequestEr
         let (node, after) = (member.id().node, Some(state.generation()));
         return Ok(Plan::Await(Goal::Returned { node, after }));
     }
-    if let Some(left) = state.detached.iter().find(|other| other.name == name) {
+    if let Some(left) = state.left_behind().find(|other| other.name == name) {
         return Ok(Plan::Propose(
             readmit_command(state, left),
             Goal::Readmitted { from: left.id },
@@ -274,9 +284,9 @@ pub fn rejoin(member: &MemberLoop, name: Option<&str>) -> Result<Plan, RequestEr
         .find(|other| other.name == name)
         .map(|other| other.id)
     else {
-        let detached = match state.detached.is_empty() {
-            true => "none".to_owned(),
-            false => quoted_list(state.detached.iter().map(|other| other.name.as_str())),
+        let detached = match state.left_behind().next() {
+            None => "none".to_owned(),
+            Some(_) => quoted_list(state.left_behind().map(|other| other.name.as_str())),
         };
         return Err(
             RequestError::new("42704", format!("node \"{name}\" is not a member of the group"))
@@ -439,7 +449,9 @@ fn require_returned(
         .members
         .values()
         .filter(|other| state.readmission(other.id.node).is_some());
-    let mut left_behind = returning.chain(&state.detached).map(|other| other.name.as_str());
+    let mut left_behind = returning
+        .chain(state.left_behind())
+        .map(|other| other.name.as_str());
     let stale = match member.stale() {
         Some(_) => Some(member.name()),
         None => left_behind.find(|other| Some(*other) == name),

@@ -1,7 +1,10 @@
 //! Generations: which of two logs of a group counts, and the members that a takeover has not got back yet.
 
-use super::{Command, Entries, GroupState};
+use super::{Command, Entries, GroupState, Member, MemberId};
 use crate::NodeId;
+
+/// The member option with the incarnation under which a detached member was dropped.
+const DROPPED: &str = "dropped";
 
 /// The member option of a learner that a takeover has carried into its generation, until that member is heard from.
 pub const RETURNING: &str = "returning";
@@ -28,6 +31,24 @@ pub enum Readmission {
 }
 
 impl GroupState {
+    /// The members of a stale generation that may still be readmitted.
+    pub fn left_behind(&self) -> impl Iterator<Item = &Member> {
+        self.detached.iter().filter(|member| {
+            let dropped = self.entries.get(&Entries::member_key(member.id.node, DROPPED));
+            dropped != Some(member.id.incarnation.to_string().as_str())
+        })
+    }
+
+    /// The command that drops such a member. It is an entry, which the previous release applies alike.
+    pub fn drop_left_behind(&self, id: MemberId) -> Command {
+        let key = Entries::member_key(id.node, DROPPED);
+        Command::SetEntry {
+            expected: self.entries.get(&key).map(str::to_owned),
+            key,
+            value: Some(id.incarnation.to_string()),
+        }
+    }
+
     /// The generation of this state.
     pub fn generation(&self) -> Generation {
         Generation {

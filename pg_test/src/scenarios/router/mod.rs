@@ -12,6 +12,7 @@ mod eviction;
 mod failover;
 mod fresh_reads;
 mod job_queues;
+mod left_behind;
 mod listener_switchover;
 mod listeners;
 mod login;
@@ -72,6 +73,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     fresh_reads::SCENARIOS,
     reads::SCENARIOS,
     reporting::SCENARIOS,
+    left_behind::SCENARIOS,
     drivers::SCENARIOS,
     session::SCENARIOS,
     process_state::SCENARIOS,

@@ -1,0 +1,60 @@
+//! Failure story: two members return that a forced promotion has left behind. Their read ports answer with the lost commits,
+//! or one that was removed takes itself back.
+
+use anyhow::Result;
+
+use super::trio;
+use super::wire::Wire;
+use crate::harness::group;
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "router_left_behind",
+    "members that have missed a forced promotion serve its lost commits, or return after their removal",
+    run,
+)
+.full_only()];
+
+const ROWS: &str = "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged";
+
+fn run(stage: &Stage) -> Result<()> {
+    let cluster = trio(stage, |plan| plan)?;
+    let old = [cluster.node(1)?, cluster.node(2)?];
+    let new = cluster.node(3)?;
+    new.kill_server()?;
+    old[0].exec("INSERT INTO acknowledged VALUES (1)")?;
+    old.iter().try_for_each(|node| node.kill_server())?;
+    new.start()?;
+    wait::until("n3 is promoted", TIMEOUT, || {
+        new.exec("SELECT ha.promote(force => true)").map(Probe::Ready)
+    })?;
+    new.eventually("SHOW transaction_read_only", "off")?;
+    new.exec("INSERT INTO acknowledged VALUES (2)")?;
+
+    old.iter().try_for_each(|node| node.start())?;
+    for node in old {
+        node.eventually("SELECT count(*) FROM ha.events WHERE kind = 'left_behind'", "1")?;
+        node.eventually("SELECT pg_is_in_recovery()", "t")?;
+    }
+    for node in old {
+        wait::until(
+            "the read port leads to the new primary, or refuses",
+            TIMEOUT,
+            || {
+                let read = Wire::connect(node.router_read_port(), "postgres", &cluster.database, &[])
+                    .and_then(|mut reader| reader.run(ROWS));
+                let answer = read.unwrap_or_else(|error| error.to_string());
+                Ok(Probe::when(answer == "2" || answer.contains("57P03"), answer))
+            },
+        )?;
+    }
+
+    new.exec("SELECT ha.node_drop('n2')")?;
+    new.rejects("SELECT ha.rejoin('n2')", &["42704"], &["not a member"])?;
+    new.exec("SELECT ha.rejoin('n1')")?;
+    old[0].eventually(ROWS, "2")?;
+    new.exec(&format!("SELECT ha.standby_create('n2', '{}')", old[1].dsn()))?;
+    old[1].eventually(ROWS, "2")?;
+    group::wait_complete(&cluster)
+}
