@@ -42,6 +42,12 @@ impl Node {
         Ok(Node { dsn, ..self.clone() })
     }
 
+    /// Whether [`update_settings`] would leave it as it is. The text of `created_at` depends on the reader's time zone.
+    pub(crate) fn has_settings_of(&self, other: &Node) -> bool {
+        (&self.dsn, &self.region, self.priority) == (&other.dsn, &other.region, other.priority)
+            && (&self.options, &self.info, &self.kind) == (&other.options, &other.info, &other.kind)
+    }
+
     /// Whether its id is the origin of its group's changes, even after it has left the group.
     pub(crate) fn is_origin(&self) -> bool {
         matches!(self.kind.as_str(), "data" | "former")

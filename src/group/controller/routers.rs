@@ -72,6 +72,8 @@ pub(super) struct Routers {
     positions: u64,
     /// When the group was first described. A member that was never heard of counts as silent since then.
     described_at: Option<Instant>,
+    /// Since when this server has been a standby with neither a group nor a stream, as after its removal.
+    orphaned_at: Option<Instant>,
 }
 
 /// This member's request to all routers.
@@ -350,8 +352,16 @@ impl Controller {
             .as_ref()
             .and_then(|local| Some((local, local.state()?)));
         let (Some((local, state)), Some(area)) = (known, shmem::area()) else {
-            return with_clients(without_group(&own), clients::stored());
+            let mut group = without_group(&own);
+            if own.in_recovery && own.state != "streaming" {
+                let since = self.routers.orphaned_at.get_or_insert_with(Instant::now);
+                group.cut_off_ms = since.elapsed().as_millis() as u64;
+            } else {
+                self.routers.orphaned_at = None;
+            }
+            return with_clients(group, clients::stored());
         };
+        self.routers.orphaned_at = None;
         let views = area.group.read(|group| group.members);
         let mut group = GroupStatus::default();
         let mut primary = None;

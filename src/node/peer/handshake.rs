@@ -252,7 +252,7 @@ pub(crate) fn plan(
             if same.node_id != node.node_id || same.node_name != node.node_name {
                 return Err(duplicate(same, node, "node", &node.node_name, theirs));
             }
-            if is_theirs(node) && *same != node.clone().revealed() {
+            if is_theirs(node) && !same.has_settings_of(&node.clone().revealed()) {
                 plan.update.push(node.clone());
             }
             continue;

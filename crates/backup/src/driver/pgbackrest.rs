@@ -458,8 +458,19 @@ impl Store for PgBackRest {
         let kind = if order.parent.is_some() { "diff" } else { "full" };
         progress.step(&format!("running pgbackrest backup --type={kind}"));
         let mut command = on(self.command("backup"), order.member);
-        self.run(command.args(["--start-fast", "--no-expire-auto", "--type", kind]))
-            .map(drop)
+        self.run(command.args(["--start-fast", "--no-expire-auto", "--type", kind]))?;
+        // pgBackRest only warns of these, where pg_basebackup fails.
+        let info = self.info()?;
+        match current(&info, "backup")
+            .last()
+            .filter(|newest| newest["error"] == true)
+        {
+            None => Ok(()),
+            Some(newest) => Err(Error::new(format!(
+                "the server has pages with a wrong checksum; \"pgbackrest info --set={}\" names their files",
+                newest["label"].as_str().unwrap_or_default()
+            ))),
+        }
     }
 
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {

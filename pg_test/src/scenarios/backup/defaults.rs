@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::fixture::{Backed, DIRECTORY, PGBACKREST, expect_error, plan};
+use crate::harness::node::Stop;
 use crate::harness::sql::literal;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
@@ -29,6 +30,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "backup_queue_limit",
         "pgBackRest's archive-push-queue-max fails the configuration, or drops WAL; db-include empties a restore",
         queue_limit,
+    )
+    .needs(&[Need::BackupTools])
+    .full_only(),
+    Scenario::new(
+        "backup_bad_checksum",
+        "pgBackRest only warns of a damaged page, and its backup counts as good",
+        bad_checksum,
     )
     .needs(&[Need::BackupTools])
     .full_only(),
@@ -130,4 +138,24 @@ fn queue_limit(stage: &Stage) -> Result<()> {
         test.expect_rows(&[], rows)?;
     }
     Ok(())
+}
+
+fn bad_checksum(stage: &Stage) -> Result<()> {
+    let test = Backed::start(stage, PGBACKREST, plan(1))?;
+    let node = test.primary()?;
+    node.exec("CREATE TABLE damaged AS SELECT 1 AS a")?;
+    let file = node
+        .data()
+        .join(node.text("SELECT pg_relation_filepath('damaged')")?);
+    node.stop(Stop::Fast)?;
+    // They are on already in a newer version.
+    let mut enable = node.install.command("pg_checksums", None);
+    enable.args(["--enable", "--no-sync"]).arg(node.data()).output()?;
+    let mut page = std::fs::read(&file)?;
+    page[8191] ^= 1;
+    std::fs::write(&file, page)?;
+    node.start()?;
+    node.eventually("SHOW data_checksums", "on")?;
+    test.configure("NULL")?;
+    expect_error(test.backup(), "wrong checksum")
 }

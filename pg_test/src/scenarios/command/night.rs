@@ -2,6 +2,7 @@
 //! writes are accepted.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -29,6 +30,27 @@ fn await_verdict(user: &Operator<'_>, name: &str, wanted: &str) -> Result<()> {
     wait::until(wanted, TIMEOUT, || {
         let status = user.run(name, &["status"])?;
         Ok(Probe::when(status.starts_with(wanted), status))
+    })
+}
+
+/// It has a time zone of its own, as after an import, and an unlogged table.
+fn second_database(user: &Operator<'_>) -> Result<()> {
+    let first = user.superuser("n1", "shop")?;
+    let second = user.superuser("n1", "wiki")?;
+    user.sql(&first, "CREATE DATABASE wiki")?;
+    user.sql(&first, "ALTER DATABASE wiki SET timezone = 'Asia/Tokyo'")?;
+    user.sql(&second, "CREATE UNLOGGED TABLE cache ()")?;
+    let plan = user.run("n1", &["switchover", "--dry-run"])?;
+    ensure!(plan.contains("1 in database \"wiki\""), "{plan}");
+    user.run("n1", &["database", "add", "wiki"])?;
+    let versions = || user.sql(&second, "SELECT sum(xmin::text::bigint) FROM ha.node_catalog");
+    wait::until("the members' rows are no longer rewritten", TIMEOUT, || {
+        let before = versions()?;
+        wait::holds("the rows stay", Duration::from_secs(1), || {
+            ensure!(versions()? == before, "they have changed");
+            Ok(())
+        })
+        .map(Probe::Ready)
     })
 }
 
@@ -61,6 +83,8 @@ fn night(stage: &Stage) -> Result<()> {
     );
     ensure!(has_changed(&mut user.on("n1", &["pause"])?)?);
     ensure!(!has_changed(&mut user.on("n1", &["pause"])?)?);
+
+    second_database(&user)?;
 
     // n1 stops, and cannot start again.
     trimmed_output(user.program("pg_ha").args(["stop", "-D", "n1"]))?;

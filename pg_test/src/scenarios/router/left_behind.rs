@@ -4,8 +4,9 @@
 use anyhow::Result;
 
 use super::trio;
-use super::wire::Wire;
+use super::wire::{Wire, startup};
 use crate::harness::group;
+use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
@@ -38,16 +39,7 @@ fn run(stage: &Stage) -> Result<()> {
         node.eventually("SELECT pg_is_in_recovery()", "t")?;
     }
     for node in old {
-        wait::until(
-            "the read port leads to the new primary, or refuses",
-            TIMEOUT,
-            || {
-                let read = Wire::connect(node.router_read_port(), "postgres", &cluster.database, &[])
-                    .and_then(|mut reader| reader.run(ROWS));
-                let answer = read.unwrap_or_else(|error| error.to_string());
-                Ok(Probe::when(answer == "2" || answer.contains("57P03"), answer))
-            },
-        )?;
+        await_read(node, &cluster.database, "2")?;
     }
 
     new.exec("SELECT ha.node_drop('n2')")?;
@@ -56,5 +48,30 @@ fn run(stage: &Stage) -> Result<()> {
     old[0].eventually(ROWS, "2")?;
     new.exec(&format!("SELECT ha.standby_create('n2', '{}')", old[1].dsn()))?;
     old[1].eventually(ROWS, "2")?;
-    group::wait_complete(&cluster)
+    group::wait_complete(&cluster)?;
+
+    // An ordinary member is removed, and keeps running.
+    new.exec("SELECT ha.node_set('n1', 'nosync', 'on')")?;
+    wait::until("n1 is dropped", TIMEOUT, || {
+        new.exec("SELECT ha.node_drop('n1')").map(Probe::Ready)
+    })?;
+    old[0].eventually("SELECT count(*) FROM ha.events WHERE kind = 'left'", "1")?;
+    new.exec("INSERT INTO acknowledged VALUES (3)")?;
+    await_read(old[0], &cluster.database, "2,3")
+}
+
+/// Waits until the read port gives the group's rows, or refuses.
+fn await_read(node: &Node, database: &str, wanted: &str) -> Result<()> {
+    wait::until(
+        "the read port leads to the new primary, or refuses",
+        TIMEOUT,
+        || {
+            let hello = startup(0, &[("user", "postgres"), ("database", database)]);
+            let mut reader = Wire::open(node.router_read_port())?;
+            if reader.ask(&[&hello])?.lines == ["ERROR 57P03"] {
+                return Ok(Probe::Ready(()));
+            }
+            reader.check(ROWS, wanted).map(|_| Probe::Ready(()))
+        },
+    )
 }

@@ -248,9 +248,20 @@ fn open_transactions(primary: &Connection) -> Result<Option<(&'static str, Strin
 
 fn unlogged_tables(primary: &Connection) -> Result<Option<(&'static str, String)>> {
     let sql = "SELECT format('%s in database \"%s\" would be empty afterwards.', count(*), current_database()) \
-                 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace <> 'ha'::regnamespace \
+                 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace::regnamespace::text <> 'ha' \
                HAVING count(*) > 0";
-    Ok(primary.value(sql, &[])?.map(|text| ("Unlogged tables", text)))
+    let mut found = Vec::new();
+    let databases = primary.query(
+        "SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1",
+        &[],
+    )?;
+    for database in databases.iter() {
+        // This role may not be admitted to every one.
+        if let Ok(connection) = primary.in_database(database.text("datname")) {
+            found.extend(connection.value(sql, &[])?);
+        }
+    }
+    Ok((!found.is_empty()).then(|| ("Unlogged tables", found.join(" "))))
 }
 
 #[cfg(test)]
