@@ -233,8 +233,9 @@ impl Recovery<'_> {
             if damaged.len() < backups.len() {
                 backups.retain(|backup| !damaged.contains(&backup.label));
                 for label in damaged {
-                    self.progress
-                        .step(&format!("warning: files of backup {label} are missing"));
+                    self.progress.step(&format!(
+                        "warning: files of backup {label} are missing or damaged"
+                    ));
                 }
             }
         }

@@ -429,9 +429,12 @@ impl Store for PgBackRest {
             self.names(&root, &[])?,
             backups.iter().map(|backup| backup.finished_at).max(),
         );
+        let info = self.info()?;
+        let has_bad_page =
+            |label: &str| current(&info, "backup").any(|it| it["label"] == label && it["error"] == true);
         let mut damaged = Vec::new();
         for backup in backups {
-            let mut is_there = labels.contains(&backup.label);
+            let mut is_there = labels.contains(&backup.label) && !has_bad_page(&backup.label);
             // Each look inside costs a process and a request.
             if is_there && (backup.parent.is_none() || Some(backup.finished_at) == newest) {
                 let names = self.names(&format!("{root}/{}", backup.label), &[])?;

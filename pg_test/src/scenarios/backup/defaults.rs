@@ -151,11 +151,22 @@ fn bad_checksum(stage: &Stage) -> Result<()> {
     // They are on already in a newer version.
     let mut enable = node.install.command("pg_checksums", None);
     enable.args(["--enable", "--no-sync"]).arg(node.data()).output()?;
+    node.start()?;
+    node.eventually("SHOW data_checksums", "on")?;
+    test.configure("NULL")?;
+    let good = test.backup()?;
+    let good = test.text(&format!("SELECT label FROM ha.backups WHERE backup_id = {good}"))?;
+    node.stop(Stop::Fast)?;
     let mut page = std::fs::read(&file)?;
     page[8191] ^= 1;
     std::fs::write(&file, page)?;
     node.start()?;
-    node.eventually("SHOW data_checksums", "on")?;
-    test.configure("NULL")?;
-    expect_error(test.backup(), "wrong checksum")
+    node.eventually("SHOW transaction_read_only", "off")?;
+    expect_error(test.backup(), "wrong checksum")?;
+    let mut list = node.install.command("pg_ha_backup", None);
+    let listed = testkit::command::trimmed_output(list.args(["list", "--from", &test.location]))?;
+    let listed: Vec<serde_json::Value> = serde_json::from_str(&listed)?;
+    let is_right = |row: &serde_json::Value| (row["label"] == good) == (row["state"] == "completed");
+    ensure!(listed.len() > 1 && listed.iter().all(is_right), "{listed:?}");
+    Ok(())
 }

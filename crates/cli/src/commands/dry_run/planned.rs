@@ -11,6 +11,8 @@ use crate::cluster::sites::{self, GroupView, MemberStatus};
 use crate::terminal::error::Result;
 use crate::terminal::output::{self, text};
 
+const NO_LOSS: &str = "None.";
+
 /// What the primary knows.
 #[derive(Default)]
 struct Facts {
@@ -48,7 +50,11 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
     let mut plan = facts.plan(target);
     if has_primary && !plan.steps.is_empty() {
         plan.effects.extend(open_transactions(connection)?);
-        plan.effects.extend(unlogged_tables(connection)?);
+        if let Some(unlogged) = unlogged_tables(connection)? {
+            plan.effects
+                .retain(|effect| *effect != ("Loss", NO_LOSS.to_owned()));
+            plan.effects.push(unlogged);
+        }
         if let Some(target) = target.or_else(|| facts.best()) {
             plan.effects
                 .extend(differences_for_clients(connection, &target.name)?);
@@ -151,7 +157,7 @@ impl Facts {
             format!(" \"{name}\" has {} to replay before that.", output::bytes(bytes))
         });
         plan.effects = vec![
-            ("Loss", "None.".to_owned()),
+            ("Loss", NO_LOSS.to_owned()),
             ("Pause", format!("Usually under a second{distance}.{behind}")),
         ];
         if changes_site && !self.can_fail_over_in(region) {
