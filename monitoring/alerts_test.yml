@@ -250,3 +250,78 @@ tests:
             exp_annotations:
               summary: "Standby db-1 does not stream. See ha.status."
               runbook: "docs/guides/alerts.md#pghastandbynotstreaming"
+
+  # The outages of docs/troubleshooting.md. Each begins after ten minutes, and raises one critical alert.
+  # All members are down, beside another group that works.
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="pg_ha",instance="db1"}', values: 1x9 0x300 }
+      - { series: 'up{job="pg_ha",instance="db2"}', values: 1x9 0x300 }
+      - { series: 'patroni_primary{job="pg_ha",instance="db1",scope="g",name="n1"}', values: 1x9 stale }
+      - { series: 'patroni_primary{job="pg_ha",instance="db2",scope="g",name="n2"}', values: 0x9 stale }
+      - { series: 'up{job="pg_ha",instance="db3"}', values: 1x310 }
+      - { series: 'patroni_primary{job="pg_ha",instance="db3",scope="h",name="m1"}', values: 1x310 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="PgHaGroupDown"}', value: 1 }]
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 5h
+        exp_samples: [{ labels: '{alertname="PgHaGroupDown"}', value: 1 }]
+  # Their targets vanish too. After half an hour the group counts as removed.
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="pg_ha",instance="db1"}', values: 1x9 stale }
+      - { series: 'patroni_primary{job="pg_ha",instance="db1",scope="g",name="n1"}', values: 1x9 stale }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="PgHaGroupDown"}', value: 1 }]
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 45m
+        exp_samples: []
+  # The primary is fenced, or down without a successor.
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="pg_ha",instance="db1"}', values: 1x9 0x20 }
+      - { series: 'up{job="pg_ha",instance="db2"}', values: 1x30 }
+      - { series: 'patroni_primary{job="pg_ha",instance="db1",scope="g",name="n1"}', values: 1x9 stale }
+      - { series: 'patroni_primary{job="pg_ha",instance="db2",scope="g",name="n2"}', values: 0x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="PgHaNoPrimary"}', value: 1 }]
+  # Commits hang: one standby stops streaming at first, and later the other.
+  - interval: 1m
+    input_series:
+      - { series: 'patroni_primary{job="pg_ha",instance="db1",scope="g",name="n1"}', values: 1x30 }
+      - { series: 'pg_ha_member_streaming{job="pg_ha",instance="db1",scope="g",name="n1",member="n2"}', values: 1x4 0x25 }
+      - { series: 'pg_ha_member_streaming{job="pg_ha",instance="db1",scope="g",name="n1",member="n3"}', values: 1x9 0x20 }
+      - { series: 'pg_ha_member_synchronous{job="pg_ha",instance="db1",scope="g",name="n1",member="n2"}', values: 1x30 }
+      - { series: 'pg_ha_member_synchronous{job="pg_ha",instance="db1",scope="g",name="n1",member="n3"}', values: 1x30 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="PgHaCommitsWait"}', value: 1 }]
+  # A disk fills.
+  - interval: 1m
+    input_series:
+      - { series: 'pg_ha_slot_time_left_seconds{job="pg_ha",instance="db1",scope="g",name="n1",slot="a"}', values: 90000x9 3000x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 13m
+        exp_samples: [{ labels: '{alertname="PgHaSlotTimeShort"}', value: 1 }]
+  # A login through pg_ha router waits.
+  - interval: 1m
+    input_series:
+      - { series: 'pg_ha_router_ready{job="pg_ha",instance="app1",scope="g",name="router"}', values: 1x9 0x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 9m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="PgHaRouterNotReady"}', value: 1 }]

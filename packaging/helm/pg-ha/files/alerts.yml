@@ -19,6 +19,27 @@ groups:
         annotations:
           summary: "No member of group {{ $labels.scope }} accepts commits. See ha.explain_failover()."
           runbook: "docs/guides/alerts.md#pghanoprimary"
+      # A server that is down has no labels but those of its target, so its last sample says which group it is in. On
+      # Kubernetes the target vanishes too.
+      - alert: PgHaGroupDown
+        expr: >-
+          count by (cluster, namespace, scope) (
+            last_over_time(patroni_primary[7d]) and on (job, instance) up == 0 or last_over_time(patroni_primary[30m]))
+          unless count by (cluster, namespace, scope) (patroni_primary)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No server of group {{ $labels.scope }} answers."
+          runbook: "docs/guides/alerts.md#pghagroupdown"
+      - alert: PgHaCommitsWait
+        expr: >-
+          max by (cluster, namespace, scope) (
+            pg_ha_member_streaming and pg_ha_member_synchronous == 1 and on (job, instance) patroni_primary == 1) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No synchronous standby of group {{ $labels.scope }} streams, so commits hang. Run pg_ha status."
+          runbook: "docs/guides/alerts.md#pghacommitswait"
       - alert: PgHaPrimaryChanged
         expr: max by (cluster, namespace, scope) (changes(pg_ha_epoch[10m])) > 0
         labels: { severity: info }
@@ -88,6 +109,12 @@ groups:
         annotations:
           summary: "Changes of {{ $labels.subscription }} are in quarantine on {{ $labels.name }}. See ha.exceptions."
           runbook: "docs/guides/alerts.md#pghaexceptionspending"
+      - alert: PgHaLostWrites
+        expr: pg_ha_lost_writes > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} acknowledged writes to {{ $labels.table }} have lost a conflict on {{ $labels.name }}. To lose none: SELECT ha.table_set_consistency('{{ $labels.table }}', 'strict')"
+          runbook: "docs/guides/alerts.md#pghalostwrites"
       - alert: PgHaSlotRetainsWal
         expr: pg_ha_slot_retained_bytes > 10 * 1024 * 1024 * 1024
         for: 10m
@@ -95,6 +122,13 @@ groups:
         annotations:
           summary: "Slot {{ $labels.slot }} retains more than 10 GB of WAL on {{ $labels.name }}."
           runbook: "docs/guides/alerts.md#pghaslotretainswal"
+      - alert: PgHaSlotTimeShort
+        expr: pg_ha_slot_time_left_seconds < 2 * 3600
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Within two hours, slot {{ $labels.slot }} fills the disk of {{ $labels.name }} or is given up. See ha.status_slots."
+          runbook: "docs/guides/alerts.md#pghaslottimeshort"
       - alert: PgHaSlotLost
         expr: pg_ha_slot_lost == 1
         for: 5m
@@ -123,6 +157,13 @@ groups:
         annotations:
           summary: "Replication metrics of {{ $labels.name }} are missing. Check max_worker_processes."
           runbook: "docs/guides/alerts.md#pghamonitordown"
+      - alert: PgHaRouterNotReady
+        expr: pg_ha_router_ready == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The router at {{ $labels.instance }} has found no primary. See its /health."
+          runbook: "docs/guides/alerts.md#pgharouternotready"
       - alert: PgHaPoolClientsWaiting
         expr: pg_ha_pool_max_wait_seconds > 5
         for: 2m

@@ -137,13 +137,20 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // These need a sharded cluster, strict tables, a second site, or an import.
+    // These need a sharded cluster, strict tables, a second site, an import, "pg_ha router", or a slot that is behind.
     let missing: Vec<&String> = used
         .difference(&exported)
         .filter(|name| {
-            !["shard", "write_set", "region", "import"]
-                .iter()
-                .any(|subject| name.starts_with(&format!("pg_ha_{subject}_")))
+            ![
+                "shard_",
+                "write_set_",
+                "region_",
+                "import_",
+                "router_ready",
+                "slot_time_left",
+            ]
+            .iter()
+            .any(|subject| name.starts_with(&format!("pg_ha_{subject}")))
         })
         .collect();
     ensure!(missing.is_empty(), "no node exports {missing:?}");
