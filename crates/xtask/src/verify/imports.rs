@@ -161,7 +161,15 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
 const COMMAND_LAYERS: &[(&str, &[&str])] = &[
     (
         "terminal",
-        &["error", "interrupt", "output", "poll", "report", "stall"],
+        &[
+            "error",
+            "interrupt",
+            "outcome",
+            "output",
+            "poll",
+            "report",
+            "stall",
+        ],
     ),
     (
         "host",
@@ -178,6 +186,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "settings",
             "hba",
             "last_start",
+            "raft_log",
             "systemd",
             "server",
             "service",
@@ -214,6 +223,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
             "primary",
             "link",
             "status",
+            "stopped_member",
         ],
     ),
     (
