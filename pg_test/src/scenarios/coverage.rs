@@ -11,7 +11,7 @@ const COVERED: &[(&str, &str)] = &[
     ("command_dropped_hba_line", "init standby allow switchover doctor"),
     (
         "command_maintenance",
-        "witness status restart history reinit part",
+        "witness status restart history events reinit part",
     ),
     (
         "command_one_server",

@@ -218,7 +218,7 @@ fn failed_join(stage: &Stage) -> Result<()> {
         "copied_tables doctor() events status_join status_subscriptions status_tables",
     )?;
     let words = ["copy of table public.people failed", "53100"];
-    watcher_learns(two, "SELECT last_error FROM ha.subscription_tables", &words)?;
+    watcher_learns(two, "SELECT max(last_error) FROM ha.subscription_tables", &words)?;
     pages_tell(two, &words)?;
 
     let error = as_watcher(two, "SELECT ha.wait_for_join('0 s')").err();

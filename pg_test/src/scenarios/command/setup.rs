@@ -248,6 +248,8 @@ fn maintenance(stage: &Stage) -> Result<()> {
         user.run("n1", &["history"])?.lines().count() == 2,
         "the restart caused a failover"
     );
+    let events = user.run("n1", &["events"])?;
+    ensure!(events.contains("n2") && events.contains("was added"), "{events}");
 
     let stray = user.home.join("n2/base/stray");
     fs::write(&stray, "")?;
