@@ -71,6 +71,19 @@ COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text) IS
     'that has backups already. Needs archive_mode, and sets archive_command on all members unless the user has one. It '
     'runs programs as the server''s user, so grant it as you would superuser. A rollback does not undo it';
 
+-- Conflicts ---------------------------------------------------------------------------------------------------
+
+ALTER TABLE ha.forgotten_deletes ADD COLUMN relations oid[];
+COMMENT ON TABLE ha.forgotten_deletes IS
+    'records tombstones that were pruned early, because of ha.max_dead_rows, while older changes could still arrive. '
+    'Such changes are quarantined if they would create a row in one of those tables';
+COMMENT ON COLUMN ha.forgotten_deletes.relations IS 'the tables whose tombstones were pruned; NULL if any may be';
+COMMENT ON VIEW ha.dead_rows IS
+    'tombstones: deleted keys that are recorded because an older change of the row may still arrive. Each is kept '
+    'until all origins'' earlier changes have been applied, within the limit ha.max_dead_rows';
+COMMENT ON COLUMN ha.exceptions.spool_file IS
+    'the file in which an earlier release has stored a large transaction, on the primary of that time; otherwise NULL';
+
 -- Imports -----------------------------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.import_login()

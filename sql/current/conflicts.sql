@@ -266,6 +266,7 @@ GRANT SELECT ON ha.exceptions TO pg_monitor;
 CREATE TABLE ha.forgotten_deletes (
     node_id integer NOT NULL,
     up_to timestamp with time zone NOT NULL,
+    relations oid[],
     PRIMARY KEY (node_id)
 );
 GRANT SELECT ON ha.forgotten_deletes TO ha_replication;

@@ -389,7 +389,7 @@ fn tombstone_checks() -> SqlResult<Vec<Check>> {
         time => u64::try_from(pg::now().saturating_sub(time.0)).ok(),
     };
     let retention = guc::tombstone_retention();
-    let far = behind.is_none_or(|behind| Duration::from_micros(behind) > retention / 4);
+    let far = behind.is_none_or(|behind| Duration::from_micros(behind) > retention);
     let waits = far && tombstones::any()?;
     let mut checks = vec![Check::new(
         "deletes: remembered",
@@ -413,10 +413,9 @@ fn tombstone_checks() -> SqlResult<Vec<Check>> {
             false,
             format!("tombstones up to {} were pruned early", pg::time_text(force_pruned)),
             "no tombstone pruned before every node had all older changes",
-            "A change this old is rejected if it would create a row. Re-create the subscription that delivers \
-             it, and resynchronize its tables with ha.sub_resync_table(). Raise ha.dead_row_retention or \
-             ha.max_dead_rows. Once no such change can arrive, run DELETE FROM ha.forgotten_deletes and \
-             restart the server.",
+            "A change this old is quarantined if it would create a row in a table that ha.forgotten_deletes names. \
+             Discard it, and repair that table with ha.table_repair(). Raise ha.max_dead_rows. Once no such \
+             change can arrive, run DELETE FROM ha.forgotten_deletes and restart the server.",
         ));
     }
     Ok(checks)

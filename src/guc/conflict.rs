@@ -120,8 +120,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.dead_row_retention",
-        c"Sets the maximum time to keep a tombstone while older changes of its row may still arrive.",
-        c"Changes older than a removed tombstone are rejected if they would create a row.",
+        c"Sets the age from which ha.doctor() reports tombstones that another group still needs.",
+        c"They are kept until its changes are applied, or ha.max_dead_rows is reached.",
         &DEAD_ROW_RETENTION,
         1,
         i32::MAX,
@@ -131,8 +131,8 @@ pub(super) fn define() {
     GucRegistry::define_int_guc(
         c"ha.max_dead_rows",
         c"Sets the maximum number of tombstones.",
-        c"The oldest are removed first. Changes older than a removed tombstone are rejected if they would create a \
-          row.",
+        c"The oldest are removed first. Changes older than a removed tombstone are quarantined if they would create a \
+          row in its table.",
         &MAX_DEAD_ROWS,
         1000,
         1_000_000_000,

@@ -78,8 +78,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"ha.exception_max_size",
-        c"Sets the maximum size of a quarantined transaction that is stored in the database.",
-        c"Larger transactions are stored in files in the state directory.",
+        c"Sets the maximum size of a quarantined transaction whose rows ha.exceptions shows.",
+        c"Larger transactions are stored and retried all the same.",
         &EXCEPTION_MAX_SIZE,
         0,
         i32::MAX,

@@ -121,6 +121,8 @@ pub(crate) struct Database {
     pub(crate) force_pruned: AtomicI64,
     /// For each origin, the time up to which tombstones were pruned early; index 0 is for unknown origins.
     pub(crate) force_pruned_by_origin: [AtomicI64; MAX_NODES + 1],
+    /// The tables whose tombstones were pruned early: a bit for each oid, modulo the number of bits.
+    pub(crate) force_pruned_tables: [AtomicU64; 256],
     /// 1 if this node knows no other group, so that no other node writes its rows.
     pub(crate) clock_alone: AtomicU32,
     /// Which tables have conflict metadata, see [`super::tombstone_hints`].

@@ -3,11 +3,12 @@
 //! Zero means "unknown" in shared memory, and is older than every commit: none is as old as the year 2000. All values
 //! start at zero with the server, which is always safe, and grow.
 
-use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::{COMMIT_ORDER_MARGIN, surely_before};
+use pgrx::pg_sys::Oid;
 
 use super::layout::Database;
 
@@ -238,11 +239,34 @@ pub(crate) fn may_be_force_pruned(origin: NodeId, time: PgTimestamp) -> bool {
 }
 
 /// Records that an origin's tombstones up to this time are about to be force-pruned, or were before the server started.
-/// `origin`: 0 if it is unknown.
-pub(crate) fn set_force_pruned(origin: u16, time: PgTimestamp) {
+/// `origin`: 0 if it is unknown. `tables`: None if any may be concerned.
+pub(crate) fn set_force_pruned(origin: u16, time: PgTimestamp, tables: Option<&[Oid]>) {
     let Some(database) = super::database() else { return };
+    if tables.is_none() {
+        for word in &database.force_pruned_tables {
+            word.store(u64::MAX, Release);
+        }
+    }
+    for table in tables.unwrap_or_default() {
+        let (word, bit) = bit_of(database, *table);
+        word.fetch_or(bit, AcqRel);
+    }
     if let Some(cell) = database.force_pruned_by_origin.get(usize::from(origin)) {
         cell.fetch_max(time.0, AcqRel);
     }
     database.force_pruned.fetch_max(time.0, AcqRel);
+}
+
+/// Whether [`force_pruned`] may concern this table. Ask after reading that time.
+pub(crate) fn is_force_pruned(table: Oid) -> bool {
+    super::database().is_some_and(|database| {
+        let (word, bit) = bit_of(database, table);
+        word.load(Acquire) & bit != 0
+    })
+}
+
+fn bit_of(database: &Database, table: Oid) -> (&AtomicU64, u64) {
+    let words = &database.force_pruned_tables;
+    let number = table.to_u32() as usize;
+    (&words[number / 64 % words.len()], 1 << (number % 64))
 }

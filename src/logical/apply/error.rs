@@ -65,6 +65,12 @@ pub(crate) enum ApplierError {
     /// The change must be quarantined.
     #[error("{0}")]
     Rejected(Report),
+    /// The change must be quarantined until the provider has caught up, and is then retried.
+    #[error("{0}")]
+    AwaitsProvider(Report),
+    /// A change must not overtake this exception, and the rest of its transaction must not be applied without it.
+    #[error("transaction must wait for exception {0}")]
+    Blocked(i64),
 }
 
 /// An error with its retry class.
@@ -130,7 +136,10 @@ impl ApplierError {
             | ApplierError::Truncate(TruncateError::Table(error)) => of_change(error),
             ApplierError::ToastFetch(error) => of_fetch(error),
             ApplierError::Sequence(SetError::Missing(_)) => Some("42P01"),
-            ApplierError::Sequence(SetError::Direction { .. }) | ApplierError::Rejected(_) => Some("55000"),
+            ApplierError::Sequence(SetError::Direction { .. })
+            | ApplierError::Rejected(_)
+            | ApplierError::Blocked(_) => Some("55000"),
+            ApplierError::AwaitsProvider(_) => Some(quarantine::AWAITS_PROVIDER),
             ApplierError::Message(_) => Some("22P02"),
             _ => None,
         }
@@ -140,7 +149,12 @@ impl ApplierError {
     fn report(&self) -> Report {
         let with_code = |code| Report::new(code, self.to_string());
         match self {
-            ApplierError::Bookkeeping(report) | ApplierError::Rejected(report) => report.clone(),
+            ApplierError::Bookkeeping(report)
+            | ApplierError::Rejected(report)
+            | ApplierError::AwaitsProvider(report) => report.clone(),
+            ApplierError::Blocked(_) => with_code(code(self.sqlstate()))
+                .detail("It changes a row that has a quarantined change, and cannot be applied in part.")
+                .hint("Retry or discard that change; see ha.exceptions."),
             ApplierError::Raised(caught) => caught.clone().into(),
             ApplierError::Row(error)
             | ApplierError::DeleteRows(DeleteRowsError::Table(error))
@@ -258,6 +272,14 @@ fn rejection(message: String) -> Report {
     Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
 }
 
+fn unknown_age(code: Code, table: &str) -> Report {
+    Report::new(
+        code,
+        format!("cannot tell the age of a frozen row of table \"{table}\""),
+    )
+    .detail("It is either newer than the change, or from before the last transaction ID wraparound.")
+}
+
 impl ApplierError {
     pub(super) fn unresolvable(target: &Target, reason: RejectReason) -> ApplierError {
         let table = &target.name;
@@ -267,7 +289,16 @@ impl ApplierError {
                     "The remote change is not newer than tombstones that were already removed, so the row may have \
                      been deleted.",
                 )
-                .hint("Re-create the subscription and resynchronize its tables with ha.sub_resync_table()."),
+                .hint("Discard the change, and compare and repair the table with ha.table_repair()."),
+            RejectReason::UnknownAge(..) => {
+                return ApplierError::AwaitsProvider(
+                    unknown_age(Code::ERRCODE_OBJECT_IN_USE, table)
+                        .hint("The change is retried automatically, and resolved when the provider has caught up."),
+                );
+            }
+            RejectReason::OtherRowOfUnknownAge => unknown_age(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, table).hint(
+                "Delete the local rows that the change must replace, or update those that must stay. Then retry it.",
+            ),
             RejectReason::Resolver(kind) => rejection(format!(
                 "conflict {} on table \"{table}\" has resolver \"error\"",
                 kind.as_str()

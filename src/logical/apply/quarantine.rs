@@ -74,7 +74,8 @@ struct QuarantineBatch {
     described: HashSet<u32>,
     changes: Vec<NewChange>,
     buffered_bytes: usize,
-    file: Option<file::Writer>,
+    /// The transaction is small enough for `ha.exceptions` to show its rows.
+    shows_rows: bool,
     /// The changes written so far with their ids, reduced to what is needed to block later ones.
     written: Vec<(i64, NewChange)>,
     count: u64,
@@ -175,12 +176,6 @@ impl QuarantineState {
             last_line: None,
             unlogged: 0,
         }
-    }
-
-    /// Removes the files that a crash left behind. Called when the applier starts.
-    pub(super) fn remove_orphan_files(&self) -> Result<(), Report> {
-        let known = bgworker::read(|| catalog::spooled(self.subscription_id))?;
-        Ok(file::keep_only(self.subscription_id, &known)?)
     }
 
     /// Reloads the quarantine after retries or discards; otherwise one atomic load. Call between transactions.
@@ -346,21 +341,16 @@ impl QuarantineState {
         if batch.fault.is_none() {
             batch.fault.clone_from(&fault);
         }
-        let mut change = NewChange {
+        batch.buffered_bytes += frame.len();
+        let change = NewChange {
             number: batch.number,
+            change: Some(frame),
             failure: fault,
             waits_for,
             table_digests: touched.tables,
             row_digests: touched.rows,
-            ..shown(tables, message, batch.file.is_none())?
+            ..shown(tables, message, batch.shows_rows)?
         };
-        match &mut batch.file {
-            Some(file) => file.append(&frame)?,
-            None => {
-                batch.buffered_bytes += frame.len();
-                change.change = Some(frame);
-            }
-        }
         if !why.whole {
             // Later changes of these rows in this transaction wait for the same exception.
             self.fresh.add(QuarantinedChange {
@@ -407,7 +397,6 @@ impl QuarantineState {
             prefix: messages::WATERMARK_MESSAGE,
             content: &watermark,
         })?;
-        let spooled = why.whole && why.bytes > guc::exception_max_size();
         let nodes = crate::shmem::nodes();
         let origin = nodes
             .iter()
@@ -426,7 +415,6 @@ impl QuarantineState {
                 commit_ts: head.commit_ts.0,
                 head: frame.as_bytes(),
                 whole: why.whole,
-                spooled,
                 attempts: why.attempts,
             })
         })?;
@@ -436,11 +424,7 @@ impl QuarantineState {
             described: HashSet::new(),
             changes: Vec::new(),
             buffered_bytes: 0,
-            file: if spooled {
-                Some(file::Writer::create(self.subscription_id, transaction_id)?)
-            } else {
-                None
-            },
+            shows_rows: why.bytes <= guc::exception_max_size(),
             written: Vec::new(),
             count: 0,
             bytes: 0,
@@ -455,9 +439,6 @@ impl QuarantineState {
             return Ok(());
         };
         batch.write()?;
-        if let Some(file) = batch.file.take() {
-            file.finish()?;
-        }
         // Before any later change can count as applied, here or for subscribers that read the WAL.
         watermarks::hold_back(
             self.index,
@@ -552,10 +533,9 @@ impl QuarantineState {
         if !self.fresh.is_empty() {
             self.fresh = QuarantineIndex::new();
         }
-        let Some(batch) = self.batch.take() else { return };
-        watermarks::hold_back(self.index, self.oldest, self.origin);
-        // The file may be closed already. If this fails, the next applier removes it.
-        let _ = file::remove_file(self.subscription_id, batch.transaction_id);
+        if self.batch.take().is_some() {
+            watermarks::hold_back(self.index, self.oldest, self.origin);
+        }
     }
 }
 

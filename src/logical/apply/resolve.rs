@@ -8,8 +8,9 @@ use pg_ha_replication::conflict::types::{
     Conflict, ConflictType, LocalLookup, LocalRow, Resolution, Version, VersionVector,
 };
 use pg_ha_replication::conflict::{
-    CausalKnowledge, ChangeKind, LocalRowState, Outcome, Placement, Plan, RemoteChange, Resolver, RowVersion,
-    Side, TableRules, Tombstone, WriteAction, placement, rank_version, resolve, unique_conflict_type,
+    CausalKnowledge, ChangeKind, LocalRowState, Outcome, Placement, Plan, RejectReason, RemoteChange,
+    Resolver, RowVersion, Side, TableRules, Tombstone, WriteAction, placement, rank_version, resolve,
+    unique_conflict_type,
 };
 use pg_ha_replication::origin::dedup;
 use pg_ha_replication::protocol::codec::Prior;
@@ -20,7 +21,9 @@ use super::exec::{ApplyContext, ApplyError, CommitInfo, ConflictResolver, Lookup
 use crate::logical::apply::exec::json::ConflictRows;
 use crate::logical::catalog::conflict_rules::{self, ConflictSide};
 use crate::logical::catalog::origins;
+use crate::logical::conflict::frozen;
 use crate::pg::origin::{Origin, oldest_commit_time};
+use crate::pg::systable;
 use crate::shmem::{seen_history, tombstone_hints, watermarks};
 
 /// A cache of the nodes that the server's replication origin ids stand for.
@@ -69,7 +72,8 @@ impl OriginNodes {
             CommitInfo::Transaction {
                 timestamp: Some(timestamp),
                 origin,
-            } => RowVersion::Known(Version {
+            }
+            | CommitInfo::InDoubt { timestamp, origin } => RowVersion::Known(Version {
                 timestamp: PgTimestamp(timestamp),
                 origin: self.node(origin),
             }),
@@ -160,6 +164,10 @@ pub(crate) struct StreamResolver<'j> {
     left_older: bool,
     /// The transaction is not visible on the provider yet, so no fetched row includes its changes.
     pub(super) unseen: bool,
+    /// The true versions of frozen rows whose age was in doubt: at the change's key, and at the one that it leaves.
+    dated: [Option<RowVersion>; 2],
+    /// The change has met a row with another key that may be newer, or far older.
+    pub(super) has_undated_rival: bool,
     detected: Vec<DetectedConflict>,
 }
 
@@ -192,6 +200,8 @@ impl<'j> StreamResolver<'j> {
             left: None,
             left_older: false,
             unseen: false,
+            dated: [None; 2],
+            has_undated_rival: false,
             detected: Vec::new(),
         }
     }
@@ -212,6 +222,30 @@ impl<'j> StreamResolver<'j> {
     pub(crate) fn set_fetched(&mut self, answer: FetchResult) {
         self.fetched = Some(answer);
         self.detected.clear();
+    }
+
+    /// Answers [`RejectReason::UnknownAge`].
+    pub(super) fn set_dated(&mut self, kind: ChangeKind, version: RowVersion) {
+        self.dated[usize::from(kind == ChangeKind::MoveAway)] = Some(version);
+    }
+
+    /// Replaces the version of a frozen row that would beat the change by what the provider has said of it.
+    fn date(
+        &self,
+        kind: ChangeKind,
+        found: LookupResult,
+        local: &mut LocalRowState,
+    ) -> Result<(), RejectReason> {
+        if let LookupResult::Row(commit) | LookupResult::Reinserted(commit, _) = found
+            && frozen::is_in_doubt(commit)
+            && matches!(self.context, CausalContext::Stream { .. })
+            && let Some(RowVersion::Known(version)) = local.row
+            && version > self.own
+        {
+            let dated = self.dated[usize::from(kind == ChangeKind::MoveAway)];
+            local.row = Some(dated.ok_or(RejectReason::UnknownAge(kind, version))?);
+        }
+        Ok(())
     }
 
     /// The detected conflicts.
@@ -236,7 +270,8 @@ impl<'j> StreamResolver<'j> {
         };
         // A change that arrives in its origin's order but is older than that origin's row means that the clock there
         // stepped back. It still supersedes the row.
-        if let (CommitInfo::Transaction { .. }, RowVersion::Known(version)) = (commit, version)
+        if let (CommitInfo::Transaction { .. } | CommitInfo::InDoubt { .. }, RowVersion::Known(version)) =
+            (commit, version)
             && version.origin == self.own.origin
             && version > self.own
             && !self.late()
@@ -372,8 +407,13 @@ impl<'j> StreamResolver<'j> {
 
     /// The time up to which tombstones that matter for the change were force-pruned.
     fn force_pruned(&self) -> PgTimestamp {
+        let up_to = watermarks::force_pruned();
+        let tables = || systable::with_ancestors(self.relation.into());
+        if up_to == PgTimestamp::BEGIN || !tables().into_iter().any(watermarks::is_force_pruned) {
+            return PgTimestamp::BEGIN;
+        }
         if !self.rules.merges {
-            return watermarks::force_pruned();
+            return up_to;
         }
         // For merge columns it matters only whether the writer knew them, which its version vector shows.
         watermarks::force_pruned_unless(|origin, timestamp| {
@@ -476,6 +516,9 @@ impl ConflictResolver for StreamResolver<'_> {
 
     fn resolve(&mut self, kind: ChangeKind, found: LookupResult, incomplete: bool) -> Outcome {
         let mut local_state = self.local_state(found);
+        if let Err(doubt) = self.date(kind, found, &mut local_state) {
+            return Outcome::Reject(doubt);
+        }
         if let (CausalContext::Copy { .. }, Some(RowVersion::NotAfter(bound))) =
             (&self.context, &mut local_state.row)
         {
@@ -640,6 +683,8 @@ impl ConflictResolver for StreamResolver<'_> {
     }
 
     fn version_of(&mut self, commit: CommitInfo) -> RowVersion {
+        self.has_undated_rival |=
+            matches!(commit, CommitInfo::InDoubt { timestamp, .. } if timestamp >= self.own.timestamp.0);
         // This is a row with another key, which the same origin may have changed while this change was quarantined.
         self.origins
             .version(commit)

@@ -152,7 +152,11 @@ pub(super) fn attempts(
         .map_err(|failure| ClassifiedError::of(&failure))?;
         match (next, replay) {
             (NextAttempt::Quarantine { attempts }, Some(replay)) => {
-                return quarantine(apply, replay, classified, attempts, positions);
+                let cause = (source, classified);
+                if quarantine(apply, replay, cause, attempts, positions)? {
+                    return Ok(());
+                }
+                xact::abort();
             }
             (NextAttempt::Fail | NextAttempt::Quarantine { .. }, _) => return Err(classified),
             (NextAttempt::FailAndSpool, _) => {
@@ -182,13 +186,14 @@ pub(super) fn attempts(
 }
 
 /// Runs one attempt. After an error the local transaction is aborted.
-fn run(work: impl FnOnce() -> Result<(), ApplierError>) -> Result<(), (ErrorSource, ClassifiedError)> {
+fn run<T>(work: impl FnOnce() -> Result<T, ApplierError>) -> Result<T, (ErrorSource, ClassifiedError)> {
     let outcome =
         bgworker::catch(work).map_err(|caught| (ErrorSource::Server, ClassifiedError::from(caught)))?;
     outcome.map_err(|failure| {
         xact::abort();
         let source = match failure {
             ApplierError::Raised(_) => ErrorSource::Rethrown,
+            ApplierError::Blocked(_) => ErrorSource::Blocked,
             _ => ErrorSource::Applier,
         };
         (source, ClassifiedError::of(&failure))
@@ -218,18 +223,18 @@ fn available(
     })
 }
 
-/// Quarantines the failed transaction. If that fails too, the error names both causes and has no retry class.
+/// See [`Dispatcher::quarantine_transaction`]. If that fails too, the error names both causes and has no retry class.
 fn quarantine(
     apply: &mut Dispatcher,
     replay: &dyn Replay,
-    classified: ClassifiedError,
+    (source, classified): (ErrorSource, ClassifiedError),
     attempts: u32,
     positions: &mut Positions,
-) -> Result<(), ClassifiedError> {
+) -> Result<bool, ClassifiedError> {
     apply.set_by_rows(false);
-    let (failed, context) = (apply.message_number(), error_context::take_context());
-    let outcome =
-        run(|| apply.quarantine_transaction(replay, (failed, &classified), attempts, context, positions));
+    let context = error_context::take_context();
+    let fault = (source != ErrorSource::Blocked).then(|| classified.to_failure(context));
+    let outcome = run(|| apply.quarantine_transaction(replay, fault.as_ref(), attempts, positions));
     outcome.map_err(|(_, second)| ClassifiedError {
         class: None,
         report: second

@@ -10,13 +10,15 @@
 //! Until the change's own transaction is visible on the provider, a fetch returns the row as that transaction found it.
 //! That row has exactly the unchanged values, which are used. The fetcher must not wait for the commit, which may be
 //! waiting for this subscription.
+//!
+//! The fetcher also asks for the version of a row whose local one is frozen, and of unknown age.
 
 use std::time::{Duration, Instant};
 
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
-use pg_ha_replication::conflict::{Outcome, RowVersion};
+use pg_ha_replication::conflict::{ChangeKind, Outcome, RejectReason, RowVersion};
 use pg_ha_replication::protocol::codec::{
     CodecError, Column, Decoder, EncodeError, Encoder, Message, OldKind, Tuple,
 };
@@ -141,8 +143,55 @@ impl ToastFetcher {
         self.newest_fetched = None;
     }
 
-    /// Applies a change, completed where that is needed.
+    /// Applies a change, and asks the provider where that is needed.
     pub(crate) fn apply(
+        &mut self,
+        target: &Target,
+        table: &mut OpenTarget,
+        relation: u32,
+        change: &RowChange<'_, '_>,
+        resolver: &mut StreamResolver<'_>,
+    ) -> Result<Outcome, ToastFetchError> {
+        loop {
+            let outcome = self.apply_completed(target, table, relation, change, resolver)?;
+            if resolver.has_undated_rival {
+                return Ok(Outcome::Reject(RejectReason::OtherRowOfUnknownAge));
+            }
+            let Outcome::Reject(RejectReason::UnknownAge(kind, apparent)) = outcome else {
+                return Ok(outcome);
+            };
+            match self.true_version(target, &row_at(target, change, kind), apparent)? {
+                Some(version) => resolver.set_dated(kind, version),
+                None => return Ok(outcome),
+            }
+        }
+    }
+
+    /// The version of the frozen local row with this key; None if the provider cannot tell yet. If the transaction that
+    /// now has the row's `xmin` has written it, the provider gets that version too, and only later ones replace it.
+    fn true_version(
+        &mut self,
+        target: &Target,
+        row: &[Column<'_>],
+        apparent: Version,
+    ) -> Result<Option<RowVersion>, ToastFetchError> {
+        let has_caught_up = watermarks::reported_watermark(self.provider) >= apparent.timestamp;
+        let Some(query) = query(target, row)? else {
+            return Ok(None);
+        };
+        let (found, _) = self.query_row(target, &query, 0)?;
+        let [.., time, origin, _] = found.as_slice() else {
+            return Err(ToastFetchError::Answer(target.name.clone()));
+        };
+        let origin = origin.clone().unwrap_or_else(|| self.provider.get().to_string());
+        if *time == Some(apparent.timestamp.0.to_string()) && origin == apparent.origin.get().to_string() {
+            return Ok(Some(RowVersion::Known(apparent)));
+        }
+        Ok(has_caught_up.then_some(RowVersion::NotAfter(PgTimestamp(0))))
+    }
+
+    /// Applies a change, completed where that is needed.
+    fn apply_completed(
         &mut self,
         target: &Target,
         table: &mut OpenTarget,
@@ -175,7 +224,7 @@ impl ToastFetcher {
                 Fetched::Unseen => {
                     // That fact alone may be enough to resolve the change.
                     resolver.unseen = true;
-                    return self.apply(target, table, relation, change, resolver);
+                    return self.apply_completed(target, table, relation, change, resolver);
                 }
                 Fetched::Gone => {
                     tombstone_hints::record_skipped(target.oid.to_u32(), latest_anywhere());
@@ -366,6 +415,23 @@ fn before<'a>(
         }
     }
     Some(before)
+}
+
+/// A row that has the key with which this part of a change is concerned.
+fn row_at<'a>(target: &Target, change: &RowChange<'_, 'a>, part: ChangeKind) -> Vec<Column<'a>> {
+    let (old, new) = match *change {
+        RowChange::Insert(new, _) => (None, Some(new)),
+        RowChange::Update(old, new) => (old, (part != ChangeKind::MoveAway).then_some(new)),
+        RowChange::Delete(kind, old) => (Some((kind, old)), None),
+    };
+    let mut row = match new {
+        Some(new) => new.columns().collect(),
+        None => vec![Column::Unchanged; target.columns.len()],
+    };
+    if let Some((kind, old)) = old {
+        take_from(&mut row, kind, old, &target.key_columns);
+    }
+    row
 }
 
 /// The values of an old row, with their column indexes.

@@ -229,7 +229,7 @@ fn serve(shared: &'static layout::Subscription, queue: Receiver) -> Result<(), R
     let seen = restore_seen(&subscription, provider)?;
     shared.peer.begin_stream(subscription.provider_node);
     let mut apply = Dispatcher::new(shared, &subscription, here, provider, origin, start, seen);
-    apply.remove_orphan_files()?;
+    super::quarantine::file::move_to_database(subscription.id)?;
     let mut positions = Positions::new(shared, origin, start);
     pg::run_as::run_as(subscription.options.run_as());
     let mut optimistic = OptimisticInsert::default();

@@ -278,6 +278,10 @@ fn to_tombstone(here: NodeId, (commit, step): (CommitInfo, u32)) -> Tombstone {
             timestamp: timestamp.map_or(PgTimestamp::BEGIN, PgTimestamp),
             origin: node_of(origin).unwrap_or(here),
         },
+        CommitInfo::InDoubt { timestamp, origin } => Version {
+            timestamp: PgTimestamp(timestamp),
+            origin: node_of(origin).unwrap_or(here),
+        },
         CommitInfo::Recorded { timestamp, node } => Version {
             timestamp: PgTimestamp(timestamp),
             origin: NodeId::new(u32::from(node)).unwrap_or(here),

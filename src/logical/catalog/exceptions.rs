@@ -1,6 +1,6 @@
 //! `ha.exception_transactions` and `ha.exception_changes`: the quarantined transactions and their changes.
 
-use pg_ha_replication::apply::quarantine::{QuarantinedChange, TRANSIENT_SQLSTATES};
+use pg_ha_replication::apply::quarantine::{AWAITS_PROVIDER, QuarantinedChange, TRANSIENT_SQLSTATES};
 use pgrx::datum::{DatumWithOid, TimestampWithTimeZone};
 use pgrx::spi::Spi;
 
@@ -20,8 +20,6 @@ pub(crate) struct NewTransaction<'n> {
     pub(crate) head: &'n [u8],
     /// All of its changes are quarantined.
     pub(crate) whole: bool,
-    /// The changes are in a file.
-    pub(crate) spooled: bool,
     pub(crate) attempts: u32,
 }
 
@@ -33,7 +31,7 @@ pub(crate) struct NewChange {
     /// Schema and name of the provider's table.
     pub(crate) table: Option<(String, String)>,
     pub(crate) operation: &'static str,
-    /// A frame of the stream; None where it is in a file.
+    /// A frame of the stream; None once it is written.
     pub(crate) change: Option<Vec<u8>>,
     /// For people: JSON in the server's encoding.
     pub(crate) row: Option<Vec<u8>>,
@@ -59,7 +57,7 @@ pub(crate) fn insert(new: &NewTransaction<'_>) -> Result<i64, Error> {
     write(
         "INSERT INTO ha.exception_transactions (at, subscription_id, subscription_name, remote_xid, remote_lsn, \
                 remote_origin, remote_commit_ts, head, whole, changes, bytes, spooled, attempts) \
-         VALUES (pg_catalog.clock_timestamp(), $1, $2::name, $3, '0/0'::pg_lsn + $4::numeric, $5::name, $6, $7, $8, 0, 0, $9, $10) \
+         VALUES (pg_catalog.clock_timestamp(), $1, $2::name, $3, '0/0'::pg_lsn + $4::numeric, $5::name, $6, $7, $8, 0, 0, false, $9) \
          RETURNING transaction_id",
         &[
             new.subscription_id.into(),
@@ -70,7 +68,6 @@ pub(crate) fn insert(new: &NewTransaction<'_>) -> Result<i64, Error> {
             time(new.commit_ts).into(),
             new.head.into(),
             new.whole.into(),
-            new.spooled.into(),
             i32::try_from(new.attempts).unwrap_or(i32::MAX).into(),
         ],
         |row| row.get(1),
@@ -289,6 +286,17 @@ pub(crate) fn altered_table() -> Result<Option<String>, Error> {
     )
 }
 
+/// The name of a table with a quarantined change that awaits its provider, if there is one.
+pub(crate) fn awaiting_table() -> Result<Option<String>, Error> {
+    read_one(
+        "SELECT pg_catalog.format('%I.%I', c.nspname, c.relname) \
+           FROM ha.exception_transactions t JOIN ha.exception_changes c USING (transaction_id) \
+          WHERE t.state = 'pending' AND c.sqlstate = $1 AND c.relname IS NOT NULL ORDER BY c.exception_id LIMIT 1",
+        &[AWAITS_PROVIDER.into()],
+        |row| row.get(1),
+    )
+}
+
 /// A pending transaction.
 pub(crate) struct PendingTransaction {
     pub(crate) id: i64,
@@ -462,6 +470,24 @@ pub(crate) fn spooled(subscription_id: i32) -> Result<Vec<i64>, Error> {
         &[subscription_id.into()],
         |row| row.get(1),
     )
+}
+
+/// Stores a change of a transaction that has a file.
+pub(crate) fn set_change(id: i64, number: i32, frame: &[u8]) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.exception_changes SET change = $3 WHERE transaction_id = $1 AND number = $2",
+        &[id.into(), number.into(), frame.into()],
+    )?;
+    Ok(())
+}
+
+/// A transaction no longer needs its file.
+pub(crate) fn set_stored(id: i64) -> Result<(), Error> {
+    execute(
+        "UPDATE ha.exception_transactions SET spooled = false WHERE transaction_id = $1",
+        &[id.into()],
+    )?;
+    Ok(())
 }
 
 /// Prunes at most `batch` changes of transactions that finished more than `retention_ms` ago, and then the

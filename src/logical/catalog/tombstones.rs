@@ -7,6 +7,7 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pgrx::pg_sys::Oid;
 
+use crate::node::release::has_current_catalog;
 use crate::pg::origin::ADVANCED;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
@@ -22,12 +23,14 @@ pub(crate) struct Purged {
 }
 
 /// An origin's tombstones were pruned early.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ForcePruned {
     /// The origin; 0 if it is no longer known.
     pub(crate) node: u16,
     /// Up to when (TimestampTz).
     pub(crate) up_to: i64,
+    /// The tables that have lost tombstones; None: any may have.
+    pub(crate) tables: Option<Vec<Oid>>,
 }
 
 /// The table of deletes, for COPY.
@@ -145,12 +148,11 @@ fn oldest_entries(bytes: i64) -> Result<OldestEntries, Error> {
     })
 }
 
-/// Prunes the tombstones up to `watermark` that are not newer than `keep_after`, those older than `expired`, and the
-/// oldest if there are more than `max_rows`. Examines `batch` entries, roughly the oldest ones.
+/// Prunes the tombstones up to `watermark` that are not newer than `keep_after`, and the oldest if there are more than
+/// `max_rows`. Examines `batch` entries, roughly the oldest ones.
 pub(crate) fn purge(
     here: NodeId,
     (watermark, keep_after): (i64, i64),
-    expired: i64,
     max_rows: i64,
     batch: usize,
 ) -> Result<Purged, Error> {
@@ -161,7 +163,7 @@ pub(crate) fn purge(
     }
     let count = count_above(max_rows, bytes)?;
     let OldestEntries { first, median } = oldest_entries(bytes)?;
-    let (watermark_text, expired_text) = (time(watermark), time(expired));
+    let watermark_text = time(watermark);
     let prunable = time(watermark.min(keep_after));
     // If there are too many, the watermark is not enough: also prune the oldest of the examined entries.
     let crowded = if count > max_rows {
@@ -177,7 +179,7 @@ pub(crate) fn purge(
                FROM (SELECT n.ctid, n.at, sum(n.held) OVER (ORDER BY n.at ROWS UNBOUNDED PRECEDING) - n.held + 1 AS place \
                        FROM (SELECT d.ctid, {AT} AS at, {TOMBSTONES_IN_ENTRY} AS held FROM ha.dead_row_entries d \
                               WHERE d.ctid >= $3::tid LIMIT $1) n) o \
-              WHERE o.at <= {prunable} OR o.at <= {expired_text} {crowded}"
+              WHERE o.at <= {prunable} {crowded}"
         ),
         &[batch.into(), max_rows.into(), first.into(), median.into()],
         |row| row.get(1),
@@ -185,7 +187,7 @@ pub(crate) fn purge(
     if chosen.is_empty() {
         return Ok(Purged::default());
     }
-    let gone: Vec<Option<ForcePruned>> = crate::pg::spi::write(
+    let gone: Vec<Option<(u16, i64, Oid)>> = crate::pg::spi::write(
         &format!(
             "DELETE FROM ha.dead_row_entries d \
               WHERE d.ctid = ANY (ARRAY( \
@@ -195,30 +197,37 @@ pub(crate) fn purge(
                             WHEN {AT} > {watermark_text} THEN ( \
                                 SELECT CASE WHEN written.roident IN (0, {ADVANCED}) THEN {here} \
                                             ELSE (SELECT node_id FROM ha.origin_ids i WHERE i.roident = written.roident) END \
-                                  FROM pg_catalog.pg_xact_commit_timestamp_origin(d.xmin) written) END",
+                                  FROM pg_catalog.pg_xact_commit_timestamp_origin(d.xmin) written) END, \
+                       coalesce(CASE WHEN {AT} > {watermark_text} THEN pg_catalog.pg_partition_root(d.relation)::oid END, \
+                                d.relation)",
             micros(AT)
         ),
         &[chosen.into()],
         |row| {
             let node: Option<i32> = row.maybe(2)?;
-            Ok(row.maybe(1)?.map(|up_to| ForcePruned {
-                node: node.unwrap_or_default() as u16,
-                up_to,
-            }))
+            let table = row.get(3)?;
+            Ok(row
+                .maybe(1)?
+                .map(|at| (node.unwrap_or_default() as u16, at, table)))
         },
     )?;
     let count = gone.len();
-    let mut newest = BTreeMap::new();
-    for pruned in gone.into_iter().flatten() {
-        let known = newest.entry(pruned.node).or_insert(pruned.up_to);
-        *known = pruned.up_to.max(*known);
+    let mut by_origin = BTreeMap::new();
+    for (node, up_to, table) in gone.into_iter().flatten() {
+        let known = by_origin.entry(node).or_insert(ForcePruned {
+            node,
+            up_to,
+            tables: None,
+        });
+        known.up_to = known.up_to.max(up_to);
+        let tables = known.tables.get_or_insert_default();
+        if !tables.contains(&table) {
+            tables.push(table);
+        }
     }
-    let force_pruned = newest
-        .into_iter()
-        .map(|(node, up_to)| ForcePruned { node, up_to });
     Ok(Purged {
         count,
-        force_pruned: force_pruned.collect(),
+        force_pruned: by_origin.into_values().collect(),
     })
 }
 
@@ -245,16 +254,25 @@ pub(crate) fn counts() -> Result<Option<tombstone_hints::Counts>, Error> {
     Ok(if quiet { tombstone_hints::counts() } else { None })
 }
 
-/// Stores the times of force-pruned tombstones durably.
+/// Stores the times and tables of force-pruned tombstones durably.
 pub(crate) fn save_force_pruned(pruned: &[ForcePruned]) -> Result<(), Error> {
-    for ForcePruned { node, up_to } in pruned {
+    let (new_tables, more_tables) = if has_current_catalog() {
+        (
+            ", $2",
+            ", relations = CASE WHEN f.relations IS NOT NULL AND $2 IS NOT NULL \
+                                THEN ARRAY(SELECT DISTINCT pg_catalog.unnest(f.relations || $2)) END",
+        )
+    } else {
+        ("", "")
+    };
+    for ForcePruned { node, up_to, tables } in pruned {
         execute(
             &format!(
-                "INSERT INTO ha.forgotten_deletes AS f (node_id, up_to) VALUES ($1, {}) \
-                 ON CONFLICT (node_id) DO UPDATE SET up_to = greatest(f.up_to, excluded.up_to)",
+                "INSERT INTO ha.forgotten_deletes AS f VALUES ($1, {}{new_tables}) \
+                 ON CONFLICT (node_id) DO UPDATE SET up_to = greatest(f.up_to, excluded.up_to){more_tables}",
                 time(*up_to)
             ),
-            &[i32::from(*node).into()],
+            &[i32::from(*node).into(), tables.clone().into()],
         )?;
     }
     Ok(())
@@ -262,20 +280,29 @@ pub(crate) fn save_force_pruned(pruned: &[ForcePruned]) -> Result<(), Error> {
 
 /// Publishes them in shared memory, where conflict resolution reads them.
 pub(crate) fn publish_force_pruned(pruned: &[ForcePruned]) {
-    for ForcePruned { node, up_to } in pruned {
-        watermarks::set_force_pruned(*node, PgTimestamp(*up_to));
+    for ForcePruned { node, up_to, tables } in pruned {
+        watermarks::set_force_pruned(*node, PgTimestamp(*up_to), tables.as_deref());
     }
 }
 
-/// The stored times of force-pruned tombstones; empty if that never happened.
+/// What is stored of force-pruned tombstones; empty if that never happened.
 pub(crate) fn load_force_pruned() -> Result<Vec<ForcePruned>, Error> {
+    let tables = if has_current_catalog() {
+        "relations"
+    } else {
+        "NULL::oid[]"
+    };
     read(
-        &format!("SELECT node_id, {} FROM ha.forgotten_deletes", micros("up_to")),
+        &format!(
+            "SELECT node_id, {}, {tables} FROM ha.forgotten_deletes",
+            micros("up_to")
+        ),
         &[],
         |row| {
             Ok(ForcePruned {
                 node: row.get::<i32>(1)? as u16,
                 up_to: row.get(2)?,
+                tables: row.maybe(3)?,
             })
         },
     )

@@ -23,6 +23,8 @@ pub(crate) enum CommitInfo {
     /// Written by a committed transaction: its commit timestamp, if still available, and its replication origin (0 =
     /// local).
     Transaction { timestamp: Option<i64>, origin: u16 },
+    /// A frozen row: written by this transaction, or by one with its number before the last wraparound.
+    InDoubt { timestamp: i64, origin: u16 },
     /// A recorded version, which overrides that of the writing transaction: commit time and node id.
     Recorded { timestamp: i64, node: u16 },
     /// A recorded version of which only an upper bound is known.

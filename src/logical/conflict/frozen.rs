@@ -6,11 +6,11 @@ use pgrx::pg_sys;
 
 use super::commit_info::CommitInfo;
 use crate::pg::stored_row::StoredRow;
-use crate::pg::xact;
+use crate::pg::{server, xact};
 use crate::shmem::watermarks;
 
 /// The version of a row from before the last wraparound: older than any change in transit.
-const ANCIENT: CommitInfo = CommitInfo::NotAfter { timestamp: 0 };
+pub(crate) const ANCIENT: CommitInfo = CommitInfo::NotAfter { timestamp: 0 };
 
 /// The version of a row, given the `stamp` of the transaction that now has its `xmin`.
 #[inline]
@@ -26,20 +26,41 @@ pub(crate) fn checked(stamp: CommitInfo, xmin: pg_sys::TransactionId, row: Store
         if tuple.is_null() || !is_frozen(tuple) {
             return stamp;
         }
-        let (time, local) = match stamp {
-            CommitInfo::CurrentTransaction => (crate::pg::now(), true),
+        let (time, origin) = match stamp {
+            CommitInfo::CurrentTransaction => (crate::pg::now(), 0),
             // Below the applied watermark every change that still arrives wins anyway.
             CommitInfo::Transaction {
                 timestamp: Some(time),
                 origin,
-            } if time > watermarks::applied_watermark().0 => (time, origin == 0),
+            } if time > watermarks::applied_watermark().0 => (time, origin),
             _ => return stamp,
         };
-        match evidence((*row).tts_tableOid, xmin, time, local).xmin_is_current() {
-            true => stamp,
-            false => ANCIENT,
+        let evidence = evidence((*row).tts_tableOid, xmin, time, origin == 0);
+        if !evidence.xmin_may_be_current() {
+            ANCIENT
+        } else if evidence.wrapped && stamp != CommitInfo::CurrentTransaction {
+            CommitInfo::InDoubt {
+                timestamp: time,
+                origin,
+            }
+        } else {
+            stamp
         }
     }
+}
+
+/// Whether a row may be far older than this version. A rewrite records the versions of frozen rows without their doubt.
+pub(crate) fn is_in_doubt(commit: CommitInfo) -> bool {
+    match commit {
+        CommitInfo::InDoubt { .. } => true,
+        CommitInfo::Recorded { .. } => has_wrapped(),
+        _ => false,
+    }
+}
+
+/// Whether the server's transaction numbers have wrapped around at least once.
+pub(crate) fn has_wrapped() -> bool {
+    server::next_transaction_id() >> 32 != 0
 }
 
 /// # Safety
@@ -72,7 +93,7 @@ fn evidence(table: pg_sys::Oid, xid: pg_sys::TransactionId, time: i64, local: bo
                     || vacuumed_since(pg_sys::RelationRelationId) == Some(true)
             });
         FreezeEvidence {
-            wrapped: pg_sys::ReadNextFullTransactionId().value >> 32 != 0,
+            wrapped: has_wrapped(),
             local,
             horizon_passed: class.horizon_passed,
             other_freeze: !idle || new_storage,

@@ -217,7 +217,8 @@ pub(crate) fn true_version(
         .then(sync_versions::unrecorded)
         .flatten();
     let copied = unrecorded.is_some()
-        || matches!(commit, CommitInfo::Transaction { origin, .. } if origin != 0 && is_sync_origin(origin));
+        || matches!(commit, CommitInfo::Transaction { origin, .. } | CommitInfo::InDoubt { origin, .. }
+            if origin != 0 && is_sync_origin(origin));
     // SAFETY: the slot's table is open; its columns are read as its own definition says.
     unsafe {
         let table = row.table();

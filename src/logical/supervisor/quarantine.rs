@@ -13,7 +13,7 @@ use crate::guc;
 use crate::logical::catalog::exceptions;
 use crate::logical::catalog::worker_config::PlannedSubscription;
 use crate::pg::bgworker::{self, WorkerGuard};
-use crate::pg::server;
+use crate::pg::{server, spi};
 use crate::shmem::{layout, watermarks};
 
 /// Holds back the watermarks after a start, before any stream can report this node's progress. `oldest`: for each
@@ -33,15 +33,16 @@ const IDLE_FACTOR: u32 = 20;
 /// The longest pause between retries for the same table. After twice as long without a retry the back-off resets.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 
-/// Retries quarantined transactions after a table with quarantined changes was altered here.
+/// Retries quarantined transactions after a table with quarantined changes was altered here, or while one awaits its
+/// provider.
 #[derive(Default)]
 pub(super) struct AutoRetry {
     next: Option<Instant>,
     /// The quarantine retry worker that was started last; it is terminated when this is dropped.
     running: Option<WorkerGuard>,
-    /// For which table that was, and when.
+    /// Why, and when.
     last: Option<(String, Instant)>,
-    /// Doubles while the table stays the same: a job may truncate it every minute, which is no reason to retry.
+    /// Doubles while the reason stays the same: a job may truncate a table every minute, which is no reason to retry.
     pause: Duration,
     error_logged: bool,
 }
@@ -66,26 +67,26 @@ impl AutoRetry {
             CHECK_INTERVAL
         } else {
             // Many changes may be quarantined, and each check reads them.
-            self.retry_if_altered().max(began.elapsed() * IDLE_FACTOR)
+            self.retry_if_due().max(began.elapsed() * IDLE_FACTOR)
         };
         self.next = Some(Instant::now() + pause);
         pause
     }
 
-    fn retry_if_altered(&mut self) -> Duration {
-        match bgworker::read(exceptions::altered_table) {
-            Ok(Some(table)) => {
+    fn retry_if_due(&mut self) -> Duration {
+        match bgworker::read(reason_to_retry) {
+            Ok(Some(reason)) => {
                 let again = self
                     .last
                     .as_ref()
-                    .is_some_and(|(last, at)| *last == table && at.elapsed() < MAX_PAUSE * 2);
+                    .is_some_and(|(last, at)| *last == reason && at.elapsed() < MAX_PAUSE * 2);
                 if again {
                     self.pause = (self.pause * 2).min(MAX_PAUSE);
                 } else {
-                    log!("pg_ha is retrying quarantined transactions because table \"{table}\" was altered");
+                    log!("pg_ha is retrying quarantined transactions because {reason}");
                     self.pause = CHECK_INTERVAL;
                 }
-                self.last = Some((table, Instant::now()));
+                self.last = Some((reason, Instant::now()));
                 self.running = bgworker::start_retry_worker(0);
                 self.pause
             }
@@ -102,6 +103,14 @@ impl AutoRetry {
             }
         }
     }
+}
+
+fn reason_to_retry() -> Result<Option<String>, spi::Error> {
+    if let Some(table) = exceptions::altered_table()? {
+        return Ok(Some(format!("table \"{table}\" was altered")));
+    }
+    let table = exceptions::awaiting_table()?;
+    Ok(table.map(|table| format!("a change of table \"{table}\" awaits its provider")))
 }
 
 /// Releases the watermarks from transactions that have since been retried or discarded.

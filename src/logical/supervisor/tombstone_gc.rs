@@ -17,7 +17,7 @@ use crate::logical::clock::{self, advance, file};
 use crate::logical::conflict::recent_tombstones;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
-use crate::pg::{self, bgworker, server};
+use crate::pg::{self, bgworker, server, xact};
 use crate::shmem::tombstone_hints::{self, TombstoneScope};
 use crate::shmem::{self, watermarks};
 
@@ -209,7 +209,12 @@ impl TombstoneGc {
                 .log("pg_ha could not save the clock floor", error.into());
             return;
         }
+        // Before the commit, which is no activity.
         self.activity = last_activity();
+        if commit_floor().is_err() {
+            // The server is fenced, and its successor would not know of the promise.
+            return;
+        }
         let sent = bgworker::read(|| {
             // Once more, for subscribers that have started since.
             if let Some(held) = watermarks::any_held() {
@@ -301,13 +306,12 @@ impl TombstoneGc {
         }
         self.purge_next = Instant::now() + POLL_INTERVAL.min(guc::watermark_interval());
         self.update_hints()?;
-        let expired = pg::now().saturating_sub(micros(guc::tombstone_retention()));
         let (cluster_watermark, batch) = (watermarks::cluster_watermark().0, self.batch);
         // A node that is not known here yet may copy from here, and its streams from other nodes may begin earlier.
         let keep_after = pg::now().saturating_sub(micros(guc::conflict_horizon()));
         let purged = bgworker::read(|| {
             let max_rows = guc::max_tombstones();
-            let purged = tombstones::purge(here, (cluster_watermark, keep_after), expired, max_rows, batch)?;
+            let purged = tombstones::purge(here, (cluster_watermark, keep_after), max_rows, batch)?;
             tombstones::save_force_pruned(&purged.force_pruned)?;
             // Publish before the commit, so before any process can miss the tombstones.
             tombstones::publish_force_pruned(&purged.force_pruned);
@@ -325,8 +329,8 @@ impl TombstoneGc {
 
     fn report_force_pruned(at: i64) {
         let what = format!(
-            "pruned tombstones up to {} early because of ha.dead_row_retention or ha.max_dead_rows; older changes that \
-             would create a row will be rejected",
+            "pruned tombstones up to {} early because of ha.max_dead_rows; older changes that would create a row in \
+             their tables will be quarantined",
             pg::time_text(at)
         );
         log!("pg_ha {what}");
@@ -337,6 +341,17 @@ impl TombstoneGc {
             serde_json::json!({ "up_to": pg::time_text(at) }),
         );
     }
+}
+
+/// Makes a commit that is no earlier than the floor to be announced. Standbys lack the floor's file, and the next primary
+/// finds the floor in the newest commits.
+fn commit_floor() -> Result<(), Report> {
+    if !clock::is_alone() {
+        bgworker::with_setting(c"synchronous_commit", c"off", || {
+            bgworker::in_transaction(xact::id)
+        })?;
+    }
+    Ok(())
 }
 
 /// Adds what subscribers need to tell which of their rows this node's quarantine can concern.

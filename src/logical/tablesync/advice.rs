@@ -20,6 +20,9 @@ pub(super) fn add(failure: &Failure, report: Report) -> Report {
                 "Check ha.status_subscriptions on the provider. If that node is permanently lost, drop subscription \
                  \"{subscription}\"."
             )),
+        Failure::LacksLocalChanges => report
+            .detail("The copy would remove them here. It continues when the provider has caught up.")
+            .hint("Check ha.status_subscriptions on the provider, or drop its subscription to this node."),
         Failure::ProviderCopyPending { .. } => report
             .detail("The provider lacks that node's changes to the table until its own copy is done.")
             .hint("Wait for that copy, or cancel it on the provider with ha.sub_cancel_copy()."),

@@ -42,8 +42,13 @@ pub(super) fn copy_row_versions(
     let has_parked_rows = described.has_parked_rows && copy_parked_rows(described, &key, connection)?;
     // Tombstones distinguish the row generations of merge columns, even between two nodes.
     if snapshot.others || !target.merges.is_empty() {
-        bgworker::with_latest_snapshot(|| tombstones::save_force_pruned(&snapshot.pruned))?;
-        tombstones::publish_force_pruned(&snapshot.pruned);
+        let mut pruned = snapshot.pruned.clone();
+        pruned.retain_mut(|entry| {
+            let theirs = entry.tables.replace(vec![key.relation]);
+            theirs.is_none_or(|tables| tables.contains(&described.oid.into()))
+        });
+        bgworker::with_latest_snapshot(|| tombstones::save_force_pruned(&pruned))?;
+        tombstones::publish_force_pruned(&pruned);
         if described.has_tombstones {
             copy_tombstones(work, described, &key, connection)?;
             copy_truncate_tombstones(work, piece, described, connection)?;

@@ -88,7 +88,8 @@ pub(super) fn open_snapshot(
         "{first} SELECT (extract(epoch FROM pg_catalog.now() - timestamptz '2000-01-01 00:00:00+00') * 1000000)::bigint - {}, \
                 EXISTS (SELECT FROM ha.nodes WHERE kind IN ('data', 'former') AND node_id NOT IN ({here}, {provider})), \
                 EXISTS (SELECT FROM ha.row_versions), \
-                (SELECT pg_catalog.string_agg(node_id || ' ' || {}, ',') FROM ha.forgotten_deletes), {}, \
+                (SELECT pg_catalog.string_agg(pg_catalog.concat_ws(' ', node_id, {}, {PRUNED_TABLES}), ',') \
+                   FROM ha.forgotten_deletes f), {}, \
                 EXISTS (SELECT FROM ha.exception_transactions WHERE state = 'pending'), \
                 EXISTS (SELECT FROM ha.subscription_tables WHERE state = 'init'), ha.clock_floor()",
         horizon.as_micros(),
@@ -133,18 +134,28 @@ pub(super) fn begin_reading(connection: &mut Connection) -> Result<(), StreamErr
     connection.command(&commands.join("; "))
 }
 
-/// Reads pairs of a node and a time.
-fn pruned(pairs: &str) -> Result<Vec<ForcePruned>, Failure> {
-    let read = |pair: &str| {
-        let (node, up_to) = pair.split_once(' ')?;
+/// SQL for the oids of the tables and partitions that the entry `f` concerns. Null if that is not known, also in the
+/// previous catalog, which lacks the column.
+const PRUNED_TABLES: &str = "(SELECT pg_catalog.string_agg(coalesce(t.relid::oid, r::oid)::text, ' ') \
+       FROM pg_catalog.jsonb_array_elements_text(nullif(pg_catalog.to_jsonb(f) -> 'relations', 'null')) r \
+       LEFT JOIN pg_catalog.pg_partition_tree(r::oid) t ON true)";
+
+/// Reads entries of a node, a time and the provider's tables.
+fn pruned(entries: &str) -> Result<Vec<ForcePruned>, Failure> {
+    let read = |entry: &str| {
+        let mut words = entry.split(' ');
+        let node = words.next()?.parse().ok()?;
+        let up_to = words.next()?.parse().ok()?;
+        let tables: Option<Vec<_>> = words.map(|oid| Some(oid.parse::<u32>().ok()?.into())).collect();
         Some(ForcePruned {
-            node: node.parse().ok()?,
-            up_to: up_to.parse().ok()?,
+            node,
+            up_to,
+            tables: Some(tables?).filter(|tables| !tables.is_empty()),
         })
     };
-    pairs
+    entries
         .split(',')
-        .map(|pair| read(pair).ok_or_else(|| Failure::InvalidResponse(pair.to_owned())))
+        .map(|entry| read(entry).ok_or_else(|| Failure::InvalidResponse(entry.to_owned())))
         .collect()
 }
 

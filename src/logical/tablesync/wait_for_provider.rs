@@ -102,8 +102,8 @@ pub(super) fn require_copied(
 }
 
 /// If rows will be replaced, locks those tables against writers and waits until the provider has applied the local and
-/// third-node changes that are here. Gives up after `ha.connect_timeout`: the provider may be stopped, or receive fewer
-/// changes than this node, and never catch up.
+/// third-node changes that are here. After `ha.connect_timeout` it fails, to release the locks, if local changes are
+/// missing. It goes on without a third node's: the provider may receive fewer of them, and never catch up.
 pub(super) fn wait_for_provider(work: &SyncJob, connection: &mut Connection) -> Result<(), Failure> {
     let of_others = |progress| of_third_nodes(work, progress);
     let mut replaced = false;
@@ -128,16 +128,14 @@ pub(super) fn wait_for_provider(work: &SyncJob, connection: &mut Connection) -> 
                 .iter()
                 .any(|other| other.node_uid == known.node_uid && other.lsn < known.lsn)
         };
-        let behind = match applied.iter().find(lags) {
-            Some(other) => Some(format!("node {}", other.node_id)),
-            None if provider_has_own_changes(work, written)? => None,
-            None => Some("this node".to_owned()),
-        };
-        let Some(behind) = behind else {
+        let has_own = provider_has_own_changes(work, written)?;
+        let behind = applied.iter().find(lags);
+        if has_own && behind.is_none() {
             return Ok(());
-        };
+        }
         if started.elapsed() >= guc::connect_timeout() {
-            warn(work, &behind);
+            let behind = behind.filter(|_| has_own).ok_or(Failure::LacksLocalChanges)?;
+            warn(work, behind.node_id);
             return Ok(());
         }
         server::check_for_interrupts();
@@ -180,10 +178,10 @@ fn slots_of_provider(work: &SyncJob) -> Result<Vec<view::Confirmed>, Failure> {
     Ok(bgworker::with_latest_snapshot(|| view::confirmed_by(&prefix))?)
 }
 
-fn warn(work: &SyncJob, behind: &str) {
+fn warn(work: &SyncJob, behind: i32) {
     let message = format!(
         "{} of subscription \"{}\" is being resynchronized before the provider has applied all changes of \
-         {behind}; changes that reach the provider later will be missing here, so resynchronize again afterwards",
+         node {behind}; changes that reach the provider later will be missing here, so resynchronize again afterwards",
         work.describe(),
         work.subscription.name
     );

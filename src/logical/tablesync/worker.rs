@@ -76,6 +76,8 @@ pub(crate) enum Failure {
         subscription: String,
         position: Lsn,
     },
+    #[error("the provider has not applied all changes of this node")]
+    LacksLocalChanges,
     #[error("the provider has not yet copied table \"{table}\" from node \"{node}\"")]
     ProviderCopyPending { table: String, node: String },
     #[error("invalid response from the provider: {0}")]
@@ -166,6 +168,7 @@ impl Failure {
             Failure::Unreachable(_)
                 | Failure::Lost(_)
                 | Failure::Behind { .. }
+                | Failure::LacksLocalChanges
                 | Failure::ProviderCopyPending { .. }
                 | Failure::BlocksApplier
                 | Failure::Premature(_)

@@ -26,6 +26,9 @@ pub enum ErrorClass {
 /// intervention, system error, lock not available, and a fenced group.
 pub const TRANSIENT_SQLSTATES: [&str; 7] = ["08", "40", "53", "57", "58", "55P03", "25006"];
 
+/// The SQLSTATE of a quarantined change that needs only the provider's progress, and so is retried automatically.
+pub const AWAITS_PROVIDER: &str = "55006";
+
 /// Classifies an error by its SQLSTATE.
 pub fn classify(sqlstate: &str) -> ErrorClass {
     match sqlstate {

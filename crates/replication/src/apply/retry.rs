@@ -59,6 +59,8 @@ pub enum ErrorSource {
     Rethrown,
     /// The applier's own code returned it.
     Applier,
+    /// Nothing has failed, but a change must not overtake a quarantined one.
+    Blocked,
 }
 
 /// The error that ended an attempt.
@@ -126,6 +128,13 @@ pub fn next_attempt<E>(
     let permanent = error.class == Some(ErrorClass::Permanent);
     let value_taken = [UNIQUE_VIOLATION, EXCLUSION_VIOLATION].contains(&error.sqlstate);
     match error.source {
+        ErrorSource::Blocked => {
+            return Ok(match available()? {
+                Available::All { .. } => NextAttempt::Quarantine { attempts: 0 },
+                Available::Part => NextAttempt::FailAndSpool,
+                Available::Nothing => NextAttempt::Fail,
+            });
+        }
         ErrorSource::Applier if !permanent => return Ok(NextAttempt::Fail),
         ErrorSource::Server if attempts.optimistic && error.sqlstate == UNIQUE_VIOLATION => {
             attempts.optimistic = false;
@@ -219,6 +228,21 @@ mod tests {
             Attempts::new(false, false).class_of_owners_error("53100"),
             ErrorClass::Permanent
         );
+    }
+
+    #[test]
+    fn a_blocked_transaction_is_quarantined_whole_and_at_once() {
+        for behaviour in [ExceptionBehaviour::Transaction, ExceptionBehaviour::Stop] {
+            for (available, wanted) in [
+                (ALL, Quarantine { attempts: 0 }),
+                (Available::Part, FailAndSpool),
+                (Available::Nothing, Fail),
+            ] {
+                let blocked = error(ErrorSource::Blocked, "55000");
+                let found = actions(&mut Attempts::new(true, true), blocked, behaviour, available);
+                assert_eq!(found, [wanted]);
+            }
+        }
     }
 
     /// The actions if every attempt fails with the same error.

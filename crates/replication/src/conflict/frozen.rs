@@ -3,6 +3,7 @@
 //! Freezing keeps the 32-bit `xmin`. After wraparound the number belongs to a new transaction, whose commit timestamp is
 //! not the row's. The row itself does not say which case it is. But a row can only be frozen after its writer has
 //! committed: if nothing could have frozen it since that transaction, an earlier one with the same number wrote it.
+//! Otherwise its age is in doubt, and no change may lose to it until the provider has confirmed its version.
 
 /// Facts about a table that has a frozen row, relative to the transaction that now has the row's `xmin`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,7 +22,7 @@ pub struct FreezeEvidence {
 
 impl FreezeEvidence {
     /// False if the row was written before the last wraparound.
-    pub fn xmin_is_current(self) -> bool {
+    pub fn xmin_may_be_current(self) -> bool {
         !self.wrapped
             || self.other_freeze
             || match self.vacuumed_since {
@@ -47,18 +48,18 @@ mod tests {
 
     #[test]
     fn a_row_that_nothing_has_frozen_since_is_old() {
-        assert!(!WRAPPED.xmin_is_current());
+        assert!(!WRAPPED.xmin_may_be_current());
         assert!(
             !FreezeEvidence {
                 vacuumed_since: None,
                 ..WRAPPED
             }
-            .xmin_is_current()
+            .xmin_may_be_current()
         );
     }
 
     #[test]
-    fn a_row_that_was_just_frozen_keeps_its_version() {
+    fn a_row_that_was_just_frozen_does_not_count_as_old() {
         for evidence in [
             FreezeEvidence {
                 vacuumed_since: Some(true),
@@ -91,7 +92,7 @@ mod tests {
                 ..WRAPPED
             },
         ] {
-            assert!(evidence.xmin_is_current(), "{evidence:?}");
+            assert!(evidence.xmin_may_be_current(), "{evidence:?}");
         }
     }
 }

@@ -253,6 +253,11 @@ pub enum RejectReason {
     BeyondHorizon,
     /// The table's resolver for this type is `error`.
     Resolver(ConflictType),
+    /// The local row of this part of the change has this later version, unless it is [`frozen`] and far older. Only
+    /// the provider can tell.
+    UnknownAge(ChangeKind, Version),
+    /// The same doubt concerns a row with another key, whose unique value the change needs or which it truncates.
+    OtherRowOfUnknownAge,
 }
 
 /// The result of [`resolve`].

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::faults::Clock;
 use crate::harness::cluster::{Cluster, Plan};
-use crate::harness::node::Node;
+use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::{compare, group, region};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -32,6 +32,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "clock_ahead_standby",
         "a promoted standby whose clock is ahead stops the other group, or its successors",
         standby,
+    )
+    .needs(&[Need::Compiler])
+    .full_only(),
+    Scenario::new(
+        "clock_behind_after_idle",
+        "an idle group fails over to a slow clock, and commits before the time that it had promised",
+        after_idle,
     )
     .needs(&[Need::Compiler])
     .full_only(),
@@ -256,4 +263,47 @@ fn standby(stage: &Stage) -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+/// For the primary, two hours pass without a commit. The standbys' clocks are behind by that much.
+fn after_idle(stage: &Stage) -> Result<()> {
+    let clock = Clock::new(&stage.install)?;
+    let regions = region::start_as(stage, &[3, 1], |plan| {
+        plan.with("autovacuum", "off")
+            .node(1, |spec| spec.environment = clock.environment())
+    })?;
+    let [group, single] = regions.as_slice() else {
+        bail!("two regions were asked for")
+    };
+    group.subscribe(single)?;
+    single.subscribe(group)?;
+    let old = group.primary()?;
+    old.exec("INSERT INTO written VALUES (1, 'first')")?;
+    single.sync(group)?;
+    group.wait_copied()?;
+    // It would tell the new primary of the promise.
+    single.primary()?.stop(Stop::Fast)?;
+    let before = old.number("SELECT ha.clock_floor()")?;
+    clock.set(TWO_HOURS)?;
+    old.eventually(
+        &format!(
+            "SELECT ha.clock_floor() > {before} + 3600e6 FROM pg_logical_emit_message(false, 'some', 'WAL')"
+        ),
+        "t",
+    )?;
+    let promised = old.text(
+        "SELECT pg_current_wal_insert_lsn() FROM pg_sleep(1), pg_logical_emit_message(false, 'some', 'WAL')",
+    )?;
+    old.eventually(
+        &format!(
+            "SELECT count(*) FROM pg_stat_replication, pg_logical_emit_message(false, 'some', 'WAL') \
+              WHERE flush_lsn >= '{promised}'"
+        ),
+        "2",
+    )?;
+    old.kill_server()?;
+    refuses(
+        group.primary_except(Some(old))?,
+        "UPDATE written SET region = 'too early'",
+    )
 }

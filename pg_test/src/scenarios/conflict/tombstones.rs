@@ -30,6 +30,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "converges_after_absence",
+        "a group was away for days, and one pruned delete quarantines its inserts into all tables",
+        after_absence,
+    )
+    .full_only(),
+    Scenario::new(
         "converges_lost_node",
         "a node is lost for good, its last changes had reached some of the others, and these differ for \
          ever",
@@ -266,31 +272,70 @@ fn pending(node: &Node) -> Result<String> {
     )
 }
 
+fn keep_few_tombstones(node: &Node) -> Result<()> {
+    node.configure(&[("ha.max_dead_rows", "1000")])?;
+    node.on("postgres").exec("SELECT pg_reload_conf()")
+}
+
+fn after_absence(stage: &Stage) -> Result<()> {
+    let plan = Plan::nodes(2)
+        .with("ha.dead_row_retention", "1s")
+        .with("ha.settle_interval", "100ms");
+    let schema = "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE t_all PARTITION OF t DEFAULT;
+                  CREATE TABLE other (id int PRIMARY KEY)";
+    let cluster = prepare(stage, plan, schema, &["t", "other"])?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t SELECT generate_series(1, 1500)")?;
+    cluster.sync_all()?;
+    let insert = |id: i32| -> Result<()> {
+        two.exec(&format!("INSERT INTO t VALUES ({id})"))?;
+        two.exec(&format!("INSERT INTO other VALUES ({id})"))
+    };
+    let quarantined = "SELECT relation, \"row\" -> 'id' FROM ha.exceptions";
+    cut_all(&cluster)?;
+    insert(-1)?;
+    one.exec("DELETE FROM t WHERE id = 1")?;
+    one.eventually(
+        "SELECT count(*) FROM ha.dead_rows WHERE deleted_at < now() - interval '3 s'",
+        "1",
+    )?;
+    heal_all(&cluster)?;
+    one.expect(quarantined, "(no rows)")?;
+
+    cut_all(&cluster)?;
+    insert(-2)?;
+    one.exec("DELETE FROM t WHERE id > 1")?;
+    keep_few_tombstones(one)?;
+    one.eventually("SELECT count(*) FROM ha.forgotten_deletes", "1")?;
+    one.restart()?;
+    heal_all(&cluster)?;
+    one.expect(quarantined, "public.t | -2")?;
+    one.expect("SELECT count(*) FROM other", "2")
+}
+
 fn absent_node(stage: &Stage) -> Result<()> {
     let cluster = counters(stage, 3)?;
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     one.exec("INSERT INTO t VALUES (1, 0), (2, 0), (3, 0)")?;
     cluster.sync_all()?;
     three.kill_server()?;
-    let prune_soon = |node: &Node| {
-        node.configure(&[("ha.dead_row_retention", "1s")])?;
-        node.on("postgres").exec("SELECT pg_reload_conf()")
-    };
     // One node has pruned a tombstone that the other still has and sends. The row generation is the same.
     one.exec("DELETE FROM t WHERE id = 3; INSERT INTO t VALUES (3, 0); UPDATE t SET n = n + 9 WHERE id = 3")?;
     cluster.sync(1, 2)?;
-    prune_soon(one)?;
-    let tombstone_count = "SELECT count(*) FROM ha.dead_rows";
-    wait::until("n1 has pruned that tombstone", TIMEOUT, || {
-        let left = one.number(tombstone_count)?;
-        Ok(Probe::when(left == 0, format!("it still has {left}")))
-    })?;
-    ensure!(two.number(tombstone_count)? > 0, "n2 has pruned it too");
+    let so_far = format!(
+        "SELECT count(*) > 0 FROM ha.dead_rows WHERE deleted_at < '{}'",
+        one.text("SELECT now()")?
+    );
+    one.exec("INSERT INTO t SELECT generate_series(101, 1600), 0; DELETE FROM t WHERE id > 100")?;
+    cluster.sync(1, 2)?;
+    keep_few_tombstones(one)?;
+    one.eventually(&so_far, "f")?;
+    two.expect(&so_far, "t")?;
     two.exec("UPDATE t SET n = n + 1 WHERE id = 3")?;
     cluster.sync(2, 1)?;
     let counted = one.number("SELECT n FROM t WHERE id = 3")?;
     ensure!(counted == 10, "n1 counts {counted}, not 10");
-    prune_soon(two)?;
+    keep_few_tombstones(two)?;
     two.exec("DELETE FROM t WHERE id = 1")?;
     cluster.sync(2, 1)?;
     for node in [one, two] {

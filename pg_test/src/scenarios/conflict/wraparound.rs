@@ -66,16 +66,30 @@ fn advance(node: &Node, epoch: u32, xid: u32) -> Result<()> {
 }
 
 fn wraparound(stage: &Stage) -> Result<()> {
-    let cluster = stage.cluster(Plan::nodes(2).with("autovacuum", "off"))?;
+    let cluster = stage.cluster(
+        Plan::nodes(2)
+            .with("autovacuum", "off")
+            .with("ha.exception_auto_retry", "on"),
+    )?;
     cluster.create_nodes()?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
-    let tables = ["old", "frozen", "clustered"];
+    let tables = [
+        "old",
+        "frozen",
+        "clustered",
+        "vacuumed",
+        "refilled",
+        "emptied",
+        "rewritten",
+    ];
     for table in tables {
         cluster.everywhere(&format!("CREATE TABLE {table} (id int PRIMARY KEY, v text)"))?;
     }
     consume_up_to(one, WRITER - 1)?;
     cluster.everywhere(
-        "INSERT INTO old VALUES (1, 'old'), (2, 'old'); INSERT INTO frozen TABLE old; INSERT INTO clustered TABLE old",
+        "INSERT INTO old VALUES (1, 'old'), (2, 'old'); INSERT INTO frozen TABLE old; INSERT INTO clustered TABLE old;
+         INSERT INTO vacuumed TABLE old UNION VALUES (3, 'old'), (4, 'old');
+         INSERT INTO refilled TABLE old; INSERT INTO emptied TABLE old; INSERT INTO rewritten TABLE old",
     )?;
     one.on("postgres")
         .exec("ALTER DATABASE template0 ALLOW_CONNECTIONS true")?;
@@ -92,6 +106,13 @@ fn wraparound(stage: &Stage) -> Result<()> {
         "UPDATE old SET v = 'n2' WHERE id = 1; DELETE FROM old WHERE id = 2;
          UPDATE frozen SET v = 'n2'; UPDATE clustered SET v = 'n2'",
     )?;
+    two.exec(
+        "UPDATE vacuumed SET v = 'n2' WHERE id = 1; DELETE FROM vacuumed WHERE id = 2;
+         UPDATE vacuumed SET id = 5 WHERE id = 3",
+    )?;
+    two.exec("UPDATE rewritten SET v = 'n2'")?;
+    two.exec("TRUNCATE refilled")?;
+    two.exec("TRUNCATE emptied")?;
     consume_up_to(one, WRITER + 100)?;
     let committed = two.text("SELECT pg_xact_commit_timestamp(xmin) FROM old")?;
     let misdated = format!("SELECT count(*) FROM old WHERE pg_xact_commit_timestamp(xmin) > '{committed}'");
@@ -100,10 +121,27 @@ fn wraparound(stage: &Stage) -> Result<()> {
     one.exec("UPDATE frozen SET v = 'n1'; UPDATE clustered SET v = 'n1'")?;
     one.exec("VACUUM FREEZE frozen")?;
     one.exec("VACUUM FULL clustered")?;
+    // Nothing on this node tells these rows from the ones that were just frozen.
+    one.exec("VACUUM vacuumed, emptied, rewritten")?;
+    one.exec("ALTER TABLE rewritten ALTER v TYPE text USING v || ''")?;
+    one.exec("INSERT INTO refilled VALUES (3, 'n1')")?;
     heal_all(&cluster)?;
+    one.eventually(
+        "SELECT relation, operation FROM ha.exceptions WHERE state = 'pending'",
+        "public.emptied | TRUNCATE",
+    )?;
     cluster.expect_all("SELECT id || '=' || v FROM old", "1=n2")?;
+    cluster.expect_all(
+        "SELECT string_agg(id || '=' || v, ' ' ORDER BY id) FROM vacuumed",
+        "1=n2 4=old 5=old",
+    )?;
+    cluster.expect_all("SELECT DISTINCT v FROM rewritten", "n2")?;
+    cluster.expect_all("TABLE refilled", "3 | n1")?;
     cluster.expect_all(
         "SELECT DISTINCT v FROM (TABLE frozen UNION ALL TABLE clustered) rows",
         "n1",
-    )
+    )?;
+    // The way out that the exception names.
+    one.exec("DELETE FROM emptied")?;
+    one.expect("SELECT ok FROM ha.exception_retry()", "t")
 }

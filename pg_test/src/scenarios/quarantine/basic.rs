@@ -358,7 +358,7 @@ fn order(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     refuse_large(two)?;
     let pending = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'";
-    // The key moves, and with it what waits; others go on, in the same transactions.
+    // The key moves, and with it what waits. A transaction waits as a whole, and others go on.
     each(
         one,
         &[
@@ -369,10 +369,10 @@ fn order(stage: &Stage) -> Result<()> {
         ],
     )?;
     cluster.sync(1, 2)?;
-    two.expect("SELECT id, v FROM t ORDER BY id", "1 | 1\n2 | 20")?;
+    two.expect("SELECT id, v FROM t ORDER BY id", "1 | 1\n2 | 2")?;
     two.expect(
         "SELECT operation, \"row\" -> 'id', sqlstate, waits_for = min(exception_id) OVER () FROM ha.exceptions ORDER BY exception_id",
-        "UPDATE | 1 | 23514 | NULL\nUPDATE | 10 | NULL | t\nUPDATE | 10 | NULL | f",
+        "UPDATE | 1 | 23514 | NULL\nUPDATE | 10 | NULL | t\nUPDATE | 2 | NULL | NULL\nUPDATE | 10 | NULL | f",
     )?;
     // The last one must not be applied first.
     two.expect(

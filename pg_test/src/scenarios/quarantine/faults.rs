@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 
 use super::basic::{NAME, RETRY_ALL, TABLES, accept_large, each, prepare, refuse_large};
 use crate::harness::cluster::Plan;
-use crate::harness::compare;
-use crate::harness::sql;
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{compare, group, region, sql};
 use crate::runner::scenario::{Scenario, Stage};
 use crate::scenarios::support::{add_everywhere, disable, enable, worker_lines};
 
@@ -18,6 +17,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "quarantine_large",
         "a streamed or prepared transaction cannot be quarantined",
         large,
+    )
+    .full_only(),
+    Scenario::new(
+        "quarantine_whole",
+        "behind a quarantined row, a transfer's credit arrives without its debit",
+        whole,
+    )
+    .full_only(),
+    Scenario::new(
+        "quarantine_switchover",
+        "a large quarantined transaction cannot be retried on the next primary",
+        switchover,
     )
     .full_only(),
     Scenario::new(
@@ -85,9 +96,9 @@ fn large(stage: &Stage) -> Result<()> {
             "SELECT count(*), count(sqlstate), count(spool_file), count(\"row\"),
                     (array_agg(row_number) FILTER (WHERE sqlstate IS NOT NULL))[1]
                FROM (SELECT *, row_number() OVER (ORDER BY exception_id) FROM ha.exceptions WHERE state = 'pending') e",
-            "2001 | 1 | 2001 | 0 | 1001",
+            "2001 | 1 | 0 | 0 | 1001",
         )?;
-        // A later change to a quarantined row waits too, and is stored in the table.
+        // A later change to a quarantined row waits too.
         one.exec(&format!("UPDATE t SET v = 4 WHERE id = {first}"))?;
         cluster.sync(1, 2)?;
         // It survives the server.
@@ -98,8 +109,6 @@ fn large(stage: &Stage) -> Result<()> {
         compare::identical(&cluster, &["t"])?;
         rows += 2001;
     }
-    let left = two.text( "SELECT count(*) FROM pg_ls_dir(current_setting('data_directory') || '.ha') f WHERE f LIKE 'exception-%'");
-    ensure!(left.as_deref().ok() == Some("0"), "files left behind: {left:?}");
     // A prepared transaction may be rolled back yet: nothing is said before it commits.
     two.exec(&format!(
         "SELECT ha.sub_alter_options('{NAME}', '{{\"two_phase\": true}}')"
@@ -124,6 +133,66 @@ fn large(stage: &Stage) -> Result<()> {
     accept_large(two)?;
     two.expect(RETRY_ALL, "t | 1")?;
     compare::identical(&cluster, &["t", "other"])
+}
+
+fn whole(stage: &Stage) -> Result<()> {
+    let cluster = prepare(stage, Plan::nodes(2).with("logical_decoding_work_mem", "64kB"))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t VALUES (1, 50), (2, 50), (3, 50)")?;
+    cluster.sync(1, 2)?;
+    refuse_large(two)?;
+    one.exec("UPDATE t SET v = 150 WHERE id = 1")?;
+    let transfer = |from, to| {
+        format!("UPDATE t SET v = v + 1 WHERE id = {to}; UPDATE t SET v = v - 1 WHERE id = {from}")
+    };
+    // The second one waits for the first one's credit.
+    each(one, &[&transfer(1, 2), &transfer(2, 3)])?;
+    // The change that must wait comes after many frames.
+    for streaming in [true, false] {
+        two.exec(&format!(
+            "SELECT ha.sub_alter_options('{NAME}', '{{\"streaming\": {streaming}}}')"
+        ))?;
+        cluster.wait_replicating()?;
+        for _ in 0..2 {
+            one.exec(&format!(
+                "INSERT INTO keyless SELECT g, txid_current() || repeat('x', 1000) FROM generate_series(1, 3000) g; {}",
+                transfer(1, 2)
+            ))?;
+        }
+        cluster.sync(1, 2)?;
+    }
+    one.exec("INSERT INTO other VALUES (1)")?;
+    cluster.sync(1, 2)?;
+    two.expect(
+        "SELECT array_agg(v), (SELECT count(*) FROM keyless), (SELECT count(*) FROM other) FROM t",
+        "{50,50,50} | 0 | 1",
+    )?;
+    accept_large(two)?;
+    two.expect(RETRY_ALL, "t | 7")?;
+    compare::identical(&cluster, &["t", "keyless"])
+}
+
+fn switchover(stage: &Stage) -> Result<()> {
+    let regions = region::start(stage, &[2, 1])?;
+    let [pair, single] = regions.as_slice() else {
+        bail!("two regions were asked for")
+    };
+    pair.subscribe(single)?;
+    let (first, second) = (pair.cluster().node(1)?, pair.cluster().node(2)?);
+    first.exec("ALTER TABLE written ADD CONSTRAINT small CHECK (id < 3000)")?;
+    single
+        .primary()?
+        .exec("INSERT INTO written SELECT g, repeat('abcd', 300) FROM generate_series(1, 10000) g")?;
+    pair.sync(single)?;
+    first.expect("SELECT count(*) FROM ha.exceptions", "10000")?;
+    group::switch_over(first, second)?;
+    let new = pair.primary_except(Some(first))?;
+    new.exec("ALTER TABLE written DROP CONSTRAINT small")?;
+    new.eventually("SELECT ok, message FROM ha.exception_retry()", "t | applied")?;
+    new.expect(
+        "SELECT count(*), sum(length(region)) FROM written",
+        "10000 | 12000000",
+    )
 }
 
 fn bound(stage: &Stage) -> Result<()> {

@@ -12,7 +12,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::support::change_options;
+use crate::scenarios::support::{change_options, disable, enable};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -272,7 +272,20 @@ fn concurrent_local_changes(stage: &Stage) -> Result<()> {
         second.number(warnings)? == 0,
         "the tablesync worker did not wait until its provider had everything"
     );
-    Ok(())
+    // A provider that does not catch up in time is waited for all the same.
+    second.configure(&[("ha.connect_timeout", "2s")])?;
+    second.on("postgres").exec("SELECT pg_reload_conf()")?;
+    let first = cluster.node(1)?;
+    disable(&cluster, second, first)?;
+    second.exec("UPDATE t SET v = 'late' WHERE v = 'second'")?;
+    second.exec(&format!("SELECT ha.sub_resync_table({}, 't')", literal(NAME)))?;
+    second.eventually(
+        "SELECT last_error LIKE '%has not applied all changes of this node%' FROM ha.status_tables",
+        "t",
+    )?;
+    enable(second, first)?;
+    wait_for_table(second, "t", "replicating")?;
+    cluster.expect_all("SELECT count(*) FROM t WHERE v = 'late'", "2")
 }
 
 fn both_directions(stage: &Stage) -> Result<()> {

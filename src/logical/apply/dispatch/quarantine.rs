@@ -59,11 +59,6 @@ impl Dispatcher {
         Ok(self.stream.overlapping.ids())
     }
 
-    /// See [`crate::logical::apply::quarantine::QuarantineState::remove_orphan_files`].
-    pub(crate) fn remove_orphan_files(&self) -> Result<(), Report> {
-        self.quarantine.remove_orphan_files()
-    }
-
     /// Sets whether changes are applied one by one, and quarantined if they fail.
     pub(crate) fn set_by_rows(&mut self, by_rows: bool) {
         self.attempt.by_rows = by_rows;
@@ -181,6 +176,12 @@ impl Dispatcher {
         else {
             return Ok(());
         };
+        if let Some(blocker) = waits_for
+            && whole.is_none()
+            && guc::exception_behaviour() != ExceptionBehaviour::Rows
+        {
+            return Err(ApplierError::Blocked(blocker));
+        }
         let fault = hazard
             .map(|hazard| ClassifiedError::of(&hazard).to_failure(None))
             .or(fault);
@@ -199,16 +200,17 @@ impl Dispatcher {
             .add_change(&self.tables, (&message, pre_image), fault, waits_for, &info)
     }
 
-    /// Quarantines the whole transaction, which failed at message number `failed`. It then counts as applied.
+    /// Quarantines the whole transaction, whose last attempt has ended with `fault`, or without one at a blocked change.
+    /// It then counts as applied. Returns false if nothing blocks it any more; the caller must then abort.
     pub(crate) fn quarantine_transaction(
         &mut self,
         replay: &dyn Replay,
-        (failed, classified): (u64, &ClassifiedError),
+        fault: Option<&ApplyFailure>,
         attempts: u32,
-        context: Option<String>,
         progress: &mut dyn Progress,
-    ) -> Result<(), ApplierError> {
+    ) -> Result<bool, ApplierError> {
         let end = self.transaction.current_end_lsn;
+        let failed = self.attempt.number;
         self.reset_transaction();
         // First find its size and the failed change. An error at commit is attributed to the last change.
         let (mut number, mut bytes, mut last, mut at) = (0u64, 0u64, 0u64, 0u64);
@@ -230,7 +232,7 @@ impl Dispatcher {
             Ok(())
         })?;
         let at = if at == 0 { last } else { at };
-        let fault = classified.to_failure(context);
+        let mut is_needed = fault.is_some();
         self.attempt.number = 0;
         replay.each(&mut |message| {
             self.attempt.number += 1;
@@ -249,8 +251,12 @@ impl Dispatcher {
                     self.transaction.current_end_lsn = end;
                     self.transaction.open = Some(open_transaction(begin, path));
                     self.start_dedup()?;
+                    if fault.is_none() {
+                        // A retry that finishes the blocker from now on finds this transaction too.
+                        self.quarantine.lock()?;
+                    }
                 }
-                Message::Commit(commit) if self.transaction.open.is_some() => {
+                Message::Commit(commit) if self.transaction.open.is_some() && is_needed => {
                     replay.on_quarantine()?;
                     self.commit(commit, progress)?;
                 }
@@ -268,14 +274,18 @@ impl Dispatcher {
                 message if self.transaction.open.is_some() && is_change(message) => {
                     let pre_image = self.transaction.pre_image.take();
                     crate::pg::bgworker::handle_interrupts(0);
-                    let fault = (self.attempt.number == at).then(|| fault.clone());
+                    let waits_for = match fault {
+                        None => self.quarantine.blocker(&self.tables, message)?,
+                        Some(_) => None,
+                    };
+                    is_needed |= waits_for.is_some();
                     if let Some(open) = &mut self.transaction.open {
                         open.dedup_results.clear();
                     }
                     self.quarantine_change(
                         message,
-                        fault,
-                        None,
+                        fault.filter(|_| self.attempt.number == at).cloned(),
+                        waits_for,
                         pre_image.as_ref(),
                         Some((bytes, attempts)),
                     )?;
@@ -283,7 +293,8 @@ impl Dispatcher {
                 _ => {}
             }
             Ok(())
-        })
+        })?;
+        Ok(is_needed)
     }
 
     /// The provider's schema and name of the table in the message with this number.

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 
 use pg_ha_model::Lsn;
-use pg_ha_replication::conflict::RowVersion;
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Resolution, Version};
+use pg_ha_replication::conflict::{RejectReason, RowVersion};
 use pg_ha_replication::origin::dedup::DedupAction;
 use pg_ha_replication::protocol::codec::Truncate;
 use pgrx::pg_sys::Oid;
@@ -12,17 +12,17 @@ use pgrx::pg_sys::Oid;
 use super::two_phase::{being_copied, check_preparable};
 use super::{ApplierError, Dispatcher};
 use crate::guc;
-use crate::logical::apply::exec;
 use crate::logical::apply::exec::relay::as_truncate;
 use crate::logical::apply::exec::row_key;
 use crate::logical::apply::exec::target::Target;
 use crate::logical::apply::exec::truncate::delete_rows::{self, DeleteRowsError, RecordedVersions};
 use crate::logical::apply::exec::truncate::scan::{self, ScannedRow};
+use crate::logical::apply::exec::{self, CommitInfo};
 use crate::logical::apply::resolve::DetectedConflict;
 use crate::logical::catalog::parked_rows;
 use crate::logical::catalog::residency;
 use crate::logical::catalog::tombstones::{self, LaterGenerations};
-use crate::logical::conflict::parked_rows as conflict_parked_rows;
+use crate::logical::conflict::{frozen, parked_rows as conflict_parked_rows};
 use crate::pg::bgworker;
 use crate::shmem::tombstone_hints;
 
@@ -34,6 +34,25 @@ fn recorded_versions(target: &Target, version: Version) -> Result<RecordedVersio
         key.as_ref(),
         version,
     )?)
+}
+
+/// The key digests and writers of the frozen rows that SQL would take for newer than they are. Fails if a row may be
+/// newer than a TRUNCATE with this version, or far older.
+fn misdated_rows(target: &Target, version: Version) -> Result<Vec<(Vec<u8>, u32)>, ApplierError> {
+    let mut found = Vec::new();
+    if !frozen::has_wrapped() {
+        return Ok(found);
+    }
+    let doubt = || ApplierError::unresolvable(target, RejectReason::OtherRowOfUnknownAge);
+    scan::each_row(target, |row| {
+        match row.commit_info() {
+            CommitInfo::InDoubt { timestamp, .. } if timestamp >= version.timestamp.0 => return Err(doubt()),
+            frozen::ANCIENT => found.push((row.key().ok_or_else(doubt)?.exact, row.writer())),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 /// The SQL condition of the rows that a TRUNCATE with this version concerns. None: all.
@@ -132,13 +151,14 @@ impl Dispatcher {
             self.tables.resolve(id)?;
             let keyed = self.tables.shape(id)?.is_keyed();
             let target = self.tables.target(id)?;
+            let misdated = misdated_rows(target, version)?;
             bgworker::with_latest_snapshot(|| {
                 as_truncate(target, true, || {
                     delete_rows::delete_older(
                         &target.name,
                         time.0,
                         keyed,
-                        &recorded_versions(target, version)?,
+                        &recorded_versions(target, version)?.with_older(&misdated),
                         shared_rows(target, version).as_deref().unwrap_or("true"),
                     )
                 })

@@ -1,70 +1,49 @@
-//! Quarantine files, which hold the changes of large quarantined transactions; see `ha.exception_max_size`.
+//! Quarantine files, in which earlier releases kept the changes of large transactions. Standbys do not have them, so
+//! the applier moves them into the database.
 //!
-//! A file is complete and flushed before the transaction that refers to it commits, and is never changed afterwards.
-//! It is a sequence of records, one for each change.
+//! A file is a sequence of records, one for each change.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
 
 use pg_ha_model::record;
 
-use crate::node::state_dir::{
-    Error, ensure_own_directory, own_directory, private_file, remove, sync_directory,
-};
+use crate::logical::catalog::exceptions;
+use crate::node::state_dir::{Error, own_directory, remove};
+use crate::pg::error::SqlResult;
 use crate::pg::external_fd::FileSlot;
+use crate::pg::{bgworker, session};
 
 fn path(subscription_id: i32, transaction_id: i64) -> PathBuf {
     own_directory().join(format!("exception-{subscription_id}-{transaction_id}"))
 }
 
-/// A file that is being written.
-pub(crate) struct Writer {
-    file: BufWriter<File>,
-    path: PathBuf,
-    _slot: FileSlot,
+/// Moves a subscription's files into the database, and removes those that nothing refers to. Between transactions.
+pub(crate) fn move_to_database(subscription_id: i32) -> SqlResult<()> {
+    let spooled = || bgworker::read(|| exceptions::spooled(subscription_id));
+    for id in spooled()? {
+        // A former primary may have it.
+        if path(subscription_id, id).exists()
+            && let Err(error) = bgworker::read(|| store(subscription_id, id))
+        {
+            error.log_as("pg_ha could not move a quarantined transaction into the database");
+        }
+    }
+    Ok(keep_only(subscription_id, &spooled()?)?)
 }
 
-impl Writer {
-    pub(crate) fn create(subscription_id: i32, transaction_id: i64) -> Result<Writer, Error> {
-        ensure_own_directory()?;
-        let path = path(subscription_id, transaction_id);
-        let slot = FileSlot::take();
-        let file = private_file()
-            .create(true)
-            .truncate(true)
-            .open(&path)
-            .map_err(Error::io("create", &path))?;
-        Ok(Writer {
-            file: BufWriter::new(file),
-            path,
-            _slot: slot,
-        })
+fn store(subscription_id: i32, id: i64) -> SqlResult<()> {
+    if !exceptions::lock(id)? {
+        return Ok(());
     }
-
-    /// Adds a change.
-    pub(crate) fn append(&mut self, frame: &[u8]) -> Result<(), Error> {
-        let sealed = record::seal(frame).map_err(|reason| Error::Damaged {
-            path: self.path.clone(),
-            reason: reason.to_string(),
-        })?;
-        let written = u64::try_from(sealed.len()).unwrap_or(u64::MAX).to_le_bytes();
-        self.file
-            .write_all(&written)
-            .and_then(|()| self.file.write_all(&sealed))
-            .map_err(Error::io("write", &self.path))
-    }
-
-    /// Flushes the complete file, so that it survives a crash.
-    pub(crate) fn finish(self) -> Result<(), Error> {
-        let failed = Error::io("write", &self.path);
-        let file = match self.file.into_inner() {
-            Ok(file) => file,
-            Err(error) => return Err(failed(error.into_error())),
-        };
-        file.sync_all().map_err(failed)?;
-        self.path.parent().map_or(Ok(()), sync_directory)
-    }
+    let mut number = 0;
+    each(subscription_id, id, |frame| -> SqlResult<()> {
+        number += 1;
+        Ok(exceptions::set_change(id, number, frame)?)
+    })?;
+    session::flush_at_commit();
+    Ok(exceptions::set_stored(id)?)
 }
 
 /// Visits all changes in a file, in order.
@@ -104,7 +83,7 @@ pub(crate) fn remove_file(subscription_id: i32, transaction_id: i64) -> Result<(
 }
 
 /// Removes a subscription's files except those of these transactions. A crash may have left others.
-pub(crate) fn keep_only(subscription_id: i32, transactions: &[i64]) -> Result<(), Error> {
+fn keep_only(subscription_id: i32, transactions: &[i64]) -> Result<(), Error> {
     let directory = own_directory();
     let prefix = format!("exception-{subscription_id}-");
     let entries = match fs::read_dir(&directory) {

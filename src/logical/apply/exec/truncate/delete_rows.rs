@@ -164,6 +164,15 @@ pub(crate) fn recorded_versions(
 }
 
 impl RecordedVersions {
+    /// Adds rows that are older than their `xmin` says, each with its key's digest and that `xmin`.
+    pub(crate) fn with_older(mut self, rows: &[(Vec<u8>, u32)]) -> Self {
+        for (digest, writer) in rows {
+            let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+            self.older.push(format!("{hex}{writer}"));
+        }
+        self
+    }
+
     /// The condition that a row is older than a time (TimestampTz), or as old if that is `included`.
     fn older(&self, time: i64, included: bool) -> String {
         let mut condition = format!(

@@ -29,6 +29,12 @@ impl ScannedRow<'_> {
         self.as_owner(|| unsafe { commit_info::version_of(StoredRow::new(self.slot)) })
     }
 
+    /// Its `xmin`.
+    pub(crate) fn writer(&self) -> u32 {
+        // SAFETY: as above.
+        unsafe { StoredRow::new(self.slot) }.writer().into()
+    }
+
     /// The digest of its key.
     pub(crate) fn key(&self) -> Option<KeyDigest> {
         // SAFETY: as above.
