@@ -1,5 +1,6 @@
 //! The groups that a commit under `ha.commit_groups = 'live'` waits for.
 
+use std::cell::OnceCell;
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
@@ -23,6 +24,9 @@ pub(super) struct Readers {
     /// A large transaction costs healthy groups their leases, since the renewals queue behind it. So it waits until these have
     /// applied it and keep up again, but each only until this time.
     delayed: Vec<(&'static Subscription, u64)>,
+    /// A group that this one does not hear may have a lease from a third. That grants none beyond DDL which the reader lacks,
+    /// so DDL also waits until this time, which is set when the others have it.
+    unheard_until: Option<OnceCell<u64>>,
 }
 
 impl Readers {
@@ -44,6 +48,7 @@ impl Readers {
             leased: leased.collect(),
             keeping_up: peer_group::streams().filter(keeps_up).collect(),
             delayed: peer_group::streams().filter_map(delayed).collect(),
+            unheard_until: (is_ddl && peer_group::streams().count() > 1).then(OnceCell::new),
         }
     }
 
@@ -75,7 +80,13 @@ impl Readers {
             .map(|(_, until)| *until)
             .chain(behind.map(asks_until))
             .chain(delayed.map(|(stream, until)| asks_until(stream).min(*until)))
-            .max()?;
+            .filter(|until| *until >= now)
+            .max()
+            .or_else(|| {
+                let until = self.unheard_until.as_ref()?;
+                let is_missed = peer_group::streams().any(is_behind);
+                is_missed.then(|| *until.get_or_init(|| now + HONOURED_FOR.0))
+            })?;
         until.checked_sub(now).map(|left| Duration::from_millis(left + 1))
     }
 }

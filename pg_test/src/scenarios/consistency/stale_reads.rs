@@ -5,10 +5,11 @@ use anyhow::{Result, ensure};
 
 use super::history::{BUMP, READ};
 use super::support::{CURRENT, HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, synchronous};
+use crate::faults::Direction;
 use crate::harness::cluster::Plan;
 use crate::harness::node::Node;
 use crate::harness::sql::Session;
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -23,6 +24,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a majority changes the schema while the holder of the token is cut off and goes on with the old one",
         ddl_needs_lease,
     )
+    .full_only(),
+    Scenario::new(
+        "stale_reads_third_group",
+        "a group that has its lease from a third one misses acknowledged DDL",
+        ddl_of_unheard,
+    )
+    .needs(&[Need::Root])
     .full_only(),
     Scenario::new(
         "stale_reads_copy",
@@ -143,6 +151,15 @@ fn ddl_needs_lease(stage: &Stage) -> Result<()> {
     cluster.on_all(|node| node.eventually(CURRENT, "t"))?;
     migration.exec(DDL)?;
     one.expect("TABLE shown", "100")
+}
+
+fn ddl_of_unheard(stage: &Stage) -> Result<()> {
+    let cluster = synchronous(stage, Plan::nodes(3).in_namespaces(), SCHEMA)?;
+    let (mut migration, mut reader) = (careful(cluster.node(2)?)?, careful(cluster.node(3)?)?);
+    reader.exec("SET lock_timeout = '50ms'")?;
+    cluster.network()?.cut(2, 3, Direction::BothWays)?;
+    migration.exec("CREATE OR REPLACE VIEW shown AS SELECT n + 100 AS n FROM counter")?;
+    fails(&mut reader, "TABLE shown", "55P03").map(drop)
 }
 
 fn copy_defaults(stage: &Stage) -> Result<()> {
