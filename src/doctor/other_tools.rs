@@ -35,8 +35,6 @@ fn ask(group: &Node, query: &str) -> Vec<String> {
 }
 
 fn native_subscriptions(others: &[Node]) -> SqlResult<Option<Check>> {
-    const FORWARDING: &str =
-        "SELECT slot_name::text FROM ha.subscriptions WHERE 'all' = ANY (forward_origins)";
     let tables = native::replicated_tables()?;
     if tables.is_empty() {
         return Ok(None);
@@ -47,7 +45,7 @@ fn native_subscriptions(others: &[Node]) -> SqlResult<Option<Check>> {
             .map(slot_name::prefix)
             .unwrap_or_default();
         let mut own = slots.iter().filter(|(slot, _)| slot.starts_with(&prefix));
-        own.any(|(slot, _)| !ask(group, FORWARDING).contains(slot))
+        own.any(|(slot, _)| !ask(group, native::FORWARDING).contains(slot))
     };
     let found: Vec<String> = match others.iter().any(misses_rows) {
         true => tables

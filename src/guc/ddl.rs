@@ -8,6 +8,7 @@ use super::milliseconds;
 
 static REPLICATE_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
 static TRY_DDL: GucSetting<bool> = GucSetting::<bool>::new(true);
+static DROP_PRIVATE_DATA: GucSetting<bool> = GucSetting::<bool>::new(false);
 static DDL_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(30_000);
 static JOIN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300_000);
 
@@ -26,6 +27,14 @@ pub(super) fn define() {
         c"When off, a statement that fails there stops their subscription.",
         &TRY_DDL,
         GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.drop_private_data",
+        c"Allows replicated DDL to drop tables and columns whose values other groups keep to themselves.",
+        c"No group has a copy of another's private data.",
+        &DROP_PRIVATE_DATA,
+        GucContext::Userset,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(
@@ -56,6 +65,10 @@ pub(crate) fn replicate_ddl() -> bool {
 
 pub(crate) fn try_ddl() -> bool {
     TRY_DDL.get()
+}
+
+pub(crate) fn drop_private_data() -> bool {
+    DROP_PRIVATE_DATA.get()
 }
 
 pub(crate) fn ddl_lock_timeout() -> Duration {

@@ -9,15 +9,16 @@ use pgrx::{pg_guard, pg_sys};
 use crate::group::fence::{reads, sequences, writes};
 use crate::group::rejoin::rewind_source;
 use crate::logical::apply::exec::foreign_writes;
-use crate::logical::capture::{trigger_filter, trigger_guard};
+use crate::logical::capture::{row_size, trigger_filter, trigger_guard};
+use crate::logical::clock;
 use crate::logical::consistency::admission;
 use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
-use crate::logical::residency::fills;
+use crate::logical::residency::{drops, fills};
 use crate::pg::compat::executor::{AfterRun, set_run_hook};
 use crate::pg::error::or_raise;
-use crate::pg::{own_snapshot, scope};
+use crate::pg::{own_snapshot, plan_tables, scope};
 use crate::router::session;
 
 // Declared here to be called without the guard that pgrx puts around each call.
@@ -89,6 +90,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         if trigger_filter::applies(&*query, flags) {
             filter_triggers(query);
         }
+        if row_size::applies(&*query, flags) && !clock::is_alone() {
+            check_row_sizes(query);
+        }
         if rewind_source::is_listing(&*query) {
             filter_listing(query);
         }
@@ -127,6 +131,9 @@ unsafe extern "C-unwind" fn on_executor_end(query: *mut pg_sys::QueryDesc) {
         if (*query).operation != pg_sys::CmdType::CMD_SELECT {
             sequences::after_write();
         }
+        if !(*(*query).estate).es_opened_result_relations.is_null() {
+            plan_tables::each_with_moved_rows(&*query, |table| after_move(table));
+        }
         next(query);
     }
     if fills::is_running() {
@@ -143,8 +150,23 @@ unsafe extern "C-unwind" fn watch_reads(query: *mut pg_sys::QueryDesc) {
 }
 
 #[pg_guard]
+extern "C-unwind" fn after_move(table: pg_sys::Oid) {
+    if !clock::is_alone() {
+        or_raise(drops::require_movable(table));
+    }
+}
+
+#[pg_guard]
 extern "C-unwind" fn after_fill(query: *mut pg_sys::QueryDesc) {
     fills::after_query(query);
+}
+
+/// # Safety
+/// The executor has just started this query, which writes rows.
+#[pg_guard]
+unsafe extern "C-unwind" fn check_row_sizes(query: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's promise.
+    unsafe { row_size::install(&*query) };
 }
 
 /// # Safety

@@ -18,8 +18,8 @@ use crate::logical::ddl::observed::Access;
 use crate::logical::join::gate;
 use crate::logical::large_object::{capture as large_objects, wrappers};
 use crate::logical::output::polling;
-use crate::logical::residency::{labels, reads, restore};
-use crate::logical::{ddl, sequence};
+use crate::logical::residency::{drops, labels, reads, restore};
+use crate::logical::{clock, ddl, sequence};
 use crate::pg::error::or_raise;
 use crate::pg::{large_object, scope, server};
 use crate::router::session;
@@ -56,6 +56,16 @@ unsafe extern "C-unwind" fn on_object_access(
     match access {
         pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE => function_called(object),
         pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH => {}
+        pg_sys::ObjectAccessType::OAT_DROP => {
+            // SAFETY: that is the argument of this report.
+            let flags = unsafe { (*arg.cast::<pg_sys::ObjectAccessDrop>()).dropflags };
+            // The server itself drops the former storage of a rewritten table.
+            let is_internal = flags & pg_sys::PERFORM_DELETION_INTERNAL as c_int != 0;
+            if class == pg_sys::RelationRelationId && !is_internal && !clock::is_alone() {
+                check_private_data(object, sub_id);
+            }
+            object_changed(access, class, object, sub_id);
+        }
         _ => object_changed(access, class, object, sub_id),
     }
 }
@@ -123,6 +133,12 @@ fn function_called(function: pg_sys::Oid) {
 #[pg_guard]
 extern "C-unwind" fn run_watchers(function: pg_sys::Oid) {
     each_watcher(function, |run| run(function));
+}
+
+/// A user's statement is about to drop a relation, or its column with this number.
+#[pg_guard]
+extern "C-unwind" fn check_private_data(relation: pg_sys::Oid, column: c_int) {
+    or_raise(drops::require_allowed(relation, column as i16));
 }
 
 /// An object was created or altered, or is about to be dropped or truncated.

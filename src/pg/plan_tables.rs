@@ -54,3 +54,32 @@ impl PlanTables {
         tables
     }
 }
+
+/// Passes to `visit` each partitioned table in which this query has moved a row to another partition.
+/// Raises nothing by itself.
+///
+/// # Safety
+/// The executor has run the query, and has not ended it.
+#[inline]
+pub(crate) unsafe fn each_with_moved_rows(query: &pg_sys::QueryDesc, mut visit: impl FnMut(Oid)) {
+    // SAFETY: the list holds plan nodes, whose tag identifies their type. Each node has that many result relations.
+    unsafe {
+        for node in members((*query.estate).es_auxmodifytables).chain([query.planstate.cast()]) {
+            if (*node.cast::<pg_sys::Node>()).type_ != pg_sys::NodeTag::T_ModifyTableState {
+                continue;
+            }
+            let node = &*node.cast::<pg_sys::ModifyTableState>();
+            // An UPDATE sets up its routing at the first move. A MERGE may have it for its inserts, but converts a
+            // partition's row to the table's form only for a move, or for a transition table.
+            let has_moved = match node.operation {
+                _ if node.mt_partition_tuple_routing.is_null() => false,
+                pg_sys::CmdType::CMD_MERGE => (0..node.mt_nrels as usize)
+                    .any(|index| (*node.resultRelInfo.add(index)).ri_ChildToRootMapValid),
+                operation => operation == pg_sys::CmdType::CMD_UPDATE,
+            };
+            if has_moved {
+                visit((*(*node.rootResultRelInfo).ri_RelationDesc).rd_id);
+            }
+        }
+    }
+}

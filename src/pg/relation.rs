@@ -171,6 +171,17 @@ pub(crate) fn column_kind(oid: Oid, name: &str) -> Result<ColumnKind, Error> {
     })
 }
 
+/// The name of a column, unless its values are generated.
+pub(crate) fn stored_column(table: Oid, number: i16) -> Option<String> {
+    super::xact::require();
+    // SAFETY: catalog lookups; the second one is for a column that exists.
+    unsafe {
+        let name = pg_sys::get_attname(table, number, true);
+        (!name.is_null() && pg_sys::get_attgenerated(table, number) == 0)
+            .then(|| super::datum::identifier(name))
+    }
+}
+
 /// The partitions of a table that hold rows on this server.
 pub(crate) fn leaf_partitions(root: Oid) -> Result<Vec<Relation>, Error> {
     read(

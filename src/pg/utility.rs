@@ -149,6 +149,17 @@ impl Statement {
         Some(unsafe { super::datum::identifier(name) })
     }
 
+    /// Whether it is a CREATE SUBSCRIPTION that, if it connects, creates a slot on the publisher.
+    pub(crate) fn creates_slot(&self) -> bool {
+        self.node::<pg_sys::CreateSubscriptionStmt>()
+            .is_some_and(|create| {
+                // SAFETY: the parser makes a list of DefElem.
+                unsafe {
+                    option(create.options, c"create_slot").is_none_or(|option| pg_sys::defGetBoolean(option))
+                }
+            })
+    }
+
     /// Whether it is a SET or RESET of this setting.
     pub(crate) fn sets(&self, setting: &CStr) -> bool {
         self.node::<pg_sys::VariableSetStmt>().is_some_and(|set| {
@@ -282,40 +293,7 @@ impl Statement {
     /// Other libraries may refuse a top-level statement while they know of another, as pgaudit does. So the hooks around
     /// ours do not see this one, and those within lose their memory of it afterwards.
     pub(crate) fn precede_by(&self, sql: &str) {
-        let sql = encoding::c_string(sql).unwrap_or_default();
-        let Some(hook) = OWN_HOOK.get().copied().flatten() else {
-            return;
-        };
-        // SAFETY: as a backend runs a client's statement. The hook's memory context outlasts the commits, and is current again
-        // afterwards.
-        unsafe {
-            let text = pg_sys::pstrdup(sql.as_ptr());
-            let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(text), 0).cast();
-            let mut planned = pg_sys::PlannedStmt {
-                type_: pg_sys::NodeTag::T_PlannedStmt,
-                commandType: pg_sys::CmdType::CMD_UTILITY,
-                utilityStmt: (*raw).stmt,
-                ..Default::default()
-            };
-            let planned = &raw mut planned;
-            let null = std::ptr::null_mut::<c_void>();
-            let receiver = pg_sys::None_Receiver;
-            super::memory::with_temporary(|| {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    hook(
-                        planned,
-                        text,
-                        false,
-                        self.context,
-                        null.cast(),
-                        null.cast(),
-                        receiver,
-                        null.cast(),
-                    );
-                });
-                pg_sys::CommandCounterIncrement();
-            });
-        }
+        run(sql, self.context);
     }
 
     pub(crate) fn is_read_only_tree(&self) -> bool {
@@ -495,5 +473,47 @@ pub(crate) unsafe fn option(options: *mut pg_sys::List, name: &CStr) -> Option<*
         options
             .filter(|option| CStr::from_ptr((**option).defname) == name)
             .last()
+    }
+}
+
+/// Within the utility hook: runs another statement as if the client had sent it.
+pub(crate) fn run_at_top_level(sql: &str) {
+    run(sql, pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL);
+}
+
+fn run(sql: &str, context: pg_sys::ProcessUtilityContext::Type) {
+    let sql = encoding::c_string(sql).unwrap_or_default();
+    let Some(hook) = OWN_HOOK.get().copied().flatten() else {
+        return;
+    };
+    // SAFETY: as a backend runs a client's statement. The hook's memory context outlasts the commits, and is current again
+    // afterwards.
+    unsafe {
+        let text = pg_sys::pstrdup(sql.as_ptr());
+        let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(pg_sys::pg_parse_query(text), 0).cast();
+        let mut planned = pg_sys::PlannedStmt {
+            type_: pg_sys::NodeTag::T_PlannedStmt,
+            commandType: pg_sys::CmdType::CMD_UTILITY,
+            utilityStmt: (*raw).stmt,
+            ..Default::default()
+        };
+        let planned = &raw mut planned;
+        let null = std::ptr::null_mut::<c_void>();
+        let receiver = pg_sys::None_Receiver;
+        super::memory::with_temporary(|| {
+            pg_sys::ffi::pg_guard_ffi_boundary(|| {
+                hook(
+                    planned,
+                    text,
+                    false,
+                    context,
+                    null.cast(),
+                    null.cast(),
+                    receiver,
+                    null.cast(),
+                );
+            });
+            pg_sys::CommandCounterIncrement();
+        });
     }
 }

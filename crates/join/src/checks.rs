@@ -222,6 +222,33 @@ pub fn require_copyable(
     }
 }
 
+/// Refuses a source on which two writable groups would differ, whatever their consistency level.
+pub fn require_replicable(contents: &Inventory) -> Result<(), Finding> {
+    if !contents.native_subscriptions.is_empty() {
+        return Err(finding(
+            "55000",
+            "cannot join a cluster in which native subscriptions write to replicated tables".to_owned(),
+            format!(
+                "The rows of these subscriptions would stay on their group: {}.",
+                some_of(&contents.native_subscriptions)
+            ),
+            "Drop them. Or declare their tables local with ha.table_set_residency(), and subscribe on each group.",
+        ));
+    }
+    if !contents.cycling_sequences.is_empty() {
+        return Err(finding(
+            "55000",
+            "cannot join a cluster that has cycling sequences".to_owned(),
+            format!(
+                "All groups would draw the same values from {}.",
+                some_of(&contents.cycling_sequences)
+            ),
+            "Run ALTER SEQUENCE ... NO CYCLE. If the same values do no harm, call ha.sequence_set_kind() with 'local'.",
+        ));
+    }
+    Ok(())
+}
+
 /// Warns of a database that sorts or classifies text otherwise than the source's.
 pub fn other_locale(here: &str, contents: &Inventory) -> Option<Finding> {
     let theirs = contents.locale.as_deref().filter(|theirs| *theirs != here)?;

@@ -340,9 +340,12 @@ pub struct Inventory {
     /// The extensions that have tables or sequences, in the order of their creation.
     #[serde(default)]
     pub extension_members: Vec<ExtensionMembers>,
-    /// The native subscriptions, quoted.
+    /// The native subscriptions that write to replicated tables, quoted.
     #[serde(default)]
     pub native_subscriptions: Vec<String>,
+    /// Those that would be interleaved if they did not cycle, quoted.
+    #[serde(default)]
+    pub cycling_sequences: Vec<String>,
     #[serde(default)]
     pub has_residency_rules: bool,
 }

@@ -6,6 +6,7 @@ pub(crate) mod insert_recheck;
 pub(crate) mod merge_trigger;
 pub(crate) mod rewrite;
 mod row_log;
+pub(crate) mod row_size;
 pub(crate) mod trigger_filter;
 pub(crate) mod trigger_guard;
 mod unsent;

@@ -71,7 +71,7 @@ pub(super) fn explicit_sets() -> Option<Vec<String>> {
 }
 
 /// Whether a user's session runs the statement, rather than an extension script or pg_ha itself.
-pub(super) fn is_users() -> bool {
+pub(crate) fn is_users() -> bool {
     !(server::runs_extension_script()
         || spi::is_running()
         || is_replaying()
@@ -83,6 +83,11 @@ pub(super) fn is_users() -> bool {
 /// Whether the session expects its DDL to be replicated without being asked.
 pub(super) fn would_replicate() -> bool {
     is_users() && guc::replicate_ddl() && explicit_sets().is_none()
+}
+
+/// Whether other groups, if there are any, will run the user's DDL too.
+pub(crate) fn is_sent() -> bool {
+    is_users() && (explicit_sets().is_some() || is_automatic_for_session())
 }
 
 pub(super) fn is_automatic_for_session() -> bool {

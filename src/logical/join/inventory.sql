@@ -49,8 +49,16 @@ SELECT jsonb_build_object(
           JOIN pg_depend d ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e')
           JOIN pg_class c ON (c.tableoid, c.oid) = (classid, objid) AND relkind IN ('r', 'p', 'S')
          WHERE extname <> 'pg_ha' GROUP BY e.oid, extname, extversion, n.nspname ORDER BY e.oid),
-    'native_subscriptions', ARRAY(SELECT quote_ident(subname) FROM pg_subscription
-                                   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) ORDER BY 1),
+    'native_subscriptions', ARRAY(SELECT DISTINCT quote_ident(subname) FROM pg_subscription s
+                                    JOIN pg_subscription_rel ON srsubid = s.oid JOIN relations t ON t.oid = srrelid
+                                   WHERE sets <> '{}' AND ha.residency_of(srrelid) <> 'local' ORDER BY 1),
+    'cycling_sequences', ARRAY(
+        SELECT seqrelid::regclass::text FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid
+         WHERE seqcycle AND relpersistence <> 't' AND relnamespace <> 'ha'::regnamespace AND ha.schema_mode() = 'automatic'
+           AND seqrelid NOT IN (SELECT relation FROM ha.sequence_kinds WHERE kind = 'local')
+           AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))
+           AND coalesce((SELECT max(stride) FROM ha.sequence_slots), current_setting('ha.sequence_stride')::int) > 1
+         ORDER BY 1),
     'user_mappings', ARRAY(SELECT jsonb_build_object(
                                       'name', format('FOR %s SERVER %I', coalesce(nullif(umuser, 0)::regrole::text, 'PUBLIC'), srvname),
                                       'options', (SELECT string_agg(format('%I %L', option_name, option_value), ', ')

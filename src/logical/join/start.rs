@@ -173,6 +173,13 @@ fn check(members: &mut [GroupConnection], nodes: &[Node], wish: &Wish) -> SqlRes
     checks::require_room(&capacity::read()?, &described)?;
     checks::require_copyable(&contents::installation()?, source, &inventory)?;
     super::extensions::require_copyable(&inventory)?;
+    // In a major upgrade, only one group takes writes.
+    if !settled
+        .as_ref()
+        .is_ok_and(|terms| terms.contains(&Term::DeferLevel))
+    {
+        checks::require_replicable(&inventory)?;
+    }
     let takes_part = |group: &String| {
         described
             .iter()

@@ -1,5 +1,7 @@
-//! Dropped private tables. A dump without labels creates a table without its rule, so their names are kept, and its rows
-//! are refused.
+//! Drops of private data. Other groups' values go with a table or column, so its owner must allow that.
+//!
+//! A dump without labels creates a table without its rule, so the names of dropped tables are kept, and its rows are
+//! refused.
 
 use pg_ha_replication::residency_label::Label;
 use pgrx::PgSqlErrorCode as Code;
@@ -8,7 +10,7 @@ use pgrx::pg_sys::{NodeTag, Oid};
 use super::{follow, restore};
 use crate::guc;
 use crate::logical::catalog::{residency, schema_mode};
-use crate::logical::ddl::{self, private};
+use crate::logical::ddl::{self, context, private};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::utility::Statement;
 use crate::pg::{relation, spi};
@@ -34,7 +36,61 @@ impl Dropped {
     }
 }
 
-/// Records what a statement has dropped, and tells its user what other groups lose. Needs a superuser.
+/// A report of the object access hook: refuses to drop a table, or its column with this number, if other groups may have
+/// values in it that this one lacks.
+pub(crate) fn require_allowed(table: Oid, column: i16) -> SqlResult<()> {
+    if guc::drop_private_data()
+        || relation::kind(table) != 'r'
+        || !relation::is_ordinary_table(table)
+        || private::is_new(table)
+        || !context::is_sent()
+    {
+        return Ok(());
+    }
+    let share = residency::effective(table);
+    if share.is_whole() || !ddl::privileged(super::has_other_groups)? {
+        return Ok(());
+    }
+    let name = residency::quoted(table);
+    let has_private_rows = share.is_local || share.row_filter.is_some();
+    let object = match relation::stored_column(table, column) {
+        // [`record`] refuses it.
+        _ if column == 0 && crate::pg::restore::is_running() && Dropped::if_private(table).is_some() => {
+            return Ok(());
+        }
+        _ if column == 0 => format!("table {name}"),
+        Some(column) if has_private_rows || !share.has_column(&column) => {
+            format!("column \"{column}\" of table {name}")
+        }
+        _ => return Ok(()),
+    };
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot drop {object}, which has private data"),
+    )
+    .detail("Other groups would lose their own values. A copy that was made in this group lacks them.")
+    .hint(
+        "Copy the values that you need in every group. Then run SET ha.drop_private_data = on, and drop it.",
+    ))
+}
+
+/// Refuses a statement that has moved a row of a table with private columns. Other groups get a delete and an insert.
+pub(crate) fn require_movable(table: Oid) -> SqlResult<()> {
+    if guc::drop_private_data() || !context::is_users() || residency::effective(table).columns.is_none() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!(
+            "cannot move a row of table {} to another partition",
+            residency::quoted(table)
+        ),
+    )
+    .detail("Other groups would lose their values of its private columns.")
+    .hint("Save those values in every group. Then run SET ha.drop_private_data = on, and move the row."))
+}
+
+/// Records what a statement has dropped. Needs a superuser.
 pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
     for table in tables {
         let sql = "INSERT INTO ha.dropped_private_tables VALUES ($1) ON CONFLICT DO NOTHING";
@@ -49,25 +105,14 @@ pub(super) fn record(tables: &[Dropped], is_dump: bool) -> SqlResult<()> {
         }
         return Ok(());
     }
-    let Some(Dropped { name, .. }) = tables.iter().find(|table| table.is_in_use) else {
+    let Some(Dropped { name, .. }) = tables.iter().find(|table| is_dump && table.is_in_use) else {
         return Ok(());
     };
-    // pg_restore shows no warnings.
-    if is_dump {
-        // The restore goes on after the error, and would load the rows a second time.
-        for table in tables {
-            restore::refuse_rows(table.oid, cannot_replace(&table.name));
-        }
-        return Err(cannot_replace(name));
+    // The restore goes on after the error, and would load the rows a second time.
+    for table in tables {
+        restore::refuse_rows(table.oid, cannot_replace(&table.name));
     }
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!("the private data of table {name} is dropped in all groups"),
-    )
-    .detail("A copy that was made in this group lacks that of the others.")
-    .hint("To remove only this group's private rows, use DELETE.")
-    .warn();
-    Ok(())
+    Err(cannot_replace(name))
 }
 
 /// Whether the running statement is replicated from here. Needs a superuser.

@@ -4,7 +4,7 @@
 //! Dumps carry them as [`labels`], for a [`restore`].
 
 mod checks;
-mod drops;
+pub(crate) mod drops;
 pub(crate) mod fills;
 pub(crate) mod follow;
 pub(crate) mod labels;

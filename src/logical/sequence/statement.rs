@@ -11,6 +11,7 @@ use super::catalog::{self, Sequence, is_installed};
 use super::{comment, convert, keep, unshared};
 use crate::guc;
 use crate::logical::catalog::{dormancy, schema_mode};
+use crate::logical::clock;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::sequence::{self, Definition, NewSequence};
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
@@ -77,10 +78,30 @@ fn created(oid: Oid, is_replay: bool) -> SqlResult<()> {
     };
     // Otherwise other groups create it by themselves, and may have it already.
     let is_captured = !is_replay && guc::replicate_ddl() && !bgworker::is_own() && !spi::is_running();
+    if is_captured && new.cycles {
+        reject_shared_cycle(&new)?;
+    }
     if is_captured && slot_if_due(&new)?.is_some() {
         unshared::add(oid);
     }
     interleave_if_due(&new, is_replay).map(drop)
+}
+
+/// A cycling sequence cannot be interleaved, so its owner must declare that all groups may draw the same values.
+fn reject_shared_cycle(new: &Sequence) -> SqlResult<()> {
+    let is_interleaving = catalog::own_slot()?.is_some_and(|slot| slot.stride != NO_STRIDE);
+    if new.stays_local || !is_interleaving || !schema_mode::is_automatic() || clock::is_alone() {
+        return Ok(());
+    }
+    Err(Report::new(
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot replicate cycling sequence {}", new.name),
+    )
+    .detail("All groups would draw the same values from it.")
+    .hint(format!(
+        "Create it without CYCLE. If the same values do no harm, then run {}, and set CYCLE.",
+        convert::keep_local(new)
+    )))
 }
 
 /// Interleaves the sequences that a script has created. An extension's script has drawn the same values on each node,
@@ -135,8 +156,7 @@ fn require_room(found: &Sequence, position: Position, series: Series, stride: i3
     if room.per_group == 0 {
         return Err(Report::new(Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED, format!("sequence {} has too few values left to interleave it", found.name)).detail(format!("Its range must have a value for each of {stride} groups."))
             .hint(format!(
-                "Give it a wider range. If only one group draws from it, create it with CYCLE, run {}, and then set \
-                 NO CYCLE.",
+                "Give it a wider range. If only one group draws from it, you can then run {}, and narrow the range.",
                 convert::keep_local(found)
             )));
     }

@@ -42,7 +42,7 @@ pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()>
 }
 
 /// Makes node 1 a dormant node with this schema, and gives the others an empty database.
-pub(super) fn dormant(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
+pub(crate) fn dormant(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan.with("ha.retry_max", "1s"))?;
     cluster.on_all(|node| template::use_ready_database(node, &cluster.database))?;
     let first = cluster.node(1)?;

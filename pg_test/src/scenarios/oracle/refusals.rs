@@ -15,6 +15,7 @@ const LISTED: &[(&str, &str)] = &[
         "event trigger writes to the table",
     ),
     ("invalid index", "Making an invalid index"),
+    ("cycling sequence", "sequence with `CYCLE`"),
     ("system schema", "system schema"),
     ("SET FROM CURRENT", "FROM CURRENT`"),
     ("a prepared transaction", "`PREPARE TRANSACTION`"),

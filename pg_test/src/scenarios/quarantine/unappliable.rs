@@ -9,7 +9,7 @@ use crate::scenarios::support::add_everywhere;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "quarantine_row_over_1gb",
-        "a row over 1 GB stops the stream for ever, and no message names its table",
+        "a row over 1 GB is accepted, and never reaches the other node",
         oversized,
     )
     .full_only(),
@@ -35,18 +35,29 @@ fn oversized(stage: &Stage) -> Result<()> {
          INSERT INTO source VALUES (0, repeat(repeat('x', 1000), 400000), repeat(repeat('y', 1000), 400000)::bytea)",
     )?;
     one.exec("INSERT INTO big VALUES (1, 'small')")?;
-    one.exec("INSERT INTO big SELECT 2, a, b, a FROM source")?;
-    one.exec("UPDATE big SET (a, b, c) = (SELECT a, b, a FROM source) WHERE id = 1")?;
+    for statement in [
+        "INSERT INTO big SELECT 2, a, b, a FROM source",
+        "UPDATE big SET (a, b, c) = (SELECT a, b, a FROM source) WHERE id = 1",
+        "WITH added AS (INSERT INTO big SELECT 2, a, b, a FROM source) SELECT",
+        "INSERT INTO big SELECT 1, a FROM source ON CONFLICT (id) DO UPDATE SET a = excluded.a, c = excluded.a,
+                b = (SELECT b FROM source)",
+        "MERGE INTO big USING source s ON false WHEN NOT MATCHED THEN INSERT VALUES (2, s.a, s.b, s.a)",
+        "CREATE TABLE parted (LIKE big INCLUDING ALL) PARTITION BY HASH (id); SELECT ha.repset_add_table('default', 'parted');
+         CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+         INSERT INTO parted SELECT 2, a, b, a FROM source",
+        // The old row is sent too.
+        "ALTER TABLE big REPLICA IDENTITY FULL; UPDATE big SET (a, b) = (SELECT a, b FROM source); UPDATE big SET c = ''",
+    ] {
+        one.rejects(statement, &["54000"], &["too large to replicate"])?;
+    }
+    one.exec("INSERT INTO source SELECT 2, a, b, a FROM source")?;
     one.exec("INSERT INTO big VALUES (3, repeat('z', 1000000))")?;
     cluster.sync(1, 2)?;
     cluster.node(2)?.expect(
         "SELECT string_agg(id || ':' || length(a), ' ' ORDER BY id) FROM big",
         "1:5 3:1000000",
     )?;
-    let error = "54000 provider could not send a row of table public.big";
-    cluster
-        .node(2)?
-        .expect(EXCEPTIONS, &format!("INSERT {error}\nUPDATE {error}"))
+    cluster.node(2)?.expect(EXCEPTIONS, "(no rows)")
 }
 
 fn rule_moves_row(stage: &Stage) -> Result<()> {

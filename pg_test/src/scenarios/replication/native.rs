@@ -1,19 +1,25 @@
 //! Failure story: a native subscriber of a node gets the rows of a rewritten table again, and stops or doubles them. Or the
 //! rows that a node's native subscription brings stay on that group, and nothing says so.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::mesh;
 use crate::harness::cluster::Plan;
 use crate::harness::sql::{self, literal};
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::{call, dormant, wait_ready};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "native_replication",
     "a rewrite reaches native subscribers as inserts, or rows of a native subscription stay on one group in silence",
     run,
 )
-.full_only()];
+.full_only(),
+Scenario::new(
+    "native_before_join",
+    "a join succeeds although a native subscription or a cycling sequence will make the groups differ",
+    before_join,
+).full_only()];
 
 fn run(stage: &Stage) -> Result<()> {
     let cluster = mesh::pair(stage, Plan::nodes(3))?;
@@ -55,19 +61,57 @@ fn run(stage: &Stage) -> Result<()> {
         )?;
     }
 
-    let findings = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok";
-    one.exec(&format!(
+    let subscribe = format!(
         "CREATE SUBSCRIPTION feed CONNECTION {} PUBLICATION feed",
         literal(&outside.dsn())
-    ))?;
-    let warning = "rows of subscription \"feed\" will not be replicated to other groups";
-    ensure!(
-        one.log_since(0)?.contains(warning),
-        "the statement gave no warning"
     );
-    one.eventually(findings, "native subscriptions | \"feed\" writes to public.fed")?;
-    two.exec("SELECT ha.sub_alter_options('from_n1', '{\"forward_origins\": [\"all\"]}')")?;
-    one.eventually(findings, "(no rows)")?;
+    let refusal = ["cannot subscribe to a replicated table", "public.fed"];
+    one.rejects(&subscribe, &["55000"], &refusal)?;
+    outside.expect("SELECT count(*) FROM pg_replication_slots", "0")?;
+    outside.exec("CREATE PUBLICATION nothing")?;
+    one.exec(&subscribe.replace("PUBLICATION feed", "PUBLICATION nothing"))?;
+    let add = "ALTER SUBSCRIPTION feed ADD PUBLICATION feed";
+    one.rejects(add, &["55000"], &refusal)?;
+
+    // A subscriber that asks for all origins gets the rows.
+    let forward =
+        |origins| format!("SELECT ha.sub_alter_options('from_n1', '{{\"forward_origins\": {origins}}}')");
+    two.exec(&forward("[\"all\"]"))?;
+    one.exec(add)?;
     outside.exec("INSERT INTO fed VALUES (1)")?;
-    one.eventually("TABLE fed", "1")
+    one.eventually("TABLE fed", "1")?;
+    let findings = "SELECT check_name, found FROM ha.doctor() WHERE NOT ok";
+    one.eventually(findings, "(no rows)")?;
+    two.exec(&forward("[]"))?;
+    one.eventually(findings, "native subscriptions | \"feed\" writes to public.fed")?;
+    one.exec("ALTER SUBSCRIPTION feed DISABLE")
+}
+
+fn before_join(stage: &Stage) -> Result<()> {
+    const FED: &str = "CREATE TABLE fed (id int PRIMARY KEY)";
+    let cluster = dormant(
+        stage,
+        Plan::nodes(3),
+        &format!("{FED}; CREATE SEQUENCE ring CYCLE"),
+    )?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let outside = cluster.node(3)?.on("postgres");
+    outside.exec(&format!("{FED}; CREATE PUBLICATION feed FOR TABLE fed"))?;
+    let subscribe = format!(
+        "CREATE SUBSCRIPTION feed CONNECTION {} PUBLICATION feed",
+        literal(&outside.dsn())
+    );
+    one.exec(&subscribe)?;
+    let join = call(&cluster, 2, 1)?;
+    two.rejects(&join, &["55000"], &["native subscriptions", "feed"])?;
+    one.exec("SELECT ha.table_set_residency('fed', 'local')")?;
+    two.rejects(&join, &["55000"], &["cycling sequences", "public.ring"])?;
+    one.exec("SELECT ha.sequence_set_kind('ring', 'local')")?;
+    two.exec(&join)?;
+    wait_ready(two)?;
+    two.exec(&format!("{subscribe} WITH (slot_name = second)"))?;
+    outside.exec("INSERT INTO fed VALUES (1)")?;
+    [one, two]
+        .iter()
+        .try_for_each(|node| node.eventually("TABLE fed", "1"))
 }

@@ -173,9 +173,11 @@ fn new_bounds(pair: &Pair) -> Result<()> {
     pair.run(
         1,
         "CREATE TABLE bounded (id bigserial PRIMARY KEY); CREATE SEQUENCE down INCREMENT -1;
-         CREATE SEQUENCE narrowed; CREATE SEQUENCE ring MAXVALUE 1000 CYCLE; CREATE UNLOGGED SEQUENCE unlogged;
+         CREATE SEQUENCE narrowed; CREATE SEQUENCE ring MAXVALUE 1000; CREATE UNLOGGED SEQUENCE unlogged;
          CREATE SEQUENCE raised",
     )?;
+    n1.exec("SELECT ha.sequence_set_kind('ring', 'local')")?;
+    pair.run(1, "ALTER SEQUENCE ring CYCLE")?;
     // Node 2 gets ahead. Node 1 does not learn of it, as if its DDL came first.
     n1.exec("SELECT ha.sub_disable('from_n2')")?;
     cluster.wait_status(n1, "from_n2", "disabled")?;
@@ -244,9 +246,6 @@ fn new_kinds(pair: &Pair) -> Result<()> {
          ALTER SEQUENCE @_s SET LOGGED",
         "CREATE UNLOGGED SEQUENCE @_s; CREATE TABLE @ (id int PRIMARY KEY); ALTER SEQUENCE @_s OWNED BY @.id;
          ALTER TABLE @ ALTER id SET DEFAULT nextval('@_s')",
-        "CREATE SEQUENCE @_s CYCLE; CREATE TABLE @ (id int PRIMARY KEY DEFAULT nextval('@_s'));
-         ALTER SEQUENCE @_s NO CYCLE",
-        "CREATE TABLE @ (id int GENERATED ALWAYS AS IDENTITY (CYCLE) PRIMARY KEY); ALTER TABLE @ ALTER id SET NO CYCLE",
         "CREATE TABLE @ (id int PRIMARY KEY); ALTER TABLE @ ALTER id ADD GENERATED ALWAYS AS IDENTITY",
         "CREATE TABLE @ (id serial PRIMARY KEY); ALTER SEQUENCE @_id_seq AS smallint",
     ];
@@ -259,15 +258,25 @@ fn new_kinds(pair: &Pair) -> Result<()> {
             (1, &insert, "49, 65"),
         ])?;
     }
+    let n1 = pair.0.node(1)?;
+    for cycling in [
+        "CREATE SEQUENCE wheel CYCLE",
+        "CREATE TABLE wheel (id int GENERATED ALWAYS AS IDENTITY (CYCLE) PRIMARY KEY)",
+    ] {
+        n1.rejects(cycling, &["0A000"], &["cycling sequence", "sequence_set_kind"])?;
+    }
     // Only node 2 has drawn from it while it cycled.
+    pair.0.everywhere(
+        "SET LOCAL ha.replicate_ddl = off; CREATE SEQUENCE wheel CYCLE; ALTER SEQUENCE wheel OWNER TO app",
+    )?;
     pair.steps(&[
         (
             1,
-            "CREATE TABLE cycled (id int GENERATED ALWAYS AS IDENTITY (CYCLE) PRIMARY KEY)",
+            "CREATE TABLE cycled (id int PRIMARY KEY DEFAULT nextval('wheel'))",
             "",
         ),
         (2, "INSERT INTO cycled SELECT FROM generate_series(1, 40)", ""),
-        (1, "ALTER TABLE cycled ALTER id SET NO CYCLE", ""),
+        (1, "ALTER SEQUENCE wheel NO CYCLE", ""),
         (1, "INSERT INTO cycled DEFAULT VALUES RETURNING id", "65"),
     ])
 }

@@ -262,7 +262,7 @@ impl Round {
         if round.format == "plain" {
             round.dump(eu, &["--clean"])?;
         }
-        source.exec(&round.numbered("DROP SCHEMA a#, own# CASCADE; SELECT ha.repset_drop('set#')"))?;
+        source.exec(&round.numbered("SET LOCAL ha.drop_private_data = on; DROP SCHEMA a#, own# CASCADE; SELECT ha.repset_drop('set#')"))?;
         Ok(round)
     }
 

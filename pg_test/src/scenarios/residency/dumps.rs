@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use testkit::command;
 
-use super::support::{finish, marks_stay, one_region, refuses, run, two_regions, warns};
+use super::support::{finish, marks_stay, one_region, refuses, run, two_regions};
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Stop;
 use crate::runner::scenario::{Scenario, Stage};
@@ -58,7 +58,8 @@ const RULES: &str = "SELECT objname, label FROM pg_seclabels ORDER BY 1";
 const WANTED: &str = "accounts | shared columns [\"id\"]\ncrm | local\ncrm.notes | inherited local\n\
                       part | inherited local\nparted | local\nusers | local";
 
-const DROP_ALL: &str = "DROP SCHEMA crm CASCADE; DROP TABLE users, parted, accounts; DROP FUNCTION mark";
+const DROP_ALL: &str = "SET LOCAL ha.drop_private_data = on;
+    DROP SCHEMA crm CASCADE; DROP TABLE users, parted, accounts; DROP FUNCTION mark";
 
 /// An archive in n1's directory.
 struct Archive<'a> {
@@ -161,11 +162,8 @@ fn restore(stage: &Stage) -> Result<()> {
     }
     cluster.sync_all()?;
     cluster.expect_all("SELECT email = mark() FROM users", "t")?;
-    warns(
-        us,
-        "SET check_function_bodies = off; DROP TABLE users",
-        "dropped in all groups",
-    )?;
+    let script = "SET LOCAL check_function_bodies = off; DROP TABLE users";
+    refuses(us, script, "55000", "ha.drop_private_data")?;
     finish(&cluster)
 }
 
@@ -189,10 +187,18 @@ fn dumps(stage: &Stage) -> Result<()> {
     archive.restore("-t kept -t residency_rules", &["already exists"])?;
     cluster.sync_all()?;
     cluster.expect_all("SELECT ha.residency_of('kept')", "local")?;
-    run(&cluster, 2, "DROP TABLE kept")?;
+    run(
+        &cluster,
+        2,
+        "SET LOCAL ha.drop_private_data = on; DROP TABLE kept",
+    )?;
 
     for archive in [&archive, &inserts] {
-        run(&cluster, 2, "DROP TABLE users")?;
+        run(
+            &cluster,
+            2,
+            "SET LOCAL ha.drop_private_data = on; DROP TABLE users",
+        )?;
         archive.restore(
             "--role owner --no-security-labels -t users",
             &["users without a residency rule"],
@@ -210,7 +216,9 @@ fn dumps(stage: &Stage) -> Result<()> {
         "CREATE TABLE orders (id int REFERENCES accounts); INSERT INTO orders VALUES (1)",
     )?;
     let referring = Archive::of(&cluster, &cluster.database, &["--no-acl"])?;
-    eu.exec(&format!("DROP TABLE orders; {DROP_ALL}"))?;
+    eu.exec(&format!(
+        "SET LOCAL ha.drop_private_data = on; DROP TABLE orders; {DROP_ALL}"
+    ))?;
     referring.restore("--single-transaction", &["a constraint on private rows"])?;
     whole.restore("--single-transaction", &[])?;
     is_restored(&cluster)?;
@@ -243,7 +251,11 @@ fn group_down(stage: &Stage) -> Result<()> {
     join(&cluster, 3, 1)?;
     let (us, third) = (cluster.node(2)?, cluster.node(3)?);
     let archive = Archive::of(&cluster, &cluster.database, &[])?;
-    run(&cluster, 1, "DROP TABLE users")?;
+    run(
+        &cluster,
+        1,
+        "SET LOCAL ha.drop_private_data = on; DROP TABLE users",
+    )?;
     third.stop(Stop::Fast)?;
     archive.restore("-t users", &["Its rule could not be set"])?;
     archive.restore("--data-only -t users", &[])?;

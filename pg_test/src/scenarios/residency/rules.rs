@@ -28,6 +28,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "residency_drops",
+        "a migration drops a column whose values only another group has",
+        drops,
+    )
+    .full_only(),
+    Scenario::new(
         "residency_foreign_keys",
         "the private rows of an erased account stay, without a word",
         foreign_keys,
@@ -79,7 +85,7 @@ fn derived(stage: &Stage) -> Result<()> {
          INSERT INTO t3 TABLE people; INSERT INTO t4 TABLE accounts; INSERT INTO t5 TABLE log",
         "CREATE TABLE names AS SELECT name FROM accounts",
         "ALTER TABLE parted DETACH PARTITION parted_own; UPDATE parted_own SET age = 3",
-        "ALTER TABLE parted_own SET UNLOGGED",
+        "ALTER TABLE parted_own SET UNLOGGED; ALTER TABLE people SET UNLOGGED",
         "ALTER TABLE parted_own SET LOGGED; ALTER TABLE own.cache SET LOGGED",
         "ALTER TABLE parted_own ADD n serial UNIQUE; ALTER TABLE people ADD r float8 DEFAULT random()",
         "ALTER SCHEMA own RENAME TO mine; ALTER TABLE mine.notes SET SCHEMA public",
@@ -103,7 +109,6 @@ fn derived(stage: &Stage) -> Result<()> {
     let residencies = "SELECT string_agg(residency, ' ' ORDER BY relation::text) FROM ha.tables WHERE relation::text ~ '^t[0-9]'";
     cluster.expect_all(residencies, "local local local local partial local")?;
     for (sql, sqlstate, words) in [
-        ("ALTER TABLE people SET UNLOGGED", "0A000", "private"),
         (
             "ALTER TABLE plain ADD c text DEFAULT peek()",
             "0A000",
@@ -310,6 +315,88 @@ fn foreign_keys(stage: &Stage) -> Result<()> {
     eu.expect(
         "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found ~ 'orphans violate bills'",
         "1",
+    )?;
+    finish(&cluster)
+}
+
+fn drops(stage: &Stage) -> Result<()> {
+    let cluster = start(stage)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    run(
+        &cluster,
+        1,
+        "DROP MATERIALIZED VIEW early; CREATE DOMAIN phone AS text; ALTER TABLE accounts ADD phone phone;
+         CREATE TABLE by_set (id int PRIMARY KEY, email text); CREATE TABLE in_no_set (id int PRIMARY KEY, email text)",
+    )?;
+    cluster.everywhere(
+        "SELECT ha.repset_remove_table('default', t) FROM unnest('{by_set,in_no_set}'::regclass[]) t;
+         SELECT ha.repset_add_table('default', 'by_set', columns => '{id}')",
+    )?;
+    let migration = |table| {
+        format!(
+            "ALTER TABLE {table} ADD mail text; UPDATE {table} SET mail = email; ALTER TABLE {table} DROP email"
+        )
+    };
+    let tables = ["accounts", "people", "parted", "own.notes", "by_set", "in_no_set"];
+    let others = [
+        "DROP TABLE people CASCADE",
+        "DROP TABLE parted_own",
+        "DROP TABLE by_set",
+        "DROP SCHEMA own CASCADE",
+        "DROP DOMAIN phone CASCADE",
+        "DROP OWNED BY owner CASCADE",
+        "DO $$ BEGIN ALTER TABLE accounts DROP email; END $$",
+    ];
+    for statement in tables.map(migration).iter().map(String::as_str).chain(others) {
+        refuses(one, statement, "55000", "ha.drop_private_data")?;
+    }
+    let replicated = "SELECT ha.replicate_ddl('ALTER TABLE accounts DROP email')";
+    one.rejects(replicated, &["55000"], &["ha.drop_private_data"])?;
+    run(
+        &cluster,
+        1,
+        "CREATE TABLE moving (id int PRIMARY KEY, email text) PARTITION BY RANGE (id);
+         CREATE TABLE low PARTITION OF moving FOR VALUES FROM (0) TO (10); CREATE TABLE high PARTITION OF moving DEFAULT;
+         SELECT ha.table_set_residency('moving', 'shared', columns => '{id}')",
+    )?;
+    run(&cluster, 2, "INSERT INTO moving VALUES (1, mark())")?;
+    refuses(one, "UPDATE moving SET id = 20", "55000", "ha.drop_private_data")?;
+    let merge = |id| {
+        format!(
+            "MERGE INTO moving USING (VALUES (1), (30)) s (n) ON id = n WHEN MATCHED THEN UPDATE SET id = {id}
+              WHEN NOT MATCHED THEN INSERT VALUES (n)"
+        )
+    };
+    refuses(one, &merge(20), "55000", "ha.drop_private_data")?;
+    run(&cluster, 1, &merge(3))?;
+    run(
+        &cluster,
+        1,
+        "DELETE FROM moving WHERE id = 30; UPDATE moving SET id = 2",
+    )?;
+    two.expect("SELECT id, email = mark() FROM moving", "2 | t")?;
+    // No other group has anything of these alone.
+    for statement in [
+        "ALTER TABLE plain DROP n",
+        "ALTER TABLE own.notes ALTER id TYPE bigint",
+        "DROP TABLE parted_shared",
+        "CREATE TABLE own.brief (a int, b int); ALTER TABLE own.brief DROP b; DROP TABLE own.brief",
+        "ALTER TABLE own.notes ADD size int GENERATED ALWAYS AS (length(email)) STORED",
+        "ALTER TABLE own.notes DROP size",
+    ] {
+        run(&cluster, 1, statement)?;
+    }
+    for table in &tables[..4] {
+        two.expect(&format!("SELECT count(*) FROM {table} WHERE email = mark()"), "1")?;
+    }
+    run(
+        &cluster,
+        1,
+        "SET LOCAL ha.drop_private_data = on; ALTER TABLE accounts DROP email; DROP TABLE parted_own",
+    )?;
+    two.expect(
+        "SELECT *, to_regclass('parted_own') FROM accounts WHERE id = 1",
+        "1 | a | NULL | NULL",
     )?;
     finish(&cluster)
 }

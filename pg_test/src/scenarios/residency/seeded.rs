@@ -251,7 +251,7 @@ impl Run<'_> {
     /// One statement, or a transaction of several.
     fn migrate(&mut self, origin: usize) -> Result<()> {
         let mut session = self.cluster.node(origin)?.session()?;
-        session.exec("SET SESSION AUTHORIZATION owner")?;
+        session.exec("SET SESSION AUTHORIZATION owner; SET ha.drop_private_data = on")?;
         let count = self.generator.random.choice([1, 1, 2, 3]).unwrap_or(1);
         let mut is_done = count == 1 || self.send(&mut session, origin, "BEGIN")?;
         for _ in 0..count {

@@ -46,7 +46,6 @@ fn by_sets(stage: &Stage) -> Result<()> {
         "23502",
         "in group \"n1\"",
     )?;
-    refuses(us, "ALTER TABLE people SET UNLOGGED", "0A000", "in group \"n1\"")?;
     us.rejects("SELECT ha.table_diff('people')", &["0A000"], &["same row filter"])?;
     resync(eu, 2, "VALUES ('people')")?;
     eu.expect(OWN, "2 | 1")?;
@@ -75,7 +74,8 @@ fn by_sets(stage: &Stage) -> Result<()> {
         "23502",
         "in group \"n2\"",
     )?;
-    refuses(eu, "ALTER TABLE people SET UNLOGGED", "0A000", "private")?;
+    run(&cluster, 1, "ALTER TABLE people SET UNLOGGED")?;
+    cluster.expect_all(OWN, "2 | 1")?;
     run(
         &cluster,
         1,

@@ -49,7 +49,7 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
         found.extend(obstacles_to_waking(old)?);
         found.extend(lost_column_orders(old)?);
         found.extend(locked_out_owners(old)?);
-        report_repeated_triggers(old)?;
+        found.extend(repeated_triggers(old)?);
         if let Some(rehearsal) = &rehearsal {
             found.extend(rehearsal.try_database(old)?);
         }
@@ -148,19 +148,16 @@ pub(super) fn locked_out_owners(old: &Group) -> Result<Option<Problem>> {
     ))
 }
 
-/// Many of these write nothing, so this stops nothing.
-fn report_repeated_triggers(old: &Group) -> Result<()> {
+fn repeated_triggers(old: &Group) -> Result<Option<Problem>> {
     let sql = "SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid \
                 WHERE tgenabled IN ('A', 'R') AND tgparentid = 0 AND pronamespace <> 'ha'::regnamespace \
                   AND tgrelid IN (SELECT relation FROM ha.tables WHERE replicated) \
                UNION SELECT format('%I on %s', rulename, ev_class::regclass) FROM pg_rewrite \
                 WHERE ev_enabled IN ('A', 'R') ORDER BY 1";
-    if let Some(note) = Check::Rows.problem_with(
+    Ok(Check::Rows.problem_with(
         "These triggers and rules also fire for the other group's changes",
         &old.list(sql, &[])?,
-        "If one writes rows, the groups will differ. Enable it without ALWAYS or REPLICA until the upgrade is finished.",
-    ) {
-        note.print_note();
-    }
-    Ok(())
+        "Rows that they write would be doubled. Enable them without ALWAYS or REPLICA until the upgrade is finished. \
+         If they write none, pass --force=rows.",
+    ))
 }

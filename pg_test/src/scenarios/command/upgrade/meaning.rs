@@ -97,7 +97,7 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
         "CREATE TRIGGER twice BEFORE UPDATE ON base FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
          ALTER TABLE base ENABLE ALWAYS TRIGGER twice",
         "other group's changes: twice on public.base",
-        "",
+        "DROP TRIGGER twice ON base",
     ),
     (
         "CREATE EXTENSION earthdistance CASCADE; CREATE INDEX near ON base USING gist (ll_to_earth(a, b));
