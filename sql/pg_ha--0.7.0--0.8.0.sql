@@ -71,6 +71,14 @@ COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text) IS
     'that has backups already. Needs archive_mode, and sets archive_command on all members unless the user has one. It '
     'runs programs as the server''s user, so grant it as you would superuser. A rollback does not undo it';
 
+CREATE FUNCTION ha.restore_step(step jsonb)
+    RETURNS jsonb
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'restore_step_wrapper';
+COMMENT ON FUNCTION ha.restore_step(jsonb) IS
+    'internal: takes a step of "pg_ha restore --group", or none for NULL, and returns how the restore stands';
+REVOKE ALL ON FUNCTION ha.restore_step(jsonb) FROM PUBLIC;
+
 -- Conflicts ---------------------------------------------------------------------------------------------------
 
 ALTER TABLE ha.forgotten_deletes ADD COLUMN relations oid[];

@@ -1369,6 +1369,12 @@ CREATE OR REPLACE FUNCTION ha.restore_statement(statement text, owner text)
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$restore_statement_wrapper$function$;
 
+CREATE OR REPLACE FUNCTION ha.restore_step(step jsonb)
+ RETURNS jsonb
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$restore_step_wrapper$function$;
+
 CREATE OR REPLACE FUNCTION ha.restore_triggers()
  RETURNS trigger
  LANGUAGE plpgsql

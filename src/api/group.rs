@@ -8,7 +8,7 @@ use pgrx::{name, pg_extern};
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
 use crate::pg::error::or_raise;
-use crate::pg::text::{Name, Text};
+use crate::pg::text::{Json, Name, Text};
 use crate::topology::commands::{self, parameters, restart};
 use crate::topology::members::{self, NewStandby};
 use crate::topology::options;
@@ -75,6 +75,13 @@ fn set_retirement(reason: Option<Text>) {
     or_raise(commands::set_retirement(
         reason.map(|Text(reason)| reason).as_deref(),
     ));
+}
+
+#[pg_extern(sql = false)]
+fn restore_step(step: Option<Json>) -> Json {
+    Json(or_raise(crate::backup::group_restore::take(
+        step.map(|Json(step)| step),
+    )))
 }
 
 #[pg_extern(sql = false)]

@@ -6,11 +6,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pg_ha_backup_policy::config::{BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
+use pg_ha_backup_policy::group_restore::OWNER_ENTRY;
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, OwnWal, Request};
 use pg_ha_model::uid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
+use crate::node::entries;
 use crate::node::peer::connection::parse_dsn;
 use crate::node::{catalog, identity, state_dir};
 use crate::pg::error::{Report, SqlResult};
@@ -66,10 +68,12 @@ impl LocalNode {
             Some((local, origin)) => Ok(LocalNode {
                 dsn: local.dsn,
                 // As in the first database: the salt cancels itself out.
-                group: uid::salted(
-                    &origin.node_uid,
-                    databases::own_registration().map_or(0, |further| further.salt),
-                ),
+                group: entries::get(OWNER_ENTRY).unwrap_or_else(|| {
+                    uid::salted(
+                        &origin.node_uid,
+                        databases::own_registration().map_or(0, |further| further.salt),
+                    )
+                }),
                 own_wal: None,
                 known_repos: Vec::new(),
                 spares_backups: false,

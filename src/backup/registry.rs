@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pg_ha_backup_policy::config::{self, Config};
 use pg_ha_backup_policy::registry::audit::{self, Audit};
 use pg_ha_backup_policy::registry::{self, MAX_RECORD_BYTES, QUEUE_ENTRY, Queue, RECORD_PREFIX, Record};
+use pg_ha_model::group::Restored;
 use serde::Serialize;
 
 use crate::node::entries;
@@ -18,6 +19,8 @@ pub(crate) struct Registry {
     pub(crate) records: Vec<Record>,
     /// By repository.
     pub(crate) audits: BTreeMap<u32, Audit>,
+    /// The timeline with which the last restore of the group has begun, or 0.
+    pub(crate) restored: u32,
     /// The queue's entry as it was read.
     stored_queue: Option<String>,
 }
@@ -51,6 +54,8 @@ impl Registry {
             audits: (config.iter().flat_map(|config| &config.repos))
                 .filter_map(audit)
                 .collect(),
+            restored: (all.get(Restored::KEY).and_then(|text| Restored::parse(text)))
+                .map_or(0, |restored| restored.timeline.0),
             config,
             queue: queue.unwrap_or_default(),
             records,

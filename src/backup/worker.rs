@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::archive::{self, Lead, Position};
 use super::auditor::Auditor;
+use super::group_restore;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
@@ -136,6 +137,7 @@ impl Worker {
             switch_wal()?;
             self.has_marked_move = has_moved;
         }
+        group_restore::mark_if_wanted(|| mark(position.history.timeline))?;
         if self.active.is_none() {
             self.auditor
                 .step(config, registry, |repo| position.next_in(lead, repo))?;
@@ -209,6 +211,7 @@ impl Worker {
             has_gap: position.gaps > 0,
             history: position.history,
             audits: registry.audits.clone(),
+            restored: registry.restored,
         };
         let mut step = coordinator::step(config, &registry.queue, &registry.records, &facts);
         if let Some(job) = step.queue.jobs.first_mut().filter(|_| step.mark) {

@@ -28,6 +28,7 @@ mod regions;
 mod rejoin;
 mod replication;
 mod residency;
+mod restore;
 mod retirement;
 mod router;
 mod runtime;
@@ -157,6 +158,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     }
     checks.extend([runtime::library(), runtime::data_directory()]);
     checks.extend(retirement::check());
+    checks.extend(restore::check());
     checks.extend(router::checks());
     if !is_witness {
         checks.extend(router::logins()?);

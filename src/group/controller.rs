@@ -33,6 +33,7 @@ mod port_probes;
 mod raft;
 mod recovery_commands;
 mod requests;
+mod restore;
 mod returning;
 mod role_change;
 mod routers;
@@ -576,6 +577,7 @@ impl Controller {
         self.view.status = self.observer.observe(known, &mut self.standby_names);
         self.view.status.has_slot_copies = local.is_some() && self.slots.has_all();
         self.view.status.lacking_slots = self.slots.members_lacking_copies(&self.view);
+        self.view.status.restored_copy = restore::ready_copy(&self.view);
         Observation {
             wall: PgTimestamp(crate::pg::now()),
             server: self.view.status.clone(),

@@ -13,6 +13,7 @@ pub(crate) mod journal;
 pub(crate) mod obstacles;
 pub(super) mod pgdata;
 pub(crate) mod report;
+pub(crate) mod restored_copy;
 mod rewind;
 pub(crate) mod rewind_source;
 mod rewind_wal;
@@ -63,6 +64,7 @@ pub(crate) const REWIND_SLOT: &str = "ha_rewind";
 /// Performs the rejoin in the journal, in a starting postmaster. After a completed rejoin this does not return: the
 /// process executes a new postmaster, because files that it has read were replaced.
 pub(crate) fn run_pending() -> SqlResult<()> {
+    restored_copy::install_if_planned()?;
     if journal::rejoin()?.is_none() {
         return reject_orphaned_rewind();
     }

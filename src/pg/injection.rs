@@ -11,6 +11,15 @@ macro_rules! point {
 }
 pub(crate) use point;
 
+/// Marks a point in a starting postmaster, which can neither wait nor clean up there. If it is to fail, it exits.
+macro_rules! crash_point {
+    ($name:expr) => {{
+        #[cfg(feature = "injection_points")]
+        $crate::pg::injection::enabled::crash_if_armed($name);
+    }};
+}
+pub(crate) use crash_point;
+
 #[cfg(feature = "injection_points")]
 pub(crate) mod enabled {
     use std::path::Path;
@@ -42,6 +51,16 @@ pub(crate) mod enabled {
         } else if take("fail") {
             let message = format!("error at injection point \"{name}\"");
             Report::new(Code::ERRCODE_INTERNAL_ERROR, message).raise();
+        }
+    }
+
+    pub(crate) fn crash_if_armed(name: &str) {
+        let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else {
+            return;
+        };
+        let file = |state: &str| Path::new(&directory).join(format!("{name}.{state}"));
+        if std::fs::rename(file("fail"), file("reached")).is_ok() {
+            std::process::exit(1);
         }
     }
 

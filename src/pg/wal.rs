@@ -572,7 +572,7 @@ pub(crate) fn terminate_sender(sender: &Sender) {
 }
 
 /// The content of the history file of a timeline that was reserved but never used.
-const RESERVED: &str = "# reserved by pg_ha, never used\n";
+const RESERVED: &str = pg_ha_model::wal::RESERVED_HISTORY;
 
 /// Writes history files for timelines that were reserved and not used, so that a promotion takes the number `next`:
 /// PostgreSQL takes the one after the last file that it finds, counting from its own timeline without a gap. The files

@@ -35,10 +35,14 @@ pub(crate) enum ClosedReason {
     AwaitsRegion,
     /// The group is retired.
     Retired,
+    /// The group is about to be restored.
+    Restoring,
+    /// The server's data are from before a restore of the group.
+    Abandoned,
 }
 
 impl ClosedReason {
-    const ALL: [ClosedReason; 10] = [
+    const ALL: [ClosedReason; 12] = [
         ClosedReason::Starting,
         ClosedReason::LeaseLapsed,
         ClosedReason::Deposed,
@@ -49,6 +53,8 @@ impl ClosedReason {
         ClosedReason::TooFewStandbys,
         ClosedReason::AwaitsRegion,
         ClosedReason::Retired,
+        ClosedReason::Restoring,
+        ClosedReason::Abandoned,
     ];
 
     fn from_number(number: u32) -> ClosedReason {
@@ -90,6 +96,10 @@ impl ClosedReason {
                 "Its site has restarted and waits for another region, which may have taken over (isolated_start_delay)."
             }
             ClosedReason::Retired => "Its group was retired by \"pg_ha upgrade --in-place\".",
+            ClosedReason::Restoring => "Its group is being restored by \"pg_ha restore --group\".",
+            ClosedReason::Abandoned => {
+                "Its group was restored from a backup, and it has not been rebuilt yet."
+            }
         }
     }
 
@@ -102,6 +112,9 @@ impl ClosedReason {
             ),
             ClosedReason::AwaitsRegion => Some(
                 "Restore the link. If you are sure that no other site has taken over, run \"pg_ha promote --force\" here.",
+            ),
+            ClosedReason::Restoring => Some(
+                "If that command has been interrupted, run it again, or with --cancel on any member's host.",
             ),
             _ => None,
         }

@@ -216,6 +216,8 @@ pub(crate) struct GroupView {
     pub(crate) count: u32,
     pub(crate) epoch: u64,
     pub(crate) generation: u32,
+    /// The timeline with which the last restore of the group has begun, or 0.
+    pub(crate) restored: u32,
     pub(crate) paused: bool,
     /// On a primary: the standbys that commits wait for are stalled.
     pub(crate) are_commits_stalled: bool,

@@ -8,7 +8,7 @@ use pg_ha_model::group::{Entries, REPORTING};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
-use super::{commands, further_database, member_id, witness};
+use super::{awaited, commands, further_database, member_id, witness};
 use crate::node::catalog::{self, Node};
 use crate::node::entries;
 use crate::node::events::{self, Severity};
@@ -19,6 +19,9 @@ use crate::pg::{server, spi, xact};
 use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
 use crate::shmem::{self, fence};
 use crate::status;
+
+/// That of `ha.standby_create`.
+const DEFAULT_PRIORITY: u32 = 100;
 
 /// The arguments of `ha.standby_create`.
 pub(crate) struct NewStandby {
@@ -56,6 +59,15 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
         catalog::update_settings(&node)?;
         return register(&local, &node, "standby");
     }
+    let chosen = [
+        ("priority", priority != DEFAULT_PRIORITY),
+        ("region", region.is_some()),
+    ];
+    let chosen = Vec::from_iter(
+        chosen
+            .into_iter()
+            .filter_map(|(option, is_chosen)| is_chosen.then_some(option)),
+    );
     let node = Node {
         node_id: member_id::choose(&name, &elsewhere)?,
         node_name: name,
@@ -71,7 +83,8 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
         system_identifier: server::system_identifier().to_string(),
     };
     catalog::insert(&node)?;
-    register(&local, &node, "standby")
+    let id = register(&local, &node, "standby")?;
+    awaited::apply(&node.node_name, &chosen).map(|()| id)
 }
 
 /// Registers a witness of the local group. Its server must be running.

@@ -1,5 +1,6 @@
 //! Which nodes there are, and which member is primary: operations that concern both the local group and replication.
 
+mod awaited;
 pub(crate) mod commands;
 pub(crate) mod drop_checks;
 pub(crate) mod exchange;

@@ -10,7 +10,7 @@ use crate::driver::{self, Order, Store};
 use crate::error::{Context, Error, Result};
 use crate::progress::{self, Progress};
 use crate::survey::{self, Archive};
-use crate::{config_files, expire, owner, process, verify};
+use crate::{config_files, expire, owner, process, timeline, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -102,6 +102,7 @@ fn perform(request: &Request) -> Result<Outcome> {
         } => {
             require_own()?;
             let backups = &store.list()?;
+            timeline::require_current(&*store, backups, history)?;
             let unusable = &[unusable.clone(), survey::damaged(&*store, backups)?].concat();
             let order = Order {
                 member,

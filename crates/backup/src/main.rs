@@ -119,6 +119,9 @@ enum Command {
     /// Makes a copy of a member's data directory a server of its own, for pg_ha run
     #[command(hide = true)]
     Detach(restore::detach::Options),
+    /// Runs the task in a file, for pg_ha restore --group
+    #[command(hide = true)]
+    GroupRestore { task: PathBuf },
     /// Runs a job of the backup worker
     #[command(hide = true)]
     Job { request: String },
@@ -232,6 +235,7 @@ fn main() -> ExitCode {
         Command::Unpack(options) => (unpack(options), 1),
         Command::IsUsed(place) => (is_used(place), 1),
         Command::Detach(options) => (restore::detach::run(&options).map(|()| true), 1),
+        Command::GroupRestore { task } => (restore::group::run(&task).map(|()| true), 1),
         Command::Job { request } => (job::run(&request), 1),
     };
     match result {

@@ -4,6 +4,7 @@
 pub(crate) mod fetch;
 pub(crate) mod restore_point;
 pub(crate) mod server;
+pub(crate) mod successor;
 
 use std::cell::RefCell;
 use std::os::unix::fs::PermissionsExt;
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use pg_ha_backup_policy::config::{self, Repository};
+use pg_ha_backup_policy::group_restore::Departure;
 use pg_ha_backup_policy::plan::{self, Backup, Target};
 use pg_ha_backup_policy::restore_point::choice::{NoPoint, Point, Wanted};
 use pg_ha_backup_policy::restore_point::{RESTORED_POINT_FILE, SHARDED_FILE, label, parse_label};
@@ -23,6 +25,7 @@ use pg_ha_model::Lsn;
 use self::fetch::Journal;
 use self::restore_point::THIS_GROUP_ONLY;
 use self::server::{Control, Server};
+use self::successor::Successor;
 use crate::driver::{Destination, Store};
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
@@ -52,6 +55,8 @@ pub(crate) struct Recovery<'a> {
     pub(crate) progress: &'a Progress,
     /// The tablespaces that the WAL creates at their original locations, which were unused.
     pub(crate) replayed_tablespaces: RefCell<Vec<(u32, PathBuf)>>,
+    /// Set if the result is to go on as the group.
+    pub(crate) successor: Option<&'a Successor>,
 }
 
 /// A server that has reached its target and left recovery.
@@ -73,6 +78,8 @@ struct Source {
     history: History,
     /// The name of the archive's last segment, if the driver can tell.
     newest: Option<String>,
+    /// A restore of the group has abandoned the history, which has no commit beyond this position.
+    closed_at: Option<u64>,
     /// The label of the backup that the destination has, unchanged by replay.
     unpacked: RefCell<Option<String>>,
 }
@@ -83,6 +90,15 @@ pub(crate) fn isolate(data: &Path) -> Result<()> {
         path if path.exists() => Ok(()),
         path => files::write_durably(&path, b""),
     }
+}
+
+/// PostgreSQL's words for WAL that ends before the target.
+const TARGET_MISSED: &str = "before configured recovery target";
+
+fn has_missed_target(started: &Result<Server>) -> bool {
+    started
+        .as_ref()
+        .is_err_and(|error| error.message.contains(TARGET_MISSED))
 }
 
 /// Where a recovered server's new timeline begins. The server itself forgets that position when it restarts.
@@ -98,9 +114,13 @@ fn end_of_replay(data: &Path) -> Result<u64> {
 }
 
 impl Recovery<'_> {
-    /// `timeline` defaults to the newest, and `label` to the last backup before the goal.
+    /// `timeline` defaults to the one that was live at a target time, or else the newest, and `label` to the last backup before the goal.
     pub(crate) fn run(&self, goal: &Goal, timeline: Option<u32>, label: Option<&str>) -> Result<Recovered> {
-        let (source, data) = (self.source(timeline, label)?, &self.destination.data);
+        let data = &self.destination.data;
+        let mut source = self.source(timeline, label)?;
+        if let (None, Goal::Target(Target::Time(time))) = (timeline, goal) {
+            source = self.as_of(source, *time, label)?;
+        }
         let needs_point = || self.stops_at_points && data.join(SHARDED_FILE).exists();
         let target = match goal {
             Goal::Target(target) => *target,
@@ -204,8 +224,25 @@ impl Recovery<'_> {
             history: timeline::history(self.store, &backups, timeline, newest.as_deref())?,
             backups,
             newest,
+            closed_at: None,
             unpacked: RefCell::default(),
         })
+    }
+
+    /// Goes back from the newest history to the one that was live at a time, if the group was restored since.
+    fn as_of(&self, mut source: Source, time: i64, label: Option<&str>) -> Result<Source> {
+        while source.history.timeline > 1 {
+            let text = self.store.history(source.history.timeline)?.unwrap_or_default();
+            let departure = Departure::last_in(&text);
+            let Some(left) =
+                departure.filter(|left| time < left.at && left.timeline < source.history.timeline)
+            else {
+                break;
+            };
+            source = self.source(Some(left.timeline), label)?;
+            source.closed_at = left.end;
+        }
+        Ok(source)
     }
 
     /// Chooses the backup for a target, and unpacks it unless the destination has it.
@@ -340,7 +377,7 @@ impl Recovery<'_> {
         &self,
         source: &Source,
         backup: &Backup,
-        target: Target,
+        mut target: Target,
         avoids_labels: bool,
     ) -> Result<Option<Recovered>> {
         let (data, history) = (&self.destination.data, source.history.clone());
@@ -378,6 +415,7 @@ impl Recovery<'_> {
             _ => journal.history.timeline.to_string(),
         };
         fs::write(data.join("recovery.signal"), "")?;
+        let own_settings = successor::prepare(self.successor, data, journal.history.timeline)?;
         self.progress
             .step(&format!("replaying WAL to timeline {}", journal.history.timeline));
         let started = loop {
@@ -385,6 +423,7 @@ impl Recovery<'_> {
                 ("restore_command", restore_command.clone()),
                 ("recovery_target_timeline", timeline.clone()),
             ];
+            settings.extend(own_settings.iter().cloned());
             let at = |lsn| ("recovery_target_lsn", Lsn(lsn).to_string());
             match (journal.stop_before, target) {
                 (Some(lsn), _) => settings.extend([at(lsn), ("recovery_target_inclusive", "off".to_owned())]),
@@ -408,6 +447,12 @@ impl Recovery<'_> {
                 Some(Stop::Before(lsn)) if journal.stop_before.is_none() => {
                     (journal.stop_before, journal.error) = (Some(lsn), None);
                 }
+                None if source.closed_at.is_some()
+                    && matches!(target, Target::Time(_))
+                    && has_missed_target(&started) =>
+                {
+                    target = Target::End;
+                }
                 _ => break started,
             }
         };
@@ -422,7 +467,7 @@ impl Recovery<'_> {
         // With a target the server fails by itself if it ends early. Without one it takes any gap for the end.
         if target == Target::End {
             self.require_no_gap(&journal, newest)?;
-            if journal.last_commit.is_some_and(|(commit, _)| commit >= lsn) {
+            if journal.last_commit.is_some_and(|(commit, _)| commit >= lsn) || source.closed_at > Some(lsn) {
                 return Err(
                     Error::new(format!("the WAL is damaged at {}: replay ended there", Lsn(lsn)))
                         .hint("To restore what comes before, pass an earlier target."),
@@ -493,11 +538,7 @@ impl Recovery<'_> {
 
     /// The reason why the server has failed, in terms of the archive if it ran out of WAL.
     fn explain(&self, error: Error, journal: &Journal, newest: Option<Segment>) -> Error {
-        let ran_out = [
-            "before configured recovery target",
-            "before end of online backup",
-            "checkpoint record",
-        ];
+        let ran_out = [TARGET_MISSED, "before end of online backup", "checkpoint record"];
         if !ran_out.iter().any(|words| error.message.contains(words)) {
             return error;
         }

@@ -5,6 +5,7 @@ mod configuration;
 mod debian;
 pub(crate) mod detach;
 mod directory;
+pub(crate) mod group;
 mod sharded;
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -19,6 +20,7 @@ use pg_ha_model::text::shell_word;
 use pg_ha_model::{Lsn, Release};
 
 use self::directory::NewDirectory;
+use self::group::founder::Founder;
 use self::sharded::ShardedCopy;
 use crate::choice::Choice;
 use crate::error::{Error, Result};
@@ -73,6 +75,9 @@ pub(crate) struct Options {
     /// Leaves the server stopped, for pg_ha run
     #[arg(long, hide = true)]
     no_start: bool,
+    /// Prepares the server to go on in the same repository, for pg_ha restore --group
+    #[arg(long, hide = true)]
+    found_group: bool,
 }
 
 /// Parses a target time. A time without an offset is in this host's time zone.
@@ -144,6 +149,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     } = choice;
     let store = driver::open(&repository)?;
     process::catch_signals()?;
+    let founder = options.found_group.then(|| Founder::new(&*store)).transpose()?;
     let mut directory = NewDirectory::claim(&data)?;
     let recovery = Recovery {
         repository: &repository,
@@ -154,8 +160,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         stops_at_points: !options.this_group_only,
         progress: &progress,
         replayed_tablespaces: Default::default(),
+        successor: founder.as_ref().map(|founder| &founder.successor),
     };
-    let restored = recover(&recovery, &goal, options, &data).map_err(|mut error| {
+    let restored = recover(&recovery, &goal, options, &data, founder.as_ref()).map_err(|mut error| {
         let _best_effort = recovery.remove_replayed_tablespaces();
         if let Some(other) = others.first() {
             let advice = format!("If this repository is damaged, pass --repo {other}.");
@@ -187,7 +194,13 @@ struct Restored {
 }
 
 /// `path` is where the data directory will be.
-fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path) -> Result<Restored> {
+fn recover(
+    recovery: &Recovery<'_>,
+    goal: &Goal,
+    options: &Options,
+    path: &Path,
+    founder: Option<&Founder>,
+) -> Result<Restored> {
     let (data, progress) = (&recovery.destination.data, recovery.progress);
     let recovered = recovery.run(goal, options.target_timeline, options.backup.as_deref())?;
     if recovered.ends_at_upgrade && !options.this_location_only {
@@ -206,10 +219,14 @@ fn recover(recovery: &Recovery<'_>, goal: &Goal, options: &Options, path: &Path)
         progress,
     )?;
     update_catalogs(&server, progress)?;
+    let founding = founder.map(|_| Founder::read(recovery, &server)).transpose()?;
     let sharded = ShardedCopy::read(recovery, &server, recovered.point)?;
     let init_options = separate(&server, progress)?;
     let superuser = server.superuser().to_owned();
     server.stop()?;
+    if let Some((founder, founding)) = founder.zip(founding) {
+        founder.write(recovery, founding)?;
+    }
     if let Some(cluster) = &options.debian_cluster {
         cluster.lend_files(data, progress)?;
     }

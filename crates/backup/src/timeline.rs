@@ -64,7 +64,8 @@ pub(crate) fn history(
     Ok(history)
 }
 
-/// Fails if the repository has the timeline of a forced promotion that has left the history `own` behind. The group of
+/// Fails if the repository has the timeline of a forced promotion, or of a restore of the group, that has left
+/// the history `own` behind. The group of
 /// that history is cut off and does not know, and its retention would remove what the new generation needs.
 pub(crate) fn require_current(store: &dyn Store, backups: &[Backup], own: &History) -> Result<()> {
     let newest = store.newest_segment()?;
@@ -80,10 +81,10 @@ pub(crate) fn require_current(store: &dyn Store, backups: &[Backup], own: &Histo
         };
         if own.is_superseded_by(&History::parse(timeline, &text)) {
             let message = format!(
-                "cannot expire backups of timeline {}: a forced promotion has started timeline {timeline}",
+                "cannot change the backups from timeline {}: a restore or a forced promotion has started timeline {timeline}",
                 own.timeline
             );
-            let hint = "Another member has been promoted by force. Stop writing to this one; see ha.history on the others.";
+            let hint = "Another server has taken the group over. Stop writing to this one; see ha.history on the others.";
             return Err(Error::new(message).hint(hint));
         }
         pending.extend(timeline.checked_add(1));

@@ -55,6 +55,7 @@ pub(crate) fn run(options: Options) -> Result<String> {
         stops_at_points: false,
         progress: &Progress::new(false),
         replayed_tablespaces: Default::default(),
+        successor: None,
     };
     recovery.unpack_newest().inspect_err(|_| {
         let _best_effort = files::remove(&destination.tablespaces);

@@ -50,6 +50,7 @@ pub(crate) fn run(
         stops_at_points: false,
         progress,
         replayed_tablespaces: Default::default(),
+        successor: None,
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
     let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;

@@ -7,6 +7,7 @@
 //! - [`backlog`]: the WAL that some repositories have and others lack.
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`restore_point`]: the points to which all groups of a sharded cluster are restored.
+//! - [`group_restore`]: the steps and files of a restore of the whole group.
 //! - [`succession`]: the locations before and after upgrades in place.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
 //! - [`stop`]: the record before which a recovery ends.
@@ -16,6 +17,7 @@
 
 pub mod backlog;
 pub mod config;
+pub mod group_restore;
 pub mod job;
 pub mod plan;
 pub mod registry;

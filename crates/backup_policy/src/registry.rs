@@ -113,6 +113,9 @@ pub struct Queue {
     pub has_gap: bool,
     /// The archive may lack the WAL before this position.
     pub wal_start: u64,
+    /// The first timeline of the last restore of the group after which a backup was queued.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored: Option<u32>,
     /// When an expiry was last due, or has last failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     expiry_at: Option<i64>,

@@ -56,6 +56,9 @@ pub struct History {
 }
 
 impl History {
+    /// A step of this many timelines leaves the history before it behind.
+    pub const SKIPPED: u32 = 16;
+
     /// Reads a history file. That of a timeline which was reserved but never used names no ancestors.
     #[must_use]
     pub fn parse(timeline: u32, text: &str) -> History {
@@ -78,7 +81,6 @@ impl History {
     /// timelines, while a failover takes the next one.
     #[must_use]
     pub fn is_superseded_by(&self, later: &History) -> bool {
-        const SKIPPED: u32 = 16;
         let timelines = || {
             later
                 .past
@@ -87,7 +89,7 @@ impl History {
                 .chain([later.timeline])
         };
         let mut steps = timelines().zip(timelines().skip(1));
-        steps.any(|(from, to)| to > self.timeline && to.saturating_sub(from) >= SKIPPED)
+        steps.any(|(from, to)| to > self.timeline && to.saturating_sub(from) >= History::SKIPPED)
     }
 
     /// The file that a recovery reads for a segment number. A new timeline has a copy of the segment in which it begins.

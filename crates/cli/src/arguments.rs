@@ -40,7 +40,7 @@ pub(crate) enum Command {
     Witness(MemberOptions),
     /// Add a new writable group to the cluster
     Join(crate::commands::join::JoinOptions),
-    /// Restore a backup to a point in time, and start it as a server of its own
+    /// Restore a backup to a point in time, as a server of its own or as the whole group
     Restore(restore::RestoreOptions),
     /// The entry point of a container: set up an empty volume, and run its server
     Run(Box<RunOptions>),

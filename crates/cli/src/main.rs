@@ -74,7 +74,16 @@ fn run(arguments: &Arguments) -> Result<bool> {
         Command::Join(options) => make_server(&options.member.server, || {
             join::run(options, upgrade::rehearse_join)
         })?,
-        Command::Restore(options) => restore::run(options)?,
+        Command::Restore(options) => match options.founder() {
+            Some(server) => make_server(&server, || {
+                let setup = restore::founding::Setup {
+                    init: init::adopt_restored,
+                    add_database: database::add_restored,
+                };
+                restore::founding::run(options, server.clone(), &setup)
+            })?,
+            None => restore::run(options)?,
+        },
         Command::Run(options) => return run::run(options),
         Command::Router(options) => router::run(options)?,
         Command::Start { server, foreground } => server::start(server, *foreground)?,

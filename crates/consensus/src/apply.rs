@@ -2,6 +2,7 @@
 
 mod invariants;
 mod regions;
+mod restore;
 mod takeover;
 
 use std::collections::BTreeMap;
@@ -158,6 +159,7 @@ pub fn force(
         return Err(CommandError::WrongState("cannot promote a witness"));
     }
     let mut next = state.clone();
+    restore::force(&mut next, wal)?;
     let incarnation = next.incarnations.entry(node).or_insert(0);
     *incarnation = incarnation.saturating_add(1);
     member.id.incarnation = *incarnation;
@@ -319,6 +321,7 @@ fn change(state: &mut GroupState, command: &Command) -> Result<(), CommandError>
             state.lease_ceiling = state.lease_ceiling.max(state.settings.lease_duration);
             Ok(())
         }
+        Command::Restore(command) => restore::apply(state, *command),
         Command::SetPaused(paused) => {
             state.paused = *paused;
             Ok(())

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
     Command, Entries, FailoverScope, GroupSettings, GroupState, HISTORY_READABLE, HistoryRow, MEMBERS_MAX,
-    Member, MemberChange, MemberKind, PrimaryState, RaftRole, Schedule, Switchover, SyncPolicy, SyncRegion,
-    SyncRule, WalEnd,
+    Member, MemberChange, MemberKind, PrimaryState, RaftRole, RestoreCommand, Schedule, Switchover,
+    SyncPolicy, SyncRegion, SyncRule, WalEnd,
 };
 use pg_ha_model::wire::{Reader, WireError, Writer};
 
@@ -250,6 +250,19 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
             writer.epoch(*epoch);
             write_wal_end(&mut writer, *end);
         }
+        Command::Restore(command) => {
+            writer = tagged(21);
+            match *command {
+                RestoreCommand::Prepare { number } => writer.u8(4).u32(number),
+                RestoreCommand::Begin { number, node } => writer.u8(0).u32(number).node(node),
+                RestoreCommand::Seal { number, epoch, end } => {
+                    write_wal_end(writer.u8(1).u32(number).epoch(epoch), end);
+                    &mut writer
+                }
+                RestoreCommand::Finish { number, timeline } => writer.u8(2).u32(number).u32(timeline.0),
+                RestoreCommand::Cancel { number } => writer.u8(3).u32(number),
+            };
+        }
         Command::SetEntry { key, expected, value } => {
             writer = tagged(18);
             writer.text(key);
@@ -261,6 +274,29 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
         }
     }
     writer.finish()
+}
+
+fn read_restore_command(reader: &mut Reader<'_>) -> Result<RestoreCommand, WireError> {
+    let step = reader.u8()?;
+    let number = reader.u32()?;
+    Ok(match step {
+        0 => RestoreCommand::Begin {
+            number,
+            node: reader.node()?,
+        },
+        1 => RestoreCommand::Seal {
+            number,
+            epoch: reader.epoch()?,
+            end: read_wal_end(reader)?,
+        },
+        2 => RestoreCommand::Finish {
+            number,
+            timeline: reader.timeline()?,
+        },
+        3 => RestoreCommand::Cancel { number },
+        4 => RestoreCommand::Prepare { number },
+        found => return unknown("step of a restore", found),
+    })
 }
 
 /// Decodes a command.
@@ -344,6 +380,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, WireError> {
             epoch: r.epoch()?,
             target: r.node()?,
         },
+        21 => Command::Restore(read_restore_command(r)?),
         found => return unknown("command tag", found),
     };
     reader.end()?;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, SyncRule, WalEnd};
+use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, Restored, SyncRule, WalEnd};
 use pg_ha_model::marker;
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
@@ -254,10 +254,11 @@ impl FailoverView<'_> {
     }
 
     /// Checks that the old primary cannot acknowledge any more commits. Under a sync policy, detached standbys
-    /// guarantee that. Under `async`, its lease must have expired.
+    /// guarantee that. Under `async`, and after a restore of which it may not know, its lease must have expired.
     fn check_lease_expired(&self) -> Result<(), Obstacle> {
         let unguarded = |rule: &&SyncRule| rule.is_async() && !self.primary_ended(rule);
-        if !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
+        let is_unaware = Restored::unconfirmed(self.state).is_some_and(|restored| !restored.was_sealed);
+        if !is_unaware && !self.state.coverage.iter().any(|rule| unguarded(&rule)) {
             return Ok(());
         }
         // Any majority that granted includes one of these voters.
@@ -653,6 +654,15 @@ impl FailoverView<'_> {
 
     /// Describes an obstacle for users, with advice if waiting will not help.
     pub(crate) fn describe(&self, obstacle: &Obstacle) -> String {
+        if let (Obstacle::NotCovered { .. } | Obstacle::BelowFloor, Some(restored)) =
+            (obstacle, Restored::unconfirmed(self.state))
+        {
+            return format!(
+                "the restored data are only on {}; if that member does not return, run \"pg_ha restore --group --force\" \
+                 on another",
+                member_names(self.state, &[restored.node])
+            );
+        }
         let description = obstacle.describe(self.state);
         let Obstacle::NotCovered { missing } = obstacle else {
             return description;

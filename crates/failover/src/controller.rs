@@ -24,6 +24,7 @@ use crate::rejoin::choose_method;
 use crate::relay::Cascade;
 use crate::renewal::Leases;
 use crate::replay;
+use crate::restore::order_to_install;
 use crate::returning::Returning;
 use crate::slots::Holdback;
 use crate::stale_data::DataCheck;
@@ -326,6 +327,9 @@ impl Controller {
     /// Changes the server's role or upstream, where the target asks for that.
     fn steer_server(&mut self, target: TargetAction) {
         let Controller { view, outbox, .. } = self;
+        if let Some(order) = order_to_install(view) {
+            return outbox.order(view, order);
+        }
         match target {
             TargetAction::Wait
             | TargetAction::Vote

@@ -91,6 +91,8 @@ pub enum Order {
         /// The member to copy from.
         source: NodeId,
     },
+    /// Replace the data with the restored copy on this timeline, and restart as a detached standby.
+    Install(Timeline),
 }
 
 /// Why commits are refused.
@@ -118,6 +120,10 @@ pub enum FenceReason {
     Removed,
     /// The group is [retired](crate::retirement).
     Retired,
+    /// The group is about to be [restored](crate::restore).
+    Restoring,
+    /// The server's data are from before a restore of the group, so it must serve no reads either.
+    Abandoned,
 }
 
 /// An action for the caller to perform.

@@ -11,7 +11,8 @@
 //!    promotions, [`relay`] the streams into a remote region, and [`stop`] a planned stop.
 //! 4. Their rules: [`state_table`], [`health`], [`candidate`], [`lease`], [`sync_set`], [`switchover`] and [`progress`].
 //!
-//! Beside these stand [`restart`] for planned restarts, [`retirement`] for an upgrade in place, [`rejoin`] and
+//! Beside these stand [`restart`] for planned restarts, [`retirement`] for an upgrade in place, [`restore`] for a
+//! restore of the whole group, [`rejoin`] and
 //! [`diverged_wal`] for a diverged server, [`slots`] and [`wal_space`] for replication slots, [`readiness`] for regions,
 //! [`recovery_commands`] for the archive, and [`profile`] for differences between members that clients would notice.
 //!
@@ -56,6 +57,7 @@ mod renewal;
 pub mod replay;
 pub mod request;
 pub mod restart;
+pub mod restore;
 pub mod retirement;
 pub mod returning;
 pub mod slots;

@@ -2,7 +2,7 @@
 
 use pg_ha_model::group::{SyncRule, WalEnd};
 use pg_ha_model::wire::{Reader, WireError, Writer};
-use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
+use pg_ha_model::{Epoch, Lsn, Millis, NodeId, Timeline};
 
 use crate::health::PrimaryHealth;
 use crate::rejoin::Timelines;
@@ -101,6 +101,8 @@ pub struct ServerStatus {
     /// On a standby: it may lack WAL that it once acknowledged, because its data is stale or was cloned from a peer.
     /// The missing WAL can be fetched.
     pub incomplete: bool,
+    /// The timeline of a restored copy that is ready to replace its data.
+    pub restored_copy: Option<Timeline>,
 }
 
 impl ServerStatus {
@@ -128,6 +130,7 @@ impl ServerStatus {
             comparable: true,
             wal_gone: None,
             incomplete: false,
+            restored_copy: None,
         }
     }
 }

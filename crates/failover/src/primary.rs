@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_model::group::{Command, GroupState, PrimaryState, SyncPolicy, SyncRule, WalEnd};
+use pg_ha_model::group::{
+    Command, GroupState, PrimaryState, RestoreAttempt, Restored, SyncPolicy, SyncRule, WalEnd,
+};
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId};
 
 use crate::event::{FenceReason, Order};
@@ -13,6 +15,7 @@ use crate::message::{ServerRole, ServerStatus};
 use crate::outbox::Outbox;
 use crate::renewal::Leases;
 use crate::restart::expected_standbys;
+use crate::restore;
 use crate::retirement::is_retired;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
@@ -82,6 +85,7 @@ impl Primary {
             TargetAction::Lead if check == DataCheck::Passed => {
                 self.maintain_sync_set(view, outbox);
                 record_standbys(view, outbox);
+                restore::seal(view, outbox);
             }
             TargetAction::Switchover => switch_over(view, outbox),
             _ => {}
@@ -101,8 +105,12 @@ impl Primary {
         };
         match (target, view.assigned_role()) {
             (TargetAction::Lead, _) if is_retired(state) => return Err(FenceReason::Retired),
+            (TargetAction::Lead, _) if RestoreAttempt::last(state).stops_writes() => {
+                return Err(FenceReason::Restoring);
+            }
             (TargetAction::Lead, _) => {}
             (_, AssignedRole::Removed) => return Err(FenceReason::Removed),
+            _ if view.is_abandoned() => return Err(FenceReason::Abandoned),
             (TargetAction::SeekConfirmation, _) => return Err(FenceReason::Unconfirmed),
             (TargetAction::Switchover, _) => return Err(FenceReason::Switchover),
             (TargetAction::Demote, _) => return Err(FenceReason::Deposed),
@@ -312,13 +320,22 @@ fn record_standbys(view: &MemberView, outbox: &mut Outbox) {
                 .status(*node, view.lease())
                 .is_some_and(|status| status.streams && status.epoch == state.epoch)
     };
+    // After a restore, commits must wait neither for the abandoned history, of which a standby still streams the
+    // common part, nor until a rebuilt one has caught up.
+    let is_rebuilt = |node: &NodeId| {
+        Restored::of(state).is_none_or(|restored| {
+            let end = view.status(*node, view.lease()).and_then(|status| status.end);
+            end.is_some_and(|end| end.timeline >= restored.timeline) && !view.lags(*node)
+        })
+    };
     let standbys = Vec::from_iter(
         state
             .members
             .keys()
             .copied()
             .filter(|node| *node != view.me)
-            .filter(streams),
+            .filter(streams)
+            .filter(is_rebuilt),
     );
     for command in record_streams(state, view.me, &standbys) {
         outbox.propose(view, command);

@@ -6,8 +6,8 @@
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{
-    Command, Entries, FailoverScope, GroupSettings, GroupState, Member, MemberKind, SettingError,
-    SettingInfo, SyncPolicy,
+    Command, Entries, FailoverScope, GroupSettings, GroupState, Member, MemberKind, NO_GENERATION, STREAMED,
+    SettingError, SettingInfo, SyncPolicy,
 };
 
 /// Its row in `ha.config`.
@@ -20,11 +20,6 @@ pub const SETTING: SettingInfo = SettingInfo {
 pub const KEY: &str = "settings.sync_strict";
 pub const AUTO: &str = "auto";
 const OFF: &str = "off";
-
-/// The option of a member that has streamed. Its value is the last generation in which it has.
-const STREAMED: &str = "streamed";
-/// The value for a member that counts, but has not streamed in this group.
-const NO_GENERATION: &str = "0";
 
 /// A value of the setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

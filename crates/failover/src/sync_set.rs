@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_model::group::{FailoverScope, GroupState, Member, PrimaryState, SyncPolicy, SyncRegion, SyncRule};
+use pg_ha_model::group::{
+    FailoverScope, GroupState, Member, PrimaryState, RestoreAttempt, SyncPolicy, SyncRegion, SyncRule,
+};
 use pg_ha_model::marker::COMMITS_STOP;
 use pg_ha_model::{Lsn, NodeId, text};
 
@@ -152,7 +154,10 @@ pub(crate) fn least_standbys(state: &GroupState, primary: NodeId) -> usize {
 /// Whether the group decides about this primary's commits. Otherwise it stands alone, and its administrator does. A
 /// forced promotion that leaves it without standbys does not end what `sync_strict` promises.
 pub fn governs_commits(state: &GroupState) -> bool {
-    state.members.len() > 1 || is_strict(state) && !state.detached.is_empty() || is_retired(state)
+    state.members.len() > 1
+        || is_strict(state) && !state.detached.is_empty()
+        || is_retired(state)
+        || RestoreAttempt::last(state).stops_writes()
 }
 
 /// A primary has fewer standbys than the settings ask for.

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
-    FailoverScope, GroupState, MemberId, MemberKind, PrimaryState, RaftRole, StepState, Turn, WalEnd,
+    FailoverScope, GroupState, MemberId, MemberKind, PrimaryState, RaftRole, Restored, StepState, Turn,
+    WalEnd,
 };
 use pg_ha_model::{Epoch, Lsn, Millis, NodeId, PgTimestamp};
 
@@ -498,7 +499,21 @@ impl MemberView {
             ServerRole::Standby => self.is_comparable() && (!self.server.incomplete || self.is_alone()),
             _ => false,
         };
-        counts.then_some(self.server.end)
+        (counts && !self.is_abandoned()).then_some(self.server.end)
+    }
+
+    /// Whether its server has the history that a restore of the group has abandoned, or has yet to reach the restored one.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        let own = self.server.end.timeline;
+        let state = self
+            .state
+            .as_ref()
+            .filter(|state| state.primary() != Some(self.me));
+        // A server that is starting may not know its timeline yet.
+        own.0 != 0
+            && state
+                .and_then(Restored::of)
+                .is_some_and(|restored| own < restored.timeline)
     }
 
     /// Like [`MemberView::explain`], with further impairments that the caller has found.

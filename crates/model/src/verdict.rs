@@ -210,6 +210,9 @@ fn with_primary(facts: &Facts, primary: &Member) -> Verdict {
     let (working, failed): (Vec<&Member>, Vec<&Member>) = awaited.partition(|member| member.confirms());
     let lacks_standbys = !failed.is_empty() && working.len() < facts.least_standbys.max(1);
     let repair = || format!("Start or repair {}.", either(&failed));
+    if let Some(gate) = facts.closed_gate.clone() {
+        return trouble(Writes::Refused, None, gate.what, gate.advice);
+    }
     if primary.state == "fenced" {
         let what = format!("the primary {} is fenced", primary.name);
         return if lacks_standbys {
@@ -217,9 +220,6 @@ fn with_primary(facts: &Facts, primary: &Member) -> Verdict {
         } else {
             trouble(Writes::Refused, None, what, "Wait for the change of primary.")
         };
-    }
-    if let Some(gate) = facts.closed_gate.clone() {
-        return trouble(Writes::Refused, None, gate.what, gate.advice);
     }
     if lacks_standbys {
         let what = "too few standbys confirm commits".to_owned();

@@ -46,6 +46,9 @@ pub fn parse_history(text: &str) -> Vec<WalEnd> {
         .collect()
 }
 
+/// The history file of a timeline that was skipped. PostgreSQL finds the newest timeline by counting up.
+pub const RESERVED_HISTORY: &str = "# reserved by pg_ha, never used\n";
+
 /// The name of a complete segment. The position that it stands for depends on the segment size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentName {

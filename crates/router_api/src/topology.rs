@@ -83,6 +83,9 @@ pub struct Topology {
     pub group: String,
     /// The generation and the number of the epoch. It grows with each change of primary.
     pub epoch: (u32, u64),
+    /// The timeline with which the last restore of the whole group has begun, or 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub restored: u32,
     /// The id of the member on this machine.
     pub local: u32,
     /// The id of the member that accepts commits now. None during a change of primary.
@@ -106,6 +109,10 @@ pub struct Topology {
     /// It changes when a standalone router follows an upgrade in place. Only such a router sets this.
     #[serde(skip)]
     pub system_identifier: u64,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// Where the clients of some databases were moved to.
@@ -222,7 +229,8 @@ impl Topology {
                 .as_ref()
                 .is_some_and(|home| *home != member.region);
             let awaits_primary = member.state == "detached" || is_remote && member.state == "isolated";
-            member.readable = member.state == "streaming" || awaits_primary && !has_primary;
+            let follows = member.state == "streaming" || awaits_primary && !has_primary;
+            member.readable = follows && member.timeline >= self.restored;
         }
     }
 }

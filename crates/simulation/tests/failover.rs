@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use pg_ha_simulation::failover::{
-    Breakage, Summary, gaps, partial, restarted_site, run, sites, steps, takeover, turns,
+    Breakage, Summary, gaps, partial, restarted_site, restore, run, sites, steps, takeover, turns,
 };
 
 fn number(name: &str) -> Option<u64> {
@@ -162,6 +162,11 @@ fn a_fault_at_each_step_of_a_rebuild() {
 #[test]
 fn a_fault_at_each_step_of_a_takeover() {
     check_each_step("Takeover", takeover::STEPS, takeover::run_with_fault);
+}
+
+#[test]
+fn a_fault_at_each_step_of_a_restore() {
+    check_each_step("Restore", restore::STEPS, restore::run);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pg_ha_consensus::Applied;
 use pg_ha_failover::{start_delay, strictness};
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, SettingInfo, StepState};
+use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, RestoreCommand, SettingInfo, StepState};
 
 use crate::node::events::{self, Severity};
 
@@ -100,6 +100,7 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
                 )
             ),
         ),
+        Command::Restore(step) => return record_restore(*step, names),
         Command::CancelSwitchover { .. } => ("switchover", "the switchover was canceled".to_owned()),
         Command::SetPaused(paused) => (
             "paused",
@@ -129,6 +130,26 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         _ => return record_member_event(command, names),
     };
     events::record(kind, Severity::Info, &message, serde_json::json!({}));
+}
+
+fn record_restore(step: RestoreCommand, names: &MemberNames) {
+    let message = match step {
+        RestoreCommand::Prepare { .. } | RestoreCommand::Seal { .. } => return,
+        RestoreCommand::Begin { node, .. } => format!(
+            "writes stop because the group is being restored on node {}",
+            names.of(node)
+        ),
+        RestoreCommand::Finish { timeline, .. } => {
+            format!("the group was restored from a backup, and goes on from timeline {timeline}")
+        }
+        RestoreCommand::Cancel { .. } => "the restore of the group was canceled".to_owned(),
+    };
+    events::record(
+        "group_restore",
+        Severity::Warning,
+        &message,
+        serde_json::json!({}),
+    );
 }
 
 /// The event of a setting that is stored as an entry.

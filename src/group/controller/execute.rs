@@ -18,7 +18,7 @@ use serde_json::json;
 use super::listeners::Listeners;
 use super::log_throttle::log_once;
 use super::streams::followers;
-use super::{Controller, application_name};
+use super::{Controller, application_name, restore};
 use crate::group::rejoin::journal::{self, Incomplete, Rejoin, RejoinStep, Source};
 use crate::group::rejoin::{self};
 use crate::group::restart::{self, systemd};
@@ -169,6 +169,8 @@ impl Controller {
             FenceReason::AwaitsRegion => ClosedReason::AwaitsRegion,
             FenceReason::Removed => ClosedReason::NotAMember,
             FenceReason::Retired => ClosedReason::Retired,
+            FenceReason::Restoring => ClosedReason::Restoring,
+            FenceReason::Abandoned => ClosedReason::Abandoned,
         };
         fence::close(&area.fence, reason);
         if self.fence_reported == FenceReported::Open {
@@ -188,6 +190,9 @@ impl Controller {
             Order::Demote => self.demote().map(|()| false),
             Order::Switchover => self.hand_over().map(|()| false),
             Order::Rejoin { method, source } => self.plan_rejoin(*method, *source),
+            Order::Install(_) => restore::plan_installation(&self.view)
+                .and_then(|()| self.restart_as_standby(true))
+                .map(|()| false),
         }?;
         if done {
             self.observer.done = self.observer.done.max(ticket);

@@ -122,6 +122,7 @@ impl Controller {
         self.renewal.step(&self.view);
         self.maintain_delayed_mark();
         self.maintain_strictness();
+        super::restore::complete_last_segment(&self.view);
         if self.maintenance.archive.step(&self.view) {
             self.poll_fast();
         }

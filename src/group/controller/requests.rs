@@ -11,7 +11,7 @@ use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, REPORTING, Ra
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
-use super::{Controller, dsn, now};
+use super::{Controller, dsn, now, restore};
 use crate::group::membership;
 use crate::pg;
 use crate::shmem::mailbox::request::{MemberFault, NewMember, Request, RequestResult};
@@ -180,6 +180,8 @@ impl Controller {
                 patient,
             } => Answer(self.plan_restart(node_name.as_deref(), reinit, patient)?),
             Request::RepairDsn { node_id, dsn } => Answer(self.repair_dsn(node_id, dsn)?),
+            Request::Restore(step) => Submit(restore::plan(core?, step)?),
+            Request::RestoreStanding => Answer(json!(restore::standing(&self.view)?)),
             Request::ExplainPromotion => Answer(json!(force::explain(core?, is_forcing)?)),
             Request::Explain(faults) => Answer(self.candidates(faults)?),
             Request::ExplainCommits => Answer(json!(commits::notice(core?.view()))),

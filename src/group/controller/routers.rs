@@ -414,6 +414,7 @@ impl Controller {
         group.topology = Topology {
             group: local.group_name.clone(),
             epoch: (state.epoch.generation, state.epoch.number),
+            restored: super::restore::timeline(state),
             local: local.me.node.get().into(),
             primary,
             paused: state.paused,

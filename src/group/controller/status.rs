@@ -83,6 +83,7 @@ pub(super) fn publish(input: &StatusInput<'_>) {
         view.primary_hint.set(&hint);
         view.epoch = state.epoch.number;
         view.generation = state.epoch.generation;
+        view.restored = super::restore::timeline(state);
         view.paused = state.paused;
         view.are_commits_stalled = input.rules.are_commits_stalled();
         view.written_at = pg::boottime::now_ms();

@@ -46,8 +46,9 @@ pub(crate) fn for_diagnosis<R>(checks: impl FnOnce() -> R) -> R {
 #[inline]
 fn why_stale() -> Option<ClosedReason> {
     fence::why_closed().filter(|reason| match reason {
-        ClosedReason::Retired => false,
-        ClosedReason::Deposed
+        ClosedReason::Retired | ClosedReason::Restoring => false,
+        ClosedReason::Abandoned
+        | ClosedReason::Deposed
         | ClosedReason::Switchover
         | ClosedReason::PostmasterGone
         | ClosedReason::NotAMember
@@ -61,16 +62,21 @@ fn why_stale() -> Option<ClosedReason> {
     })
 }
 
-/// Whether [`reject_reads`] has anything to do. A standby may always lag, and is not affected. Raises nothing.
+/// Whether [`reject_reads`] has anything to do. A standby may always lag, and is affected only after a restore of
+/// its group. Raises nothing.
 #[inline]
 pub(crate) fn must_check() -> bool {
-    sharded::is_member() || guc::fence_reads() && why_stale().is_some() && !server::in_recovery()
+    sharded::is_member() || guc::fence_reads() && why_stale().is_some_and(applies_here)
+}
+
+fn applies_here(reason: ClosedReason) -> bool {
+    reason == ClosedReason::Abandoned || !server::in_recovery()
 }
 
 /// Waits until reads are allowed, and raises if that takes long.
 #[pg_guard]
 pub(crate) extern "C-unwind" fn reject_reads() {
-    if !must_check() || server::in_recovery() {
+    if !must_check() || sharded::is_member() && server::in_recovery() {
         return;
     }
     if sharded::is_member() {
@@ -82,7 +88,8 @@ pub(crate) extern "C-unwind" fn reject_reads() {
         return;
     }
     let since = Instant::now();
-    while let (Some(reason), Some(area)) = (why_stale(), shmem::area()) {
+    while let (Some(reason), Some(area)) = (why_stale().filter(|reason| applies_here(*reason)), shmem::area())
+    {
         // The first opening after a start takes a moment too.
         let is_short = has_never_opened(&area.fence) || !has_lasted(&area.fence);
         if !is_short || since.elapsed() >= RELEASE_AFTER {

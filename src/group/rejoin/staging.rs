@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use fs_err::os::unix::fs::symlink;
+use pg_ha_backup_policy::group_restore;
 
 use super::pgdata::{self, BACKUP_FILES, CONTROL_FILE, DIRECTORIES, TABLESPACES, Tablespace, WAL};
 use crate::pg::server;
@@ -24,6 +25,8 @@ pub(super) struct Staging(&'static str);
 pub(super) const REWIND: Staging = Staging("pg_ha_rewind");
 /// Receives a new base backup.
 pub(super) const CLONE: Staging = Staging("pg_ha_clone");
+/// Holds the copy of `pg_ha restore --group`.
+pub(super) const RESTORED: Staging = Staging(group_restore::COPY);
 
 impl Staging {
     pub(super) fn path(self) -> PathBuf {
@@ -104,9 +107,8 @@ impl Staging {
     fn install_tablespaces(self) -> io::Result<()> {
         let data = server::data_directory();
         for tablespace in pgdata::tablespaces(&self.path())? {
-            if let Some(home) = tablespace
-                .location
-                .parent()
+            if let Some(home) = (tablespace.location.ancestors())
+                .nth(Path::new(self.0).components().count())
                 .filter(|_| tablespace.location.ends_with(self.0))
             {
                 fs::create_dir_all(data.join(TABLESPACES))?;
@@ -143,7 +145,7 @@ impl Staging {
     }
 }
 
-fn link_if_missing(target: &Path, link: &Path) -> io::Result<()> {
+pub(super) fn link_if_missing(target: &Path, link: &Path) -> io::Result<()> {
     if link.is_symlink() {
         Ok(())
     } else {
@@ -152,7 +154,7 @@ fn link_if_missing(target: &Path, link: &Path) -> io::Result<()> {
 }
 
 /// Moves a file or directory. What is at the destination already is replaced file by file.
-fn merge(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn merge(from: &Path, to: &Path) -> io::Result<()> {
     let is_directory = fs::symlink_metadata(from)?.is_dir();
     if !(is_directory && to.exists()) {
         match fs::rename(from, to) {

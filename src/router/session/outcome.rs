@@ -44,12 +44,15 @@ pub(super) fn may_act_elsewhere() -> bool {
         || unsafe { pg_sys::get_extension_oid(c"dblink".as_ptr(), true) } != pg_sys::InvalidOid
 }
 
-/// Equal on the members of one group, until a promotion is forced. None before the controller has shown the group.
+/// Equal on the members of one group, until a promotion is forced or the group is restored. None before the controller has shown the group.
 pub(super) fn lineage(area: &Area) -> Option<u64> {
-    let (count, name, generation) = area
+    let (count, name, generation, restored) = area
         .group
-        .read(|group| (group.count, group.group_name, group.generation));
-    let facts = format!("{} {generation} {}", server::system_identifier(), name.as_str());
+        .read(|group| (group.count, group.group_name, group.generation, group.restored));
+    let mut facts = format!("{} {generation} {}", server::system_identifier(), name.as_str());
+    if restored != 0 {
+        facts += &format!(" {restored}");
+    }
     (count > 0).then(|| digest(facts.as_bytes()))
 }
 
@@ -82,7 +85,7 @@ fn find(area: &Area, question: &Question) -> Answer {
     let mut past = history.past().iter();
     let fork = past.find_map(|(timeline, end)| (timeline.0 == bookmark.timeline).then_some(end.0));
     if lineage(area) != Some(bookmark.lineage) || fork.is_none() && history.current().0 != bookmark.timeline {
-        return unknown("The primary was promoted by force, or belongs to another group.");
+        return unknown("The primary was promoted by force, was restored, or belongs to another group.");
     }
     if may_act_elsewhere() {
         return unknown("Transactions in this database can commit on other servers.");

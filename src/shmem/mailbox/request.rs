@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pg_ha_backup_policy::group_restore::Step;
 use pg_ha_failover::Impairment;
 use pg_ha_failover::request::RequestError;
 use pg_ha_router_api::topology::Guest;
@@ -168,6 +169,10 @@ pub(crate) enum Request {
     Rejoin {
         node_name: Option<String>,
     },
+    /// A step of a restore of the whole group, for its log.
+    Restore(Step),
+    /// How that restore stands.
+    RestoreStanding,
     Settings,
     History,
     /// The rows of `ha.explain_failover`, given the faults that the backend has found, by node id.

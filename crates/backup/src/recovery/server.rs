@@ -25,7 +25,7 @@ const CITUS_OPTIONS: &str = " -c citus.enable_ddl_propagation=off -c citus.overr
 
 /// What a recovery needs from the control file.
 pub(crate) struct Control {
-    pub(super) segment_size: u64,
+    pub(crate) segment_size: u64,
     pub(super) next_xid: u32,
     /// Settings that must be at least those of the original server.
     settings: Vec<(&'static str, String)>,

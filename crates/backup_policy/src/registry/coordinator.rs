@@ -41,6 +41,8 @@ pub struct Facts {
     pub archives_here: bool,
     pub has_gap: bool,
     pub audits: BTreeMap<u32, Audit>,
+    /// The timeline with which the last restore of the group has begun, or 0.
+    pub restored: u32,
 }
 
 impl Facts {
@@ -82,6 +84,7 @@ pub fn step(config: &Config, queue: &Queue, records: &[Record], facts: &Facts) -
         mark: false,
         ended: None,
     };
+    follow_restore(config, &mut step.queue, facts);
     schedule(config, &mut step.queue, records, facts);
     expiry::schedule(config, &mut step.queue, records, facts);
     if let Some(mut job) = step.queue.jobs.first().cloned() {
@@ -94,6 +97,20 @@ pub fn step(config: &Config, queue: &Queue, records: &[Record], facts: &Facts) -
         }
     }
     step
+}
+
+/// After a restore of the group, a backup comes first. The verifications that were queued are of the abandoned history.
+fn follow_restore(config: &Config, queue: &mut Queue, facts: &Facts) {
+    if facts.restored <= queue.restored.unwrap_or(0) {
+        return;
+    }
+    let was_verifying = queue.jobs.iter().any(|job| job.task == Task::Verify);
+    queue.jobs.retain(|job| job.task != Task::Verify);
+    queue.verify_scheduled_at.take_if(|_| was_verifying);
+    queue.jobs.iter_mut().for_each(restart);
+    if queue.request_backup(&job_order(config, &facts.audits)).is_some() {
+        queue.restored = Some(facts.restored);
+    }
 }
 
 /// Queues what is due. Periods that were missed, or that passed during a backup, yield one backup together.

@@ -195,6 +195,11 @@ fn copy(origin: &Connection, groups: &[&Session], wish: &Wish) -> Result<()> {
     }
 }
 
+/// Replicates a database of a restored server again.
+pub(crate) fn add_restored(session: &Session, name: &str) -> Result<()> {
+    add(session, name, None, &TermOptions::default())
+}
+
 fn add(session: &Session, name: &str, owner: Option<&str>, terms: &TermOptions) -> Result<()> {
     rotation::require_finished(session, "add a database")?;
     let primaries = session

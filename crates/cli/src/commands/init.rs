@@ -155,6 +155,22 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     Ok(())
 }
 
+/// Makes a restored server the first member of a group. Its pages stay as they are, since it goes on with its backups.
+pub(crate) fn adopt_restored(server: ServerOptions, database: &str, manual_schema: bool) -> Result<()> {
+    run(&InitOptions {
+        server,
+        dbname: database.to_owned(),
+        owner: None,
+        manual_schema,
+        consistency: None,
+        backup_to: None,
+        no_tls: false,
+        no_checksums: true,
+        sharded: false,
+        failover_only: false,
+    })
+}
+
 /// Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
 fn use_new_authority(local: &mut Local<'_>) -> Result<()> {
     let server = local.destination.server.as_ref();

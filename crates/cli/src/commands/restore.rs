@@ -1,23 +1,53 @@
 //! `pg_ha restore`: finds the installation that fits the backup, and becomes its `pg_ha_backup restore`.
 
+pub(crate) mod founding;
+mod group;
+
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
+
+use pg_ha_backup_policy::config::Driver;
+use pg_ha_backup_policy::group_restore::Choice;
 
 use crate::host::debian::DebianCluster;
-use crate::host::programs::{self, Programs};
+use crate::host::programs::{self, Programs, Watchdog};
+use crate::host::server::Server;
 use crate::host::systemd::split::UserOption;
 use crate::host::{backup_program, directory};
+use crate::setup::options::{ServerOptions, parse_host, parse_node_name};
 use crate::terminal::error::{Error, Result};
+use crate::terminal::outcome;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreOptions {
-    /// New data directory; it must be empty or not exist
+    /// New data directory, which must be empty or not exist; with --group, that of this host's member
     #[arg(short = 'D', long = "pgdata", value_name = "DIR")]
     data_directory: PathBuf,
-    /// The location that was given to ha.backup_configure() or --backup-to
-    #[arg(long, value_name = "LOCATION")]
-    from: String,
+    /// The location that was given to ha.backup_configure() or --backup-to [default with --group: the group's]
+    #[arg(long, value_name = "LOCATION", required_unless_present = "whole_group")]
+    from: Option<String>,
+    /// Take the whole group back in time; its members and settings stay
+    #[arg(long = "group", conflicts_with_all = ["this_group_only", "this_location_only", "if_not_exists"])]
+    whole_group: bool,
+    /// With --group, if every member is lost: the name of the new first member, for which DIR must be empty
+    #[arg(long, requires_all = ["whole_group", "from"], conflicts_with_all = ["cancel", "force"], value_parser = parse_node_name)]
+    name: Option<String>,
+    /// With --name: the name or address by which members and clients reach it [default: 127.0.0.1]
+    #[arg(long, requires = "name", value_parser = parse_host)]
+    host: Option<String>,
+    /// With --group: restore a copy, show what would be lost, and change nothing
+    #[arg(long, requires = "whole_group")]
+    dry_run: bool,
+    /// With --group: end the restore that is under way, on whichever member
+    #[arg(long, requires = "whole_group", conflicts_with_all = ["dry_run", "force"])]
+    cancel: bool,
+    /// With --group: give up the commits that are not archived, so that no second restore can bring them back
+    #[arg(long, requires = "whole_group")]
+    force: bool,
+    /// With --group: do not ask for confirmation
+    #[arg(short, long, requires = "whole_group")]
+    yes: bool,
     /// Stop after the last commit up to this time, for example "2026-03-01 14:05:00+01" [default: the archive's end]
     #[arg(long, group = "recovery_target", value_name = "TIME")]
     target_time: Option<String>,
@@ -46,8 +76,8 @@ pub(crate) struct RestoreOptions {
     #[arg(long, value_name = "NUMBER")]
     repo: Option<String>,
     /// Port of the new server [default: that of the backup, or the next free one]
-    #[arg(long)]
-    port: Option<String>,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
     /// Succeed without a change if the directory holds a server already
     #[arg(long)]
     if_not_exists: bool,
@@ -56,6 +86,24 @@ pub(crate) struct RestoreOptions {
     bindir: Option<PathBuf>,
     #[command(flatten)]
     user: UserOption,
+}
+
+impl RestoreOptions {
+    /// The options of the first member, if the restore is to found a group.
+    pub(crate) fn founder(&self) -> Option<ServerOptions> {
+        Some(ServerOptions {
+            data_directory: self.data_directory.clone(),
+            name: self.name.clone()?,
+            host: self.host.clone(),
+            port: self.port,
+            region: None,
+            allow: Vec::new(),
+            settings: Vec::new(),
+            bindir: self.bindir.clone(),
+            user: self.user.clone(),
+            dry_run: self.dry_run,
+        })
+    }
 }
 
 /// Whether the directory is a data directory, and not one that a restore has left before its first start. That has a copy
@@ -68,14 +116,14 @@ fn holds_server(path: &Path) -> bool {
 }
 
 /// The location that the restore is going to choose, whose version decides on the programs.
-fn locate(options: &RestoreOptions) -> Result<String> {
+fn locate(options: &RestoreOptions, from: &str) -> Result<String> {
     let is_fixed =
         options.this_location_only || options.target_lsn.is_some() || options.target_name.is_some();
-    if is_fixed || backup_program::later_locations(&options.from).is_empty() {
-        return Ok(options.from.clone());
+    if is_fixed || backup_program::later_locations(from).is_empty() {
+        return Ok(from.to_owned());
     }
     let mut command = backup_program::of(&Programs::find(options.bindir.as_deref(), None)?);
-    command.args(["locate", &format!("--from={}", options.from)]);
+    command.args(["locate", &format!("--from={from}")]);
     command.args(
         options
             .target_time
@@ -94,23 +142,84 @@ fn locate(options: &RestoreOptions) -> Result<String> {
     Ok(String::from_utf8_lossy(&answer.stdout).into_owned())
 }
 
-/// Becomes `pg_ha_backup restore`. Returns only if that is not needed, or cannot be started.
+fn restore_group(options: &RestoreOptions) -> Result<()> {
+    if !holds_server(&options.data_directory) {
+        return Err(Error::new(format!(
+            "\"{}\" holds no member",
+            options.data_directory.display()
+        ))
+        .hint(
+            "Name the data directory of this host's member. If every member is lost, add --from and --name.",
+        ));
+    }
+    if options.port.is_some() {
+        return Err(Error::new("a member keeps its port").hint("Leave --port out."));
+    }
+    let server = Server::open(&options.data_directory, options.bindir.as_deref())?;
+    if options.cancel {
+        return group::cancel(server);
+    }
+    let request = group::Request {
+        choice: Choice {
+            from: options.from.clone(),
+            driver: options.driver.as_deref().and_then(Driver::parse),
+            repo: options.repo.clone(),
+            backup: options.backup.clone(),
+            target_time: options.target_time.clone(),
+            target_lsn: options.target_lsn.clone(),
+            target_name: options.target_name.clone(),
+            target_timeline: options.target_timeline.clone(),
+        },
+        is_dry_run: options.dry_run,
+        is_confirmed: options.yes,
+        is_forced: options.force,
+    };
+    group::run(server, request)
+}
+
+/// Becomes `pg_ha_backup restore`, unless there is more to do afterwards.
 pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
     options.user.drop_root()?;
+    if options.whole_group {
+        return restore_group(options);
+    }
     let path = directory::absolute(&options.data_directory)?;
     if options.if_not_exists && holds_server(&path) {
         crate::terminal::output::unchanged(&format!("\"{}\" holds a server already.", path.display()));
         return Ok(());
     }
-    let from = locate(options)?;
-    let (mut command, major) =
-        backup_program::find(&from, options.bindir.as_deref(), programs::major_in(&path))?;
-    if !path.join("PG_VERSION").exists() {
-        crate::host::server::forget_file(&path)?;
+    let mut command = restore_command(options, &path)?;
+    if outcome::is_wanted() {
+        return await_restore(&mut command);
     }
-    let registered = DebianCluster::left_at(&path, major);
-    let cluster = registered.or_else(|| DebianCluster::suggested_by(&path, major));
+    let error = command.exec();
+    Err(backup_program::could_not_run(&command, &error))
+}
+
+/// Runs `pg_ha_backup restore` as a child, which says itself what has gone wrong.
+fn await_restore(command: &mut Command) -> Result<()> {
+    command.stdout(std::io::stderr()).stderr(Stdio::inherit());
+    let _watchdog = Watchdog::over(command)?;
+    let status = command.status();
+    let status = status.map_err(|error| backup_program::could_not_run(command, &error))?;
+    if status.success() {
+        return Ok(());
+    }
+    Err(Error::new("the restore has failed"))
+}
+
+/// `pg_ha_backup restore`, of the installation that fits the backup. `path` is the absolute data directory.
+fn restore_command(options: &RestoreOptions, path: &Path) -> Result<Command> {
+    let from = locate(options, options.from.as_deref().unwrap_or_default())?;
+    let (mut command, major) =
+        backup_program::find(&from, options.bindir.as_deref(), programs::major_in(path))?;
+    if !path.join("PG_VERSION").exists() {
+        crate::host::server::forget_file(path)?;
+    }
+    let registered = DebianCluster::left_at(path, major);
+    let cluster = registered.or_else(|| DebianCluster::suggested_by(path, major));
     let cluster = cluster.map(|cluster| format!("{major}/{}", cluster.name));
+    let port = options.port.map(|port| port.to_string());
     command.arg("restore");
     command.arg("--pgdata").arg(&options.data_directory);
     for (name, value) in [
@@ -122,13 +231,12 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<()> {
         ("backup", options.backup.as_ref()),
         ("driver", options.driver.as_ref()),
         ("repo", options.repo.as_ref()),
-        ("port", options.port.as_ref()),
+        ("port", port.as_ref()),
         ("debian-cluster", cluster.as_ref()),
     ] {
         command.args(value.map(|value| format!("--{name}={value}")));
     }
     command.args(options.this_group_only.then_some("--this-group-only"));
     command.args(options.this_location_only.then_some("--this-location-only"));
-    let error = command.exec();
-    Err(backup_program::could_not_run(&command, &error))
+    Ok(command)
 }

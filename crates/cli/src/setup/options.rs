@@ -10,7 +10,7 @@ use crate::terminal::error::Result;
 use crate::terminal::{interrupt, output};
 
 /// The options that all set-up commands have.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ServerOptions {
     /// Data directory
     #[arg(short = 'D', long = "pgdata", value_name = "DIR")]

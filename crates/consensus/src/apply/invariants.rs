@@ -1,6 +1,6 @@
 //! What every command must preserve. Debug builds and the simulation assert it.
 
-use pg_ha_model::group::{GroupState, Member, PrimaryState};
+use pg_ha_model::group::{GroupState, Member, PrimaryState, Restored};
 
 pub(super) fn check(old: &GroupState, new: &GroupState, is_applied: bool) {
     if !is_applied {
@@ -27,7 +27,7 @@ pub(super) fn check(old: &GroupState, new: &GroupState, is_applied: bool) {
     } else {
         assert!(new.primary().is_none(), "an epoch begins with a primary");
     }
-    if new.confirmed().is_none() {
+    if new.confirmed().is_none() && Restored::of(old) == Restored::of(new) {
         assert!(
             old.coverage == new.coverage,
             "sync rules have changed before a primary was confirmed"

@@ -1,7 +1,7 @@
 //! What must hold after every step of the rules. Debug builds and the simulation assert it.
 
 use pg_ha_model::Millis;
-use pg_ha_model::group::{Command, GroupState, PrimaryState};
+use pg_ha_model::group::{Command, GroupState, PrimaryState, Restored};
 
 use crate::event::{Action, Order};
 use crate::lease::{grants, is_sole_voter};
@@ -87,6 +87,10 @@ fn check_order(view: &MemberView, state: &GroupState, order: &Order) {
             state
                 .switchover
                 .is_some_and(|switchover| switchover.fenced.is_some())
+        ),
+        Order::Install(timeline) => assert!(
+            Restored::of(state)
+                .is_some_and(|restored| restored.node == view.me && restored.timeline == *timeline)
         ),
         Order::Demote => assert!(is_primary),
         Order::Rejoin { source, .. } => assert!(!is_primary && state.primary() == Some(*source)),

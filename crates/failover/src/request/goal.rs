@@ -2,7 +2,8 @@
 //! only the state shows whether a request has succeeded.
 
 use pg_ha_model::group::{
-    Command, Generation, GroupState, Member, MemberChange, MemberId, Readmission, Schedule,
+    Command, Generation, GroupState, Member, MemberChange, MemberId, Readmission, RestoreAttempt,
+    RestoreCommand, RestoreStage, Restored, Schedule,
 };
 use pg_ha_model::{Epoch, NodeId};
 
@@ -43,6 +44,8 @@ pub enum Goal {
         expected: Option<String>,
         value: Option<String>,
     },
+    /// This step of a restore has been taken, or no longer can be. The response says which.
+    Restore(RestoreCommand),
     /// The group has this schedule.
     Scheduled(Option<Schedule>),
     /// No switch of regions is under way.
@@ -82,6 +85,7 @@ pub(super) fn reached(goal: &Goal, state: &GroupState) -> Option<Reply> {
             let found = state.entries.get(key);
             return (found != expected.as_deref()).then_some(Reply::Flag(found == value.as_deref()));
         }
+        Goal::Restore(command) => return outcome_of_restore(*command, state).map(Reply::Flag),
         Goal::Scheduled(schedule) => {
             return (state.schedule == *schedule).then(|| describe_schedule(schedule.as_ref(), state));
         }
@@ -118,6 +122,26 @@ pub(super) fn reached(goal: &Goal, state: &GroupState) -> Option<Reply> {
         }
     };
     done.then_some(Reply::Flag(true))
+}
+
+/// None while the command can still have its effect.
+fn outcome_of_restore(command: RestoreCommand, state: &GroupState) -> Option<bool> {
+    let last = RestoreAttempt::last(state);
+    let is_at = |number, stage| last == RestoreAttempt { number, stage };
+    match command {
+        RestoreCommand::Prepare { number } => {
+            (last.number >= number || last.stops_writes()).then(|| is_at(number, RestoreStage::Preparing))
+        }
+        RestoreCommand::Begin { number, node } => (!is_at(number, RestoreStage::Preparing)).then(|| {
+            let sealed = last.sealed();
+            is_at(number, RestoreStage::Stopping { node, sealed })
+        }),
+        RestoreCommand::Finish { number, timeline } => (last.number != number || !last.is_open())
+            .then(|| Restored::of(state).is_some_and(|restored| restored.timeline == timeline)),
+        RestoreCommand::Seal { number, .. } | RestoreCommand::Cancel { number } => {
+            (last.number != number || !last.is_open()).then(|| is_at(number, RestoreStage::Canceled))
+        }
+    }
 }
 
 fn describe_readmission(member: &Member, state: &GroupState) -> Reply {

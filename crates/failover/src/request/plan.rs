@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_model::group::{
     Command, Entries, EntryError, GroupState, Member, MemberChange, MemberId, MemberKind, REPORTING,
-    Readmission, RestartPlan, Schedule, SettingError,
+    Readmission, RestartPlan, RestoreCommand, Schedule, SettingError,
 };
 use pg_ha_model::{NodeId, PgTimestamp};
 
@@ -207,6 +207,12 @@ pub fn set_entry(
             Ok(Plan::Propose(Command::SetEntry { key, expected, value }, goal))
         }
     }
+}
+
+/// Takes a step of a restore of the whole group. The reply is false if the log has decided against it.
+pub fn restore(state: &GroupState, command: RestoreCommand) -> Plan {
+    let goal = Goal::Restore(command);
+    reached(&goal, state).map_or(Plan::Propose(Command::Restore(command), goal), Plan::Done)
 }
 
 /// A planned change of primary to `target`, or to the best candidate. Where the primary is gone, an unplanned one.

@@ -1,6 +1,6 @@
 //! Commands: the changes to a group's state that go through the Raft log.
 
-use super::{Member, MemberId, SyncRule, WalEnd};
+use super::{Member, MemberId, RestoreCommand, SyncRule, WalEnd};
 use crate::{Epoch, Lsn, NodeId, PgTimestamp, Timeline};
 
 /// A change of a member.
@@ -152,4 +152,6 @@ pub enum Command {
         /// Its new value.
         value: Option<String>,
     },
+    /// A step of a restore of the whole group.
+    Restore(RestoreCommand),
 }

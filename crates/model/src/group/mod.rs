@@ -7,6 +7,7 @@ mod generation;
 pub mod passwords;
 mod regions;
 mod restart;
+mod restore;
 mod settings;
 mod sync;
 mod turn;
@@ -21,6 +22,7 @@ pub use entries::{Entries, EntryError};
 pub use generation::{Generation, RETURNING, Readmission};
 pub use regions::{FailoverScope, RELAYS, SWITCH_TARGET, SyncRegion};
 pub use restart::{RestartPlan, RestartStep, StepState};
+pub use restore::{RestoreAttempt, RestoreCommand, RestoreStage, Restored};
 pub use settings::{GroupSettings, SETTINGS, SettingError, SettingInfo, SyncPolicy};
 pub use sync::SyncRule;
 pub use turn::Turn;
@@ -211,6 +213,10 @@ pub const TEXT_MAX_BYTES: usize = 8192;
 pub const DELAYED: &str = "delayed";
 /// The member option of a standby for reports.
 pub const REPORTING: &str = "reporting";
+/// The option of a member that has streamed. Its value is the last generation in which it has.
+pub const STREAMED: &str = "streamed";
+/// The value of [`STREAMED`] for a member that counts, but has not streamed the group's present history.
+pub const NO_GENERATION: &str = "0";
 
 /// The replicated state of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]

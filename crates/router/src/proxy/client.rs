@@ -88,6 +88,7 @@ impl Client {
             peer,
             connection,
             session,
+            restores: pool.restores.load(Relaxed),
             pool,
             phase: Phase::Login(Box::new(Welcome {
                 head,
@@ -122,6 +123,7 @@ impl Client {
             || queue::is_cut_off(self, context)
             || loss::waits_in_vain(self, context)
             || eviction::has_idled_out(self, context.now)
+            || eviction::is_abandoned(self)
             || eviction::is_dismissed(self, context)
             || self.shares_wrongly()
             || recheck::is_overdue(self, context.now)
@@ -157,6 +159,7 @@ impl Client {
         let mut buffer = std::mem::take(&mut context.buffer);
         let result = self
             .react(cause, &mut buffer, context)
+            .and_then(|()| eviction::end_if_abandoned(&self))
             .and_then(|()| self.relay(&mut buffer, context))
             .and_then(|()| eviction::count_memory(&mut self));
         context.buffer = buffer;

@@ -102,6 +102,8 @@ pub(super) struct PoolData {
     pub(super) greetings: Mutex<VecDeque<Greeting>>,
     /// The end of the latest commit of any of its clients.
     pub(super) last_commit: AtomicU64,
+    /// How often the group was restored since this pool began.
+    pub(super) restores: AtomicU32,
     /// The fingerprints of reads that a standby has refused, and until when each goes to the primary.
     pub(super) refused: Mutex<HashMap<u64, u64>>,
     /// Why the last attempt to open a backend failed, and when; empty after a success.
@@ -125,6 +127,8 @@ pub(super) struct PoolState {
     primary: Option<(u32, (u32, u64))>,
     /// The last [`Topology::system_identifier`].
     system_identifier: u64,
+    /// The highest [`Topology::restored`]. None until the group is known.
+    restored: Option<u32>,
 }
 
 impl PoolState {
@@ -135,6 +139,7 @@ impl PoolState {
             .filter_map(|member| Some((member.id, member.drain?)))
             .collect();
         self.follow_upgrade(topology);
+        self.follow_restore(topology);
         self.follow_move(topology);
         self.follow_failover(topology);
         let routes = routes(topology);
@@ -157,7 +162,23 @@ impl PoolState {
         }
         self.system_identifier = topology.system_identifier;
         self.primary = None;
+        self.restored = None;
         for pool in self.data.values() {
+            pool.last_commit.store(0, Relaxed);
+            lock(&pool.greetings).clear();
+        }
+    }
+
+    /// Positions and sessions belong to the history that a restore of the group has abandoned.
+    fn follow_restore(&mut self, topology: &Topology) {
+        if topology.epoch == (0, 0) || Some(topology.restored) <= self.restored {
+            return;
+        }
+        if self.restored.replace(topology.restored).is_none() {
+            return;
+        }
+        for pool in self.data.values() {
+            pool.restores.fetch_add(1, Relaxed);
             pool.last_commit.store(0, Relaxed);
             lock(&pool.greetings).clear();
         }

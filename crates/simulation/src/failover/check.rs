@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use pg_ha_consensus::Record;
-use pg_ha_model::group::{Generation, GroupState, MemberId, MemberKind, PrimaryState, SyncRule};
+use pg_ha_model::group::{Generation, GroupState, MemberId, MemberKind, PrimaryState, Restored, SyncRule};
 use pg_ha_model::{Epoch, NodeId};
 
 use super::server::Server;
@@ -35,6 +35,8 @@ pub(super) struct Checks {
     promised: BTreeMap<MemberId, (u64, Option<MemberId>)>,
     /// The newest state that any member has applied, with its index.
     pub(super) global: Option<(u64, GroupState)>,
+    /// The epoch that the last restore of the group has begun. Only later commits must be kept.
+    pub(super) restored_in: Option<Epoch>,
     /// Planned changes whose last record was on a standby.
     pub(super) clean: usize,
     pub(super) violation: Option<String>,
@@ -76,6 +78,7 @@ impl Checks {
         let known = self.global.as_ref().is_some_and(|(_, state)| {
             state.epoch < ack.epoch
                 || (state.epoch > ack.epoch && state.confirmed().is_some())
+                || Some(ack.epoch) < self.restored_in
                 || state.coverage.contains(&ack.rule)
         });
         if !known {
@@ -95,6 +98,7 @@ impl Checks {
             .iter()
             .chain(&self.read)
             .filter(|ack| ack.epoch < epoch && !ack.rule.is_async())
+            .filter(|ack| Some(epoch) < self.restored_in || Some(ack.epoch) >= self.restored_in)
             .find(|ack| !server.has(ack.id, ack.position))
             .cloned();
         if let Some(ack) = lost {
@@ -176,6 +180,9 @@ impl Checks {
                     .as_ref()
                     .is_some_and(|(_, old)| old.epoch != state.epoch);
                 self.clean += usize::from(clean && new);
+                if Restored::of(state) != self.global.as_ref().and_then(|(_, old)| Restored::of(old)) {
+                    self.restored_in = Some(state.epoch);
+                }
                 self.global = Some((index, state.clone()));
                 self.steps += 1;
             }

@@ -1,7 +1,7 @@
 //! How a simulated server carries its controller's orders out, and what the controller sees of it.
 
 use pg_ha_failover::{Order, ServerRole, ServerStatus, Standby, Upstream};
-use pg_ha_model::Lsn;
+use pg_ha_model::{Lsn, Timeline};
 
 use super::breakage::Breakage;
 use super::check::Checks;
@@ -36,7 +36,7 @@ impl Node {
                 Order::Detach => 100,
                 Order::Follow(_) | Order::Publish(_) => 50,
                 Order::Promote { .. } => 350,
-                Order::Demote | Order::Switchover | Order::Rejoin { .. } => 1,
+                Order::Demote | Order::Switchover | Order::Rejoin { .. } | Order::Install(_) => 1,
             };
             if let Order::Publish(_) = &order {
                 server.names = None;
@@ -116,6 +116,19 @@ impl Node {
                 server.role = Role::Stopping { until, drain: true };
                 self.fence = None;
             }
+            Order::Install(_) => {
+                if let Some(wal) = server.copy.take() {
+                    let until = now + 50 + env.random.below(800) as u64;
+                    server.commits.clear();
+                    server.flushed = wal.len();
+                    server.wal = wal;
+                    server.comparable = true;
+                    server.connected = None;
+                    server.upstream = Upstream::Detached;
+                    server.role = Role::Stopping { until, drain: false };
+                    self.fence = None;
+                }
+            }
             Order::Rejoin { method: how, source } if server.role == Role::Standby => {
                 let until = now + 200 + env.random.below(1500) as u64;
                 let clone = how == pg_ha_failover::rejoin::RejoinMethod::Clone;
@@ -184,6 +197,9 @@ impl Node {
             is_stuck: false,
             wal_gone: None,
             incomplete: false,
+            restored_copy: (server.copy.as_ref())
+                .and_then(|wal| wal.last())
+                .map(|last| Timeline(last.timeline)),
             checkpoint: self.checkpoint.0,
         }
     }

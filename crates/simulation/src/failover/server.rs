@@ -74,6 +74,8 @@ pub(super) struct Server {
     /// How often a base backup has replaced its data.
     pub(super) clones: u64,
     pub(super) comparable: bool,
+    /// The WAL of a restored copy that waits beside its data.
+    pub(super) copy: Option<Vec<Rec>>,
     /// Orders with their tickets. None stands for closing the fence, which needs no work.
     pub(super) orders: VecDeque<(u64, Option<Order>)>,
     pub(super) current: Option<(u64, u64, Order)>,
@@ -104,6 +106,7 @@ impl Server {
             rejoin_failures: 0,
             clones: 0,
             comparable: true,
+            copy: None,
             orders: VecDeque::new(),
             current: None,
             done: 0,

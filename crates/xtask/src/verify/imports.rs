@@ -280,7 +280,7 @@ const FAILOVER_LAYERS: &[&str] = &[
     // Questions about the view.
     "outbox readiness switchover handover lost_state force_promote commits turn restart pacing port_check slots::rewind rejoin::source",
     // Tasks.
-    "relay replay rejoin::nearby returning takeover stale_data renewal regions stop heartbeat primary leader",
+    "relay replay restore rejoin::nearby returning takeover stale_data renewal regions stop heartbeat primary leader",
     "controller",
     // The loop, and the requests that sessions make of it.
     "packet queues member request::reply request::goal request::plan request::force request::pending request",

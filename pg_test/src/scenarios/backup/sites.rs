@@ -1,7 +1,7 @@
 //! Failure story: a site takes over while the first is only cut off and still reaches the repository. The first expires
 //! the backups that the second needs, or a restore follows its abandoned timeline.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::fixture::{Backed, DIRECTORY};
 use crate::harness::node::Node;
@@ -57,13 +57,15 @@ fn archive(stage: &Stage) -> Result<()> {
         archive_row(new)?;
     }
 
-    // By its own retention, the first backup is of no use after two more. It is the only one that leads to the west.
+    // By its own retention, the first backup would be of no use after more. It is the only one that leads to the west.
     archive_row(old)?;
-    test.backup()?;
-    test.backup()?;
+    ensure!(
+        test.backup().is_err(),
+        "the site that was left behind has taken a backup"
+    );
     let refused =
-        "SELECT count(*) FROM ha.doctor() WHERE NOT ok AND found LIKE '%a forced promotion has started%'";
-    old.eventually(refused, "1")?;
+        "SELECT count(*) > 0 FROM ha.doctor() WHERE NOT ok AND found LIKE '%a forced promotion has started%'";
+    old.eventually(refused, "t")?;
     test.expect_rows(&[], 5)?;
     test.expect_rows(&["--target-timeline", "1"], 3)?;
 

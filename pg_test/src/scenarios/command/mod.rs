@@ -14,6 +14,7 @@ mod dry_run;
 mod failover_only;
 mod from_backup;
 mod german;
+mod group_restore;
 mod guides;
 mod host_guides;
 mod hosts;
@@ -59,6 +60,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     host_guides::SCENARIOS,
+    group_restore::SCENARIOS,
     in_place::SCENARIOS,
     backup_repositories::SCENARIOS,
     dormant::SCENARIOS,

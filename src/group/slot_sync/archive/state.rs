@@ -121,6 +121,19 @@ impl ArchiveState {
         }
     }
 
+    /// The state of a standby whose archive is complete up to here. It works before the server has started.
+    pub(crate) fn complete_to(watermark: Watermark) -> ArchiveState {
+        let progress = Progress {
+            watermark: Some(watermark),
+            ..Progress::default()
+        };
+        ArchiveState {
+            system_identifier: crate::pg::wal::system_identifier().unwrap_or_default(),
+            report: ArchiveReport::new(&progress, true, 0),
+            ..ArchiveState::default()
+        }
+    }
+
     pub(crate) fn progress(&self) -> Progress {
         Progress {
             role: self.primary_on.map_or(LastRole::Standby, |timeline| {

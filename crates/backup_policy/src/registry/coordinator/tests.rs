@@ -48,6 +48,7 @@ impl Group {
                 archives_here: true,
                 has_gap: false,
                 audits: BTreeMap::new(),
+                restored: 0,
             },
         }
     }
@@ -354,4 +355,16 @@ fn an_expiry_leaves_the_records_of_other_repositories() {
         states(&group),
         [State::Completed, State::Expired, State::Completed]
     );
+}
+
+#[test]
+fn a_restore_of_the_group_is_followed_by_one_backup() {
+    let mut group = Group::new(None);
+    group.records.push(record(1));
+    group.queue.request_verification(&[(1, 1)]);
+    group.queue.last_id = 1;
+    group.facts.restored = 9;
+    group.run(3);
+    let jobs = Vec::from_iter(group.queue.jobs.iter().map(|job| (job.task, job.backup_id)));
+    assert_eq!(jobs, [(Task::Backup, 2)]);
 }

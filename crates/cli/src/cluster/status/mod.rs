@@ -355,7 +355,7 @@ fn add_database(first: &Connection, database: &str, local: &Value, report: &mut 
     Ok(())
 }
 
-/// Why the connected database of the `local` node takes no writes, if its write gate is closed.
+/// Why the connected database of the `local` node takes no writes, if its write gate is closed or a restore stops them.
 fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Value> {
     let mut findings = Vec::new();
     let mut add = |why: String, hint: &str| {
@@ -367,6 +367,15 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
             Some(hint),
         ));
     };
+    // Only a superuser may ask this.
+    if local["state"] == "fenced"
+        && let Ok(Some(member)) = connection.value("SELECT ha.restore_step(NULL) ->> 'restoring_member'", &[])
+    {
+        add(
+            format!("it is being restored on {member}"),
+            "If \"pg_ha restore --group\" has been interrupted, run it again, or with --cancel.",
+        );
+    }
     // An older catalog lacks these views.
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE node_name = $1 AND state <> 'ready'";

@@ -23,7 +23,7 @@ pub(crate) const DEFAULT_USER: &str = "postgres";
 static PARENT: OnceLock<UnixStream> = OnceLock::new();
 
 /// The option of the commands that accept root.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct UserOption {
     /// For root: the system user that owns the server [default: postgres]
     #[arg(long = "user", id = "system_user", value_name = "NAME")]

@@ -42,6 +42,8 @@ pub(in crate::proxy) struct Client {
     pub(in crate::proxy) peer: Peer,
     pub(super) connection: Connection,
     pub(super) pool: Arc<PoolData>,
+    /// [`PoolData::restores`] when it connected.
+    pub(super) restores: u32,
     pub(super) session: Session,
     pub(super) phase: Phase,
     pub(super) state: State<Checkout>,

@@ -1,8 +1,10 @@
 //! Eviction: the ways in which an administrator, a timeout or a limit ends a client that may have no backend.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use pg_ha_routing::memory;
+use pg_ha_routing::session::in_doubt;
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
 
@@ -40,6 +42,22 @@ pub(super) fn terminated() -> SqlError {
 
 pub(super) fn dismissed() -> SqlError {
     terminated().detail("The router is stopping. No transaction was open; connect again.")
+}
+
+/// Whether the group was restored since it connected. It may know rows, OIDs and a role that no longer exist.
+pub(super) fn is_abandoned(client: &Client) -> bool {
+    client.restores != client.pool.restores.load(Relaxed)
+}
+
+pub(super) fn end_if_abandoned(client: &Client) -> Result<(), End> {
+    const RESTORED: &str = "The group was restored from a backup.";
+    if !is_abandoned(client) {
+        Ok(())
+    } else if client.is_in_doubt() {
+        Err(in_doubt(RESTORED).into())
+    } else {
+        Err(terminated().detail(RESTORED).into())
+    }
 }
 
 /// Whether its `idle_session_timeout` has passed.

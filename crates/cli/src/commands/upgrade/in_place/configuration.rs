@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use pg_ha_backup_policy::config::{ENTRIES_FILE, SAVED_CONFIGURATION};
+use pg_ha_backup_policy::group_restore;
 use pg_ha_failover::retirement::LINEAGE;
 use pg_ha_model::group::passwords;
 use pg_ha_model::{auto_conf, record};
@@ -54,7 +55,7 @@ pub(super) fn carry_over(workspace: &Workspace, journal: &Journal) -> Result<()>
 
 fn copy_entries(from: &Path, to: &Path, layout: &Layout) -> Result<()> {
     let skipped = DATA_ENTRIES.split(' ').chain(OF_A_RUN.split(' '));
-    let skipped = Vec::from_iter(skipped.chain([STAGING, SAVED_CONFIGURATION]));
+    let skipped = Vec::from_iter(skipped.chain([STAGING, SAVED_CONFIGURATION, group_restore::DIRECTORY]));
     for entry in files::list(from)? {
         let name = files::name(&entry);
         // Debian's link of this name says where the log is.

@@ -1,0 +1,63 @@
+//! `pg_ha_backup`, which does a restore's work on the repository and on the copy.
+
+use std::path::PathBuf;
+
+use pg_ha_backup_policy::config::Repository;
+use pg_ha_backup_policy::group_restore::{Standing, Task, Work};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::host::programs::{self, Programs};
+use crate::host::server::Server;
+use crate::host::{backup_program, directory};
+use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::output;
+
+pub(super) struct Program {
+    /// The group's.
+    pub(super) repository: Option<Repository>,
+    programs: Programs,
+    data_directory: String,
+    /// A task may have secrets, and so is no argument.
+    task_file: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct Failure {
+    message: String,
+    hint: Option<String>,
+}
+
+impl Program {
+    pub(super) fn of(server: &Server, standing: &Standing) -> Program {
+        Program {
+            repository: standing.repository.clone(),
+            programs: server.programs.clone(),
+            data_directory: server.data_directory.to_string_lossy().into_owned(),
+            task_file: server.state_directory().join("restore-task"),
+        }
+    }
+
+    pub(super) fn run<T: DeserializeOwned>(&self, work: Work) -> Result<T> {
+        let task = Task {
+            data_directory: self.data_directory.clone(),
+            repository: self.repository.clone(),
+            work,
+        };
+        let json = serde_json::to_vec(&task).context(|| "could not write the task".to_owned())?;
+        directory::write_file(&self.task_file, json)?;
+        let mut command = backup_program::of(&self.programs);
+        command.arg("group-restore").arg(&self.task_file);
+        let answer = programs::run_with_progress(&mut command, |line| {
+            output::step(line);
+            true
+        });
+        let _private_anyway = std::fs::remove_file(&self.task_file);
+        let answer: std::result::Result<T, Failure> = serde_json::from_str(&answer?)
+            .context(|| "could not read the answer of pg_ha_backup".to_owned())?;
+        answer.map_err(|failure| Error {
+            hint: failure.hint,
+            ..Error::new(failure.message)
+        })
+    }
+}

@@ -1,0 +1,145 @@
+//! The installation of the copy that `pg_ha restore --group` has prepared. Like a rejoin it runs before the server starts,
+//! and has a journal by which the next start goes on after a crash. It only renames, so it needs no voter.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use fs_err as fs;
+use pg_ha_backup_policy::group_restore::{READY_FILE, Readiness, former_data};
+use pg_ha_failover::slots::archive::Watermark;
+use pg_ha_model::Timeline;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+use serde::{Deserialize, Serialize};
+
+use super::pgdata::{self, BACKUP_FILES, CONTROL_FILE, DIRECTORIES, TABLESPACES};
+use super::staging::{CLONE, RESTORED, REWIND, link_if_missing, merge};
+use super::{bridge_slot, io_error, journal, log, make_standby};
+use crate::group::restart::{self, BlockedShutdownSignals};
+use crate::group::settings;
+use crate::group::slot_sync::archive::state::ArchiveState;
+use crate::node::state_dir::{self, read_json, write_json};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::{injection, server};
+
+#[derive(Serialize, Deserialize)]
+struct Installation {
+    copy: Readiness,
+    /// The former data are out of the way.
+    is_cleared: bool,
+}
+
+fn journal_path() -> PathBuf {
+    state_dir::directory().join("restore")
+}
+
+/// None if there is no copy, or it is not ready.
+pub(crate) fn readiness() -> Option<Readiness> {
+    serde_json::from_slice(&std::fs::read(RESTORED.path().join(READY_FILE)).ok()?).ok()
+}
+
+/// Makes the next start install the copy.
+pub(crate) fn plan() -> SqlResult<()> {
+    let copy = readiness().ok_or_else(|| {
+        Report::new(
+            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the restored copy has been removed",
+        )
+    })?;
+    let installation = Installation {
+        copy,
+        is_cleared: false,
+    };
+    Ok(write_json(&journal_path(), &installation)?)
+}
+
+/// Does not return after an installation: the process executes a new postmaster.
+pub(super) fn install_if_planned() -> SqlResult<()> {
+    let Some(mut installation) = read_json::<Installation>(&journal_path())? else {
+        return Ok(());
+    };
+    let _until_done = BlockedShutdownSignals::hold();
+    let data = server::data_directory();
+    let copy = installation.copy;
+    let former = former_data(copy.timeline);
+    if !installation.is_cleared {
+        if readiness() != Some(copy) && !data.join(&former).exists() {
+            log("pg_ha: the restored copy has been removed; starting with the former data");
+            return Ok(state_dir::remove(&journal_path())?);
+        }
+        log(&format!(
+            "pg_ha: installing the restored copy; the former data are kept in \"{}\"",
+            data.join(&former).display()
+        ));
+        set_aside(&data, &former).map_err(io_error("move the former data to", &data.join(&former)))?;
+        injection::crash_point!("restore_set_aside");
+        installation.is_cleared = true;
+        write_json(&journal_path(), &installation)?;
+    }
+    RESTORED
+        .install()
+        .map_err(io_error("move the restored copy into", &data))?;
+    injection::crash_point!("restore_installed");
+    reset_state(copy)?;
+    state_dir::remove(&journal_path())?;
+    restart::exec_postmaster();
+    Err(Report::new(
+        Code::ERRCODE_SYSTEM_ERROR,
+        "pg_ha: could not restart the server after installing the restored copy",
+    )
+    .detail(io::Error::last_os_error().to_string())
+    .hint("Start the server again."))
+}
+
+/// Moves PostgreSQL's files to the subdirectory `former` of the data directory and of each tablespace location, except those
+/// that the postmaster needs to start. Can be repeated.
+fn set_aside(data: &Path, former: &str) -> io::Result<()> {
+    REWIND.install()?;
+    CLONE.discard()?;
+    let kept = data.join(former);
+    fs::create_dir_all(kept.join(TABLESPACES))?;
+    fs::set_permissions(&kept, fs::metadata(data)?.permissions())?;
+    for tablespace in pgdata::tablespaces(data)? {
+        let target = tablespace.location.join(former);
+        let files = tablespace.location.join(pgdata::version_directory());
+        fs::create_dir_all(&target)?;
+        if files.exists() {
+            fs::rename(files, target.join(pgdata::version_directory()))?;
+        }
+        pgdata::sync(&tablespace.location)?;
+        link_if_missing(&target, &kept.join(TABLESPACES).join(&tablespace.oid))?;
+        fs::remove_file(data.join(TABLESPACES).join(&tablespace.oid))?;
+    }
+    for directory in DIRECTORIES {
+        fs::create_dir_all(kept.join(directory))?;
+        for path in pgdata::data_entries(&data.join(directory))? {
+            if let Some(name) = path.file_name().filter(|_| path != data.join(CONTROL_FILE)) {
+                merge(&path, &kept.join(directory).join(name))?;
+            }
+        }
+        pgdata::sync(&kept.join(directory))?;
+    }
+    for file in BACKUP_FILES.into_iter().filter(|file| data.join(file).exists()) {
+        fs::rename(data.join(file), kept.join(file))?;
+    }
+    for file in ["PG_VERSION", CONTROL_FILE] {
+        pgdata::copy_durably(&data.join(file), &kept.join(file))?;
+    }
+    pgdata::sync(data)
+}
+
+/// Makes the server a detached standby, and forgets what the state directory says about the former data.
+fn reset_state(copy: Readiness) -> SqlResult<()> {
+    settings::step_down()?;
+    make_standby()?;
+    let watermark = Watermark {
+        timeline: Timeline(copy.fork.0),
+        next: copy.fork.1,
+        history: Timeline(copy.archived_history),
+    };
+    ArchiveState::complete_to(watermark).save()?;
+    bridge_slot::discard().map_err(io_error("remove a file from", &state_dir::directory()))?;
+    journal::remove_rejoin()?;
+    journal::remove_position()?;
+    journal::reset_failures()?;
+    Ok(journal::clear_incomplete()?)
+}
