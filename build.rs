@@ -1,4 +1,4 @@
-//! Compiles the one C file of the extension against the headers of the server that it is built for, checks the
+//! Compiles the two C files of the extension against the headers of the server that it is built for, checks the
 //! declarations of that server's functions in `src/`, and orders the functions of a release build.
 #![allow(
     clippy::print_stdout,
@@ -35,7 +35,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .define("_GNU_SOURCE", None)
         .extra_warnings(false);
     check_declarations(compiler.clone(), major)?;
-    compiler.file("src/router/login/hba.c").try_compile("pg_ha_hba")?;
+    compiler
+        .files(["src/pg/hba.c", "src/router/login/hba.c"])
+        .try_compile("pg_ha_hba")?;
     if std::env::var("PROFILE")? == "release"
         && let Some(argument) = function_order::link_argument()?
     {

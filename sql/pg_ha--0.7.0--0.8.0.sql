@@ -57,6 +57,85 @@ COMMENT ON COLUMN ha.nodes.options IS
     'the options nofailover, nosync, noloadbalance, reporting and weight, if ha.node_set() has set them. pg_ha may add '
     'keys of its own';
 
+-- Access rules and the document -------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.access_add(address text, database text = NULL, role text = 'all', method text = 'scram-sha-256',
+                              options text = NULL, type text = NULL, rule_number integer = NULL)
+    RETURNS boolean
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'access_add_wrapper';
+COMMENT ON FUNCTION ha.access_add(text, text, text, text, text, text, integer) IS
+    'adds a rule to pg_hba.conf of all present and future members of the group, and returns false if it has that rule. The '
+    'arguments have the syntax of that file. By default the rule is for the replicated databases and postgres, requires TLS '
+    'from other hosts if the server has it, and comes last. One with the method reject is for all databases and '
+    'connections, and follows the nodes'' rules. It needs a quorum, and refuses to cut off the members or the caller. A '
+    'rollback does not undo it';
+REVOKE ALL ON FUNCTION ha.access_add(text, text, text, text, text, text, integer) FROM PUBLIC;
+
+CREATE FUNCTION ha.access_drop(address text, database text = NULL, role text = NULL, type text = NULL)
+    RETURNS integer
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'access_drop_wrapper';
+COMMENT ON FUNCTION ha.access_drop(text, text, text, text) IS
+    'removes the group''s access rules for an address, or only what they say of a database, a role or a type. Returns how '
+    'many rules it has changed. Otherwise like ha.access_add()';
+REVOKE ALL ON FUNCTION ha.access_drop(text, text, text, text) FROM PUBLIC;
+
+CREATE FUNCTION ha.access_read()
+    RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED
+    AS 'MODULE_PATHNAME', 'access_read_wrapper';
+COMMENT ON FUNCTION ha.access_read() IS 'internal: the rows of ha.access';
+REVOKE ALL ON FUNCTION ha.access_read() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.access_read() TO pg_monitor;
+
+CREATE VIEW ha.access AS
+    SELECT number::integer AS rule_number, rule ->> 'kind' AS type, rule ->> 'databases' AS database,
+           rule ->> 'roles' AS role, rule ->> 'address' AS address, rule ->> 'method' AS method,
+           nullif(rule ->> 'options', '') AS options
+      FROM jsonb_array_elements(ha.access_read()) WITH ORDINALITY r (rule, number);
+COMMENT ON VIEW ha.access IS
+    'the group''s access rules, in the syntax of pg_hba.conf. It is empty while the members'' lines are not known to be alike';
+COMMENT ON COLUMN ha.access.rule_number IS 'the place of the rule, from 1; the first that matches decides';
+COMMENT ON COLUMN ha.access.type IS 'host, hostssl, hostnossl, hostgssenc or hostnogssenc';
+COMMENT ON COLUMN ha.access.database IS 'the databases, separated by commas';
+COMMENT ON COLUMN ha.access.role IS 'the roles, separated by commas';
+COMMENT ON COLUMN ha.access.address IS 'a network, a host name or a keyword';
+COMMENT ON COLUMN ha.access.method IS 'the method of authentication, or reject';
+COMMENT ON COLUMN ha.access.options IS 'the method''s options, with secrets masked; NULL if none';
+GRANT SELECT ON ha.access TO pg_monitor;
+
+CREATE FUNCTION ha.access_lines()
+    RETURNS text
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'access_lines_wrapper';
+COMMENT ON FUNCTION ha.access_lines() IS
+    'internal: the group''s access rules with their secrets; NULL while the members'' lines are not known to be alike';
+REVOKE ALL ON FUNCTION ha.access_lines() FROM PUBLIC;
+
+CREATE FUNCTION ha.access_replace(expected text, lines text)
+    RETURNS text
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'access_replace_wrapper';
+COMMENT ON FUNCTION ha.access_replace(text, text) IS
+    'internal: replaces all access rules, and returns the running members that lack them; NULL if they were not as expected';
+REVOKE ALL ON FUNCTION ha.access_replace(text, text) FROM PUBLIC;
+
+CREATE FUNCTION ha.config_document()
+    RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'config_document_wrapper';
+COMMENT ON FUNCTION ha.config_document() IS 'internal: what pg_ha config show prints';
+REVOKE ALL ON FUNCTION ha.config_document() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.config_document() TO pg_monitor;
+
+CREATE FUNCTION ha.config_plan(wanted jsonb)
+    RETURNS jsonb
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'config_plan_wrapper';
+COMMENT ON FUNCTION ha.config_plan(jsonb) IS 'internal: checks a file for pg_ha config apply, and returns the changes';
+REVOKE ALL ON FUNCTION ha.config_plan(jsonb) FROM PUBLIC;
+
 -- Backups -----------------------------------------------------------------------------------------------------
 
 CREATE OR REPLACE FUNCTION ha.backup_configure(driver text = NULL, location text = NULL, schedule text = 'unchanged',

@@ -6,6 +6,7 @@ extern crate pgrx_next as pgrx;
 
 mod api;
 mod backup;
+mod configuration;
 mod doctor;
 mod group;
 mod guc;

@@ -9,6 +9,7 @@
 mod arguments;
 mod backup;
 mod compare;
+mod configuration;
 mod conflict;
 mod consistency;
 mod ddl;

@@ -81,7 +81,7 @@ fn without_previous_defaults(mut new: NewConfig, present: Option<&Config>) -> Sq
     Ok(new)
 }
 
-fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
+pub(crate) fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
     let Some(text) = text else { return Ok(()) };
     if text.len() > MAX_SCHEDULE_BYTES {
         return Err(invalid(format!("{argument} is too long"))
@@ -95,7 +95,7 @@ fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
     })
 }
 
-fn validate_repository(name: &str, location: String) -> SqlResult<Repository> {
+pub(crate) fn validate_repository(name: &str, location: String) -> SqlResult<Repository> {
     let driver = Driver::parse(name).ok_or_else(|| {
         invalid(format!("unknown backup driver \"{name}\""))
             .detail("The drivers are directory, pgbackrest and command.")

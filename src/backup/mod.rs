@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 mod auditor;
 pub(crate) mod commands;
+mod document;
 pub(crate) mod group_restore;
 pub(crate) mod program;
 pub(crate) mod registry;

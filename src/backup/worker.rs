@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::archive::{self, Lead, Position};
 use super::auditor::Auditor;
+use super::document::DocumentWatch;
 use super::group_restore;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
@@ -50,6 +51,7 @@ struct Worker {
     active: Option<Active>,
     /// Runs only while no job does: a process has one child at a time.
     auditor: Auditor,
+    document: DocumentWatch,
     /// The first segment that was not searched for commits, and when the last search was.
     searched: (u64, Instant),
     /// The same for the repositories that are ahead of others.
@@ -77,6 +79,7 @@ pub(crate) fn run() {
         name: identity.node_name,
         active: None,
         auditor: Auditor::default(),
+        document: DocumentWatch::default(),
         searched: (0, Instant::now()),
         searched_ahead: (0, Instant::now()),
         has_marked_move: false,
@@ -138,11 +141,18 @@ impl Worker {
             self.has_marked_move = has_moved;
         }
         group_restore::mark_if_wanted(|| mark(position.history.timeline))?;
+        // Its failure must not keep backups from being taken.
+        let has_changed = self.document.step();
+        if matches!(has_changed, Ok(true)) {
+            // Each repository is due at once.
+            self.auditor = Auditor::default();
+        }
         if self.active.is_none() {
             self.auditor
                 .step(config, registry, |repo| position.next_in(lead, repo))?;
         }
-        self.coordinate(config, registry, position, lead)
+        self.coordinate(config, registry, position, lead)?;
+        has_changed.map(drop)
     }
 
     /// Starts, follows or ends the job that is assigned to this member.

@@ -119,6 +119,7 @@ fn group_checks(own: &[Check]) -> SqlResult<Vec<Check>> {
         }));
     }
     checks.extend(slots::copies(&members));
+    checks.extend(super::access::of_group(&members));
     checks.extend(takeover::same_for_clients(&members));
     // Two members never fail over by themselves.
     if members.len() > 2 + crate::status::regions::lasting_learners() {

@@ -1,6 +1,7 @@
 //! `ha.doctor`: health checks of this server and of its connection to each peer. A problem is returned as a failed
 //! check, not raised as an error.
 
+mod access;
 mod archive;
 mod backup;
 mod catalog_update;
@@ -166,6 +167,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend(tls::certificates());
     checks.extend(container::checks());
     if status::nodes().iter().any(|row| row.is_local) {
+        checks.extend(access::of_member());
         checks.extend(logins::of_clients());
         checks.extend(service::checks()?);
     }

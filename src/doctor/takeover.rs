@@ -21,10 +21,10 @@ use crate::shmem::mailbox::request::MemberInfo;
 /// A finding names at most so many differences.
 const SHOWN: usize = 10;
 
-const PUT_BACK: &str = "\"pg_ha allow --members\" puts back the lines that the pg_ha command wrote.";
+const PUT_BACK: &str = "\"pg_ha allow --members\" puts the group's rules back.";
 
-const MISSED_DATABASE: &str =
-    "If the member was down when a database was added, \"pg_ha allow --members\" writes that one's lines.";
+const SHARE_RULES: &str =
+    "\"pg_ha allow\" and \"pg_ha config apply\" change the access rules of all members.";
 
 /// A [`Profile`] as members exchange it.
 #[derive(Serialize, Deserialize)]
@@ -128,21 +128,38 @@ fn profile() -> SqlResult<Profile> {
         &[],
         pair,
     )?);
-    // Options are left out, since they may hold passwords. The members' own rules are tested by connecting.
-    let rules = spi::read(
-        "SELECT format('pg_hba.conf rule \"%s\"', concat_ws(' ', type, d, u, address, netmask, auth_method)), auth_method \
-           FROM pg_hba_file_rules, unnest(database) d, unnest(user_name) u \
-          WHERE error IS NULL AND type <> 'local' AND d <> 'replication' AND u <> session_user",
-        &[],
-        pair,
-    )?;
-    for (rule, method) in rules {
-        match method.as_str() {
-            "reject" => profile.rejections.insert(rule),
-            _ => profile.admissions.insert(rule),
-        };
-    }
+    add_rules(&mut profile)?;
     Ok(profile)
+}
+
+/// The members' own rules are tested by connecting.
+fn add_rules(profile: &mut Profile) -> SqlResult<()> {
+    let rules = spi::read(
+        "SELECT format('pg_hba.conf rule \"%s\"', concat_ws(' ', type, d, u, address, netmask, auth_method)), \
+                auth_method = 'reject', \
+                array_to_string(ARRAY(SELECT o FROM unnest(options) o WHERE o !~ '^(ldapbindpasswd|radiussecrets)='), ' ') \
+           FROM pg_hba_file_rules() WITH ORDINALITY r, unnest(database) d, unnest(user_name) u \
+          WHERE error IS NULL AND type <> 'local' AND d <> 'replication' AND u <> session_user ORDER BY ordinality",
+        &[],
+        |row| Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<String>(3)?)),
+    )?;
+    for (rule, rejects, options) in rules {
+        if rejects {
+            let name = format!("the number of rules that admit before {rule}");
+            profile
+                .values
+                .entry(name)
+                .or_insert(profile.admissions.len().to_string());
+            profile.rejections.insert(rule);
+        } else {
+            profile
+                .values
+                .entry(format!("the option list of {rule}"))
+                .or_insert(options);
+            profile.admissions.insert(rule);
+        }
+    }
+    Ok(())
 }
 
 fn fetch_profile(member: &MemberInfo) -> SqlResult<Profile> {
@@ -165,11 +182,11 @@ pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
         .filter_map(|member| {
             let profile = profile_of(member)?;
             let mut hint =
-                "Clients would notice this after a failover. Make the members alike; ha.parameter_set() \
+                "Clients would notice this after a failover. Make the members alike; \"pg_ha config set\" \
                             changes a setting on all of them."
                     .to_owned();
-            if !own.admissions.is_subset(&profile.admissions) {
-                hint = format!("{hint} {MISSED_DATABASE}");
+            if own.admissions != profile.admissions || own.rejections != profile.rejections {
+                hint = format!("{hint} {SHARE_RULES}");
             }
             let mut differences = own.differences(&profile);
             if differences.len() > SHOWN {

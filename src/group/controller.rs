@@ -9,6 +9,7 @@
 //! Without other members the fence stays open, `synchronous_standby_names` belongs to the administrator, and the
 //! controller polls once a second.
 
+mod access;
 mod application_name;
 mod applied_events;
 mod bootstrap;
@@ -164,6 +165,7 @@ struct Controller {
     ports: port_probes::PortProbes,
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
+    access: access::AccessTask,
     routers: routers::Routers,
     restart: planned_restart::RestartTask,
     role: role_change::RoleWatch,
@@ -233,6 +235,7 @@ impl Controller {
             ports: port_probes::PortProbes::default(),
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
+            access: access::AccessTask::default(),
             routers: routers::Routers::default(),
             restart: planned_restart::RestartTask::default(),
             role: role_change::RoleWatch::load(),

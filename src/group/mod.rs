@@ -1,11 +1,13 @@
 //! Failover within a group: the controller, the commit fence, restart and rejoin.
 
+pub(crate) mod access;
 pub(crate) mod address;
 pub(crate) mod backup_launcher;
 pub(crate) mod clients;
 pub(crate) mod consumers;
 pub(crate) mod controller;
 pub(crate) mod databases;
+pub(crate) mod document;
 pub(crate) mod fence;
 pub(crate) mod import_login;
 pub(crate) mod lost_commits;

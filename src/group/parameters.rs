@@ -21,7 +21,7 @@ use crate::node::state_dir::{read_json, write_json};
 use crate::node::{output_plugin, state_dir};
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
-use crate::shmem::mailbox::request::{self, MemberInfo};
+use crate::shmem::mailbox::request;
 
 /// What the keys of their entries begin with.
 pub(super) const PREFIX: &str = "parameter.";
@@ -58,11 +58,10 @@ pub(crate) fn set(name: &str, value: Option<&str>) -> SqlResult<()> {
         .detail("The group's parameters apply to the members with data, and are validated on one of them.")
         .hint("Run it on the primary."));
     }
-    if value.is_some() {
-        reject_excluded(&name)?;
-        pg_parameter::validate(&name, value)?;
+    if let Some(value) = value {
+        validate(&name, value)?;
     }
-    try_change(&name, value, &members)?;
+    try_changes(&[(name.as_str(), value)])?;
     entries::set(&format!("{PREFIX}{name}"), value)?;
     let start = Instant::now();
     while unapplied().contains_key(&name) {
@@ -84,6 +83,12 @@ pub(crate) fn set(name: &str, value: Option<&str>) -> SqlResult<()> {
         .warn();
     }
     Ok(())
+}
+
+/// Checks a value by itself. The name is in lower case.
+pub(crate) fn validate(name: &str, value: &str) -> SqlResult<()> {
+    reject_excluded(name)?;
+    pg_parameter::validate(name, Some(value))
 }
 
 fn reject_excluded(name: &str) -> SqlResult<()> {
@@ -112,14 +117,20 @@ fn reject_excluded(name: &str) -> SqlResult<()> {
         .hint(hint))
 }
 
-/// Checks that this server would start, and still be a member, after the change.
-fn try_change(name: &str, value: Option<&str>, members: &[MemberInfo]) -> SqlResult<()> {
-    let check = ChangeCheck::new(&[(name, value)], check::needs(name, members)?);
+/// Checks that this server would start, and still be a member, after the changes.
+pub(crate) fn try_changes(changes: &[(&str, Option<&str>)]) -> SqlResult<()> {
+    let what = match changes {
+        [] => return Ok(()),
+        [(name, Some(_))] => format!("set parameter \"{name}\""),
+        [(name, None)] => format!("reset parameter \"{name}\""),
+        _ => "make these changes of parameters".to_owned(),
+    };
+    let names = Vec::from_iter(changes.iter().map(|(name, _)| *name));
+    let check = ChangeCheck::new(changes, check::needs(&names, &request::members()?)?);
     check.run().map_err(|why| {
-        let verb = if value.is_some() { "set" } else { "reset" };
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("cannot {verb} parameter \"{name}\" for the group"),
+            format!("cannot {what} for the group"),
         )
         .detail(sentence(&why))
         .hint(

@@ -31,8 +31,13 @@ const CONNINFO_FUNCTIONS: &[&str] = &[
     "shard_group_attach",
 ];
 
-/// The function that takes a bare password.
-const PASSWORD_FUNCTION: &str = "shard_set_password";
+/// The functions that can take a password in another form.
+const PASSWORD_FUNCTIONS: [&str; 4] = [
+    "shard_set_password",
+    "access_add",
+    "access_replace",
+    "config_plan",
+];
 
 /// The function through which controllers exchange packets. Its encoded parameter contains connection strings.
 const CONTROL_CALL: &str = "ha.control(";
@@ -113,10 +118,10 @@ unsafe fn hide_secrets(data: &mut pg_sys::ErrorData) {
     let Some(statement) = (unsafe { text(pg_sys::debug_query_string) }) else {
         return;
     };
-    let has_password = statement
-        .as_bytes()
-        .windows(PASSWORD_FUNCTION.len())
-        .any(|word| word.eq_ignore_ascii_case(PASSWORD_FUNCTION.as_bytes()));
+    let has_password = PASSWORD_FUNCTIONS.iter().any(|name| {
+        let mut words = statement.as_bytes().windows(name.len());
+        words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+    });
     let mask_statement = if has_password {
         mask_literals
     } else {

@@ -24,6 +24,7 @@ pub(crate) mod external_fd;
 pub(crate) mod fatal_error;
 pub(crate) mod fork;
 pub(crate) mod function;
+pub(crate) mod hba;
 pub(crate) mod held_locks;
 pub(crate) mod index_build;
 pub(crate) mod injection;

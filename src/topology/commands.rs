@@ -120,8 +120,8 @@ pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
     text(answer)
 }
 
-/// Changes a setting of the group.
-pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
+/// Refuses the settings that a sharded cluster cannot have.
+pub(crate) fn check_setting(name: &str, value: &str) -> SqlResult<()> {
     if name == "sync_policy" && value.trim().eq_ignore_ascii_case("async") {
         crate::group::sharded::reject("sync policy async")?;
     }
@@ -133,6 +133,12 @@ pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
         .detail("After a takeover by another region, its groups would have no common point in time.")
         .hint("Use sync_region = other, with a witness in a third region."));
     }
+    Ok(())
+}
+
+/// Changes a setting of the group.
+pub(crate) fn config_set(name: String, value: String) -> SqlResult<()> {
+    check_setting(&name, &value)?;
     if REGION_SETTINGS.contains(&(name.as_str(), value.as_str())) {
         super::members::send_own_region()?;
     }

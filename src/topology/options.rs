@@ -77,12 +77,12 @@ pub(super) fn parse_boolean(option: &str, text: &str) -> SqlResult<bool> {
     }
 }
 
-pub(super) fn parse_priority(text: &str) -> SqlResult<i32> {
+pub(crate) fn parse_priority(text: &str) -> SqlResult<i32> {
     let number = text.trim().parse().unwrap_or(-1);
     Ok(priority(number)? as i32)
 }
 
-pub(super) fn parse_weight(text: &str) -> SqlResult<u32> {
+pub(crate) fn parse_weight(text: &str) -> SqlResult<u32> {
     text.trim()
         .parse()
         .ok()

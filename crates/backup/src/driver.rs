@@ -56,6 +56,12 @@ pub(crate) trait Store {
     /// Names the owner of a repository that has none.
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()>;
 
+    /// The group's configuration, as `pg_ha config show` prints it.
+    fn document(&self) -> Result<Option<String>>;
+
+    /// Replaces it.
+    fn store_document(&self, text: &str, member: &Member) -> Result<()>;
+
     /// Stores a WAL file durably, in all repositories of the location. Succeeds if the same file is there already.
     fn push(&self, path: &Path) -> Result<()>;
 
@@ -241,6 +247,15 @@ fn require_directory(path: &Path) -> Result<()> {
                 .hint("Create or mount it on every member, writable by the server's user."),
         ),
     }
+}
+
+/// Calls `push` with a file of this name and text. Like a WAL file, it is in a `pg_wal`.
+fn as_wal_file(name: &str, text: &str, push: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let private = Temporary::new()?;
+    fs::create_dir_all(private.path().join("pg_wal/archive_status"))?;
+    let path = private.path().join("pg_wal").join(name);
+    fs::write(&path, text)?;
+    push(&path)
 }
 
 /// The last component of a WAL file's path.

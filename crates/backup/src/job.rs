@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pg_ha_backup_policy::config::MAX_REPOS;
+use pg_ha_backup_policy::config::{DOCUMENT_FILE, MAX_REPOS, STATE_VARIABLE};
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::Inventory;
 
@@ -77,6 +77,15 @@ fn initialize(request: &Request) -> Result<Outcome> {
     })
 }
 
+/// Gives the repository the document that the primary's worker has left in its state directory.
+fn store_document(store: &dyn Store, member: &Member) -> Result<()> {
+    let path = std::env::var_os(STATE_VARIABLE).map(|state| Path::new(&state).join(DOCUMENT_FILE));
+    match path.and_then(|path| std::fs::read_to_string(path).ok()) {
+        Some(text) if store.document()?.as_ref() != Some(&text) => store.store_document(&text, member),
+        _ => Ok(()),
+    }
+}
+
 fn perform(request: &Request) -> Result<Outcome> {
     let (store, member) = (driver::open(&request.repository)?, &request.member);
     let (history, progress) = (&member.history, Progress::new(true));
@@ -87,6 +96,13 @@ fn perform(request: &Request) -> Result<Outcome> {
         Action::ListRepos => Ok(Outcome::Repos(store.repos())),
         Action::Survey { archived } => {
             require_own()?;
+            // That says nothing about the backups, and the next survey tries again.
+            if let Err(error) = store_document(&*store, member) {
+                eprintln!(
+                    "pg_ha: could not store the group's configuration: {}",
+                    error.message
+                );
+            }
             let archive = archived.filter(|_| member.archives_here).map(|end| Archive {
                 history,
                 segment_size: member.segment_size,

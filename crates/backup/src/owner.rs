@@ -2,7 +2,7 @@
 //! identifier, so no backup tool tells them apart. Their WAL would mix, and each would expire the other's backups.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use fs_err as fs;
 use pg_ha_backup_policy::config::{self, Config, ENTRIES_FILE, STATE_VARIABLE};
@@ -44,13 +44,9 @@ impl Owner {
         serde_json::from_str(text.strip_prefix(PREFIX)?).ok()
     }
 
-    /// Calls `push` with a file of this name that names the owner. Like a WAL file, it is in a `pg_wal`.
-    pub(crate) fn push(&self, name: &str, push: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        let private = Temporary::new()?;
-        fs::create_dir_all(private.path().join("pg_wal/archive_status"))?;
-        let path: PathBuf = private.path().join("pg_wal").join(name);
-        fs::write(&path, format!("{PREFIX}{}\n", serde_json::to_string(self)?))?;
-        push(&path)
+    /// The content of a file that names the owner.
+    pub(crate) fn text(&self) -> Result<String> {
+        Ok(format!("{PREFIX}{}\n", serde_json::to_string(self)?))
     }
 
     /// Fails unless the member is of this group.

@@ -24,6 +24,9 @@ pub const ARCHIVE_ERROR_FILE: &str = "archive-error";
 /// The file of the state directory in which a member has its group's entries.
 pub const ENTRIES_FILE: &str = "entries";
 
+/// The file of the primary's state directory with the group's document, and its copy in a repository that is a directory.
+pub const DOCUMENT_FILE: &str = "pg_ha_config.toml";
+
 /// The subdirectory in which a data directory has copies of the outside configuration files, for the time of a backup.
 pub const SAVED_CONFIGURATION: &str = "pg_ha_configuration";
 

@@ -8,11 +8,10 @@ use crate::cluster::target::Target;
 use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
 use crate::commands::{
-    backup, compare, database, events, import, init, part, restore, router, service, shard, standby, status,
-    tls, uninstall, upgrade,
+    allow, backup, compare, config, database, events, import, init, part, restore, router, service, shard,
+    standby, status, tls, uninstall, upgrade,
 };
 use crate::host::directory::install_file;
-use crate::host::hba::Network;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};
 
@@ -204,17 +203,17 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Admit members and clients from more networks, in pg_hba.conf of every member
+    /// Add, list or remove the access rules, which every member has in its pg_hba.conf
     Allow {
-        /// An IP address, or a network such as 10.2.0.0/16
-        #[arg(required_unless_present = "members", value_name = "NETWORK", value_parser = Network::parse)]
-        networks: Vec<Network>,
-        /// Let the clients in these networks connect without TLS too
-        #[arg(long, conflicts_with = "members")]
-        no_tls: bool,
-        /// Put back the lines by which the members admit each other
-        #[arg(long, conflicts_with = "networks")]
-        members: bool,
+        #[command(flatten)]
+        options: allow::AllowOptions,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show or change the group's settings, parameters, backups, members' options and access rules
+    Config {
+        #[command(subcommand)]
+        action: config::ConfigAction,
         #[command(flatten)]
         target: Target,
     },
@@ -312,6 +311,7 @@ impl ClientCommand {
                 .chain([target])
                 .collect(),
             Database { action, target } => vec![action.target(), target],
+            Config { action, target } => vec![action.target(), target],
             Tls { action, target } => vec![action.target(), target],
             Shard { action, target } => action.target().into_iter().chain([target]).collect(),
             Status { target, .. }

@@ -32,6 +32,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     (
         "Operate a group",
         &[
+            "config",
             "switchover",
             "promote",
             "pause",
@@ -97,6 +98,13 @@ const EXAMPLES: &[&str] = &[
     "pg_ha restore -D /srv/pg/restored --from /mnt/backup/shop --target-time '2026-03-01 14:05+01'",
     "pg_ha restore-point before_migration",
     "pg_ha allow 10.2.0.0/16",
+    "pg_ha allow 10.3.0.7 --database shop --role report",
+    "pg_ha allow --list",
+    "pg_ha allow --remove 10.2.0.0/16",
+    "pg_ha config show",
+    "pg_ha config set work_mem 32MB",
+    "pg_ha config set members.n3.priority 50",
+    "pg_ha config apply group.toml --dry-run",
     "pg_ha tls enable",
     "pg_ha tls renew",
     "pg_ha tls status",

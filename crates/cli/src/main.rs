@@ -19,11 +19,11 @@ use pg_ha_model::Conninfo;
 use crate::arguments::{Arguments, ClientCommand, Command};
 use crate::cluster::session::Session;
 use crate::cluster::stopped_member::{Answered, ask_any};
-use crate::cluster::{access, operations, target};
+use crate::cluster::{operations, target};
 use crate::commands::{
-    backup, compare, database, doctor, dry_run, events, group, import, init, join, part, rejoin, restore,
-    restore_point, rotate_password, router, run, server, service, shard, standby, status, tls, uninstall,
-    upgrade, witness,
+    allow, backup, compare, config, database, doctor, dry_run, events, group, import, init, join, part,
+    rejoin, restore, restore_point, rotate_password, router, run, server, service, shard, standby, status,
+    tls, uninstall, upgrade, witness,
 };
 use crate::host::systemd::split;
 use crate::setup::options::ServerOptions;
@@ -187,8 +187,8 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Reinit { node, yes, queue, .. } => group::reinit(session()?, node, *yes, *queue)?,
         ClientCommand::Rejoin { node, yes, .. } => rejoin::run(session()?, node.as_deref(), *yes)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
-        ClientCommand::Allow { members: true, .. } => access::allow_members(&whole()?)?,
-        ClientCommand::Allow { networks, no_tls, .. } => access::allow(&whole()?, networks, *no_tls)?,
+        ClientCommand::Allow { options, .. } => allow::run(&whole()?, options)?,
+        ClientCommand::Config { action, .. } => return config::run(session, action),
         ClientCommand::Diff { options, .. } => {
             return compare::diff(unsharded("compare tables", no_copies)?, parameters, options);
         }

@@ -61,14 +61,16 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// What a client of this server would notice on `other`. That it admits more is not among it.
+    /// What a client of this server would notice on `other`, and whom only `other` admits.
     pub fn differences(&self, other: &Profile) -> Vec<String> {
         let values = self.values.iter().filter_map(|(name, here)| {
             let there = other.values.get(name)?;
             (canonical(here) != canonical(there)).then(|| format!("{name} is '{there}' there, '{here}' here"))
         });
         let lacking = self.admissions.difference(&other.admissions);
+        let lacking = lacking.chain(self.rejections.difference(&other.rejections));
         let added = other.rejections.difference(&self.rejections);
+        let added = added.chain(other.admissions.difference(&self.admissions));
         values
             .chain(lacking.map(|rule| format!("{rule} is missing there")))
             .chain(added.map(|rule| format!("{rule} is only there")))
@@ -110,8 +112,12 @@ mod tests {
             &["a"],
             &["r"],
         );
-        let alike = profile(&[("datestyle", "iso,mdy"), ("ssl", "true")], &["a", "b"], &[]);
+        let alike = profile(&[("datestyle", "iso,mdy"), ("ssl", "true")], &["a"], &["r"]);
         assert_eq!(here.differences(&alike), [""; 0]);
+        assert_eq!(
+            here.differences(&profile(&[], &["a", "b"], &[])),
+            ["r is missing there", "b is only there"]
+        );
         assert_eq!(
             here.differences(&profile(&[("ssl", "off")], &[], &["r", "s"])),
             [

@@ -28,7 +28,7 @@ pub(crate) fn of(state: &GroupState) -> Option<Millis> {
 }
 
 /// The entry's value for what a user has given.
-pub(crate) fn parse(given: &str) -> Result<String, SettingError> {
+pub fn parse(given: &str) -> Result<String, SettingError> {
     let (name, value) = (SETTING.name, given.to_owned());
     let shown = match millis(given) {
         _ if given.trim() == FOR_EVER => FOR_EVER.to_owned(),

@@ -30,7 +30,7 @@ pub enum Strictness {
 }
 
 impl Strictness {
-    pub(crate) fn parse(given: &str) -> Result<Strictness, SettingError> {
+    pub fn parse(given: &str) -> Result<Strictness, SettingError> {
         if given.trim().eq_ignore_ascii_case(AUTO) {
             return Ok(Strictness::Auto);
         }
@@ -56,7 +56,7 @@ impl Strictness {
         }
     }
 
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Strictness::Off => OFF,
             Strictness::Auto => AUTO,

@@ -225,6 +225,10 @@ impl Controller {
                     peer.health == PeerHealth::Starting
                         || peer.health == PeerHealth::Accepting && self.view.is_responsive(*node)
                 }),
+                access: match self.view.peer_status.get(node) {
+                    _ if member.id == local.me => self.access.checksum,
+                    peer => peer.and_then(|peer| peer.member_status.access),
+                },
                 slots: self.slots.shortfall_of(&self.view, *node),
             })
             .collect();

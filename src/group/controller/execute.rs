@@ -261,6 +261,8 @@ impl Controller {
         if let Some(rule) = rule {
             self.publish(&rule)?;
         }
+        // This member may have heard of new access rules in the same moment.
+        self.access.step(&self.view, true);
         // A promotion can end before the next periodic update, and its first writers would see the old epoch.
         self.publish_status();
         wal::reserve_timeline(current, timeline).map_err(failed)?;

@@ -116,6 +116,8 @@ impl Controller {
         if self.parameters.step(&self.view, &mut self.observer.limits) {
             self.poll_fast();
         }
+        self.access.step(&self.view, false);
+        self.observer.access = self.access.checksum;
         self.maintain_restart();
         self.maintain_stop();
         self.role.step(&self.view);

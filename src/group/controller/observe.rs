@@ -55,6 +55,8 @@ pub(super) struct Observer {
     pub(super) port_probes: BTreeMap<u16, bool>,
     /// What this member reports to routers.
     pub(super) router: Option<RouterReport>,
+    /// The checksum of its marked lines in `pg_hba.conf`.
+    pub(super) access: Option<u32>,
     /// How far its planned stop has come.
     pub(super) stop: Option<StopReport>,
     /// See [`wal::end_is_known`].
@@ -98,6 +100,7 @@ impl Observer {
             wants_checkpoint: false,
             port_probes: BTreeMap::new(),
             router: None,
+            access: None,
             stop: None,
             end_known: false,
             oldest: (None, Lsn(0)),
@@ -381,6 +384,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         awaited_segment: torn_record::awaited_segment().map(|start| start.0),
         abilities: Abilities::default(),
         limits: observer.limits,
+        access: observer.access,
         wants_checkpoint: observer.wants_checkpoint,
         fenced: !in_recovery && shmem::area().is_some_and(|area| fence::closed(&area.fence).is_some()),
         port_probes: observer.port_probes.clone(),

@@ -71,16 +71,19 @@ pub(crate) fn known_needs<'a>(dsns: impl ExactSizeIterator<Item = &'a str>) -> N
     }
 }
 
-/// All needs that bear on this parameter, for a session.
-pub(super) fn needs(name: &str, members: &[MemberInfo]) -> SqlResult<Needs> {
+/// All needs that bear on these parameters, for a session.
+pub(super) fn needs(names: &[&str], members: &[MemberInfo]) -> SqlResult<Needs> {
     let mut needs = known_needs(members.iter().map(|member| member.dsn.as_str()));
     let count = |query: &str| spi::read(query, &[], |_| Ok(())).map(|rows| rows.len());
     needs.prepared = count("SELECT FROM pg_catalog.pg_prepared_xacts")?;
-    if name == "max_active_replication_origins" || server::setting("max_active_replication_origins").is_none()
+    if names.contains(&"max_active_replication_origins")
+        || server::setting("max_active_replication_origins").is_none()
     {
         needs.origins = count("SELECT FROM pg_catalog.pg_replication_origin")?;
     }
-    if name.starts_with("ssl") && server::setting("ssl").is_some_and(|value| value == "on") {
+    if names.iter().any(|name| name.starts_with("ssl"))
+        && server::setting("ssl").is_some_and(|value| value == "on")
+    {
         let answers = |member: &&MemberInfo| !member.dsn.is_empty() && (member.is_local || member.responds);
         let mut running = members.iter().filter(answers).filter(|member| !member.is_witness);
         needs.rejects_clear_text = !needs.requires_tls() && running.any(|member| !admits_clear_text(member));

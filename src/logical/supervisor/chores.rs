@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use pgrx::pg_sys::Oid;
 
 use super::{POLL_INTERVAL, announce_sequences, leftover_slots};
+use crate::group::access;
 use crate::logical::catalog::{pending_cleanup, row_versions};
+use crate::node::release::has_current_catalog;
 use crate::pg::bgworker;
-use crate::pg::error::LastLogged;
-use crate::shmem::{tombstone_hints, watermarks};
+use crate::pg::error::{LastLogged, SqlResult};
+use crate::shmem::{databases, tombstone_hints, watermarks};
 
 /// Time between two attempts at the pending cleanup on other nodes, and at leftover slots here.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
@@ -21,7 +23,21 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two purges while more than one batch is left.
 const PURGE_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The command changes the group's rules through the current catalog, and until then the members' files.
+fn adopt_access_rules() -> SqlResult<bool> {
+    if databases::is_further() {
+        return Ok(true);
+    }
+    // A group that was set up by hand never has such lines.
+    if access::own_lines().is_empty() {
+        return Ok(false);
+    }
+    Ok(bgworker::read(|| SqlResult::Ok(has_current_catalog()))? && access::adopt()?)
+}
+
 pub(super) struct Chores {
+    /// None once the group has access rules.
+    adoption_next: Option<Instant>,
     last_cleanup: Option<Instant>,
     last_unpark_start: Option<Instant>,
     last_announcement: Option<Instant>,
@@ -31,6 +47,7 @@ pub(super) struct Chores {
 impl Chores {
     pub(super) fn new() -> Self {
         Self {
+            adoption_next: Some(Instant::now()),
             last_cleanup: None,
             last_unpark_start: None,
             last_announcement: None,
@@ -77,6 +94,14 @@ impl Chores {
         {
             self.last_announcement = Some(Instant::now());
             announce_sequences(published, last_logged);
+        }
+        if has_read_catalogs && self.adoption_next.is_some_and(|at| at <= Instant::now()) {
+            self.adoption_next = Some(Instant::now() + POLL_INTERVAL);
+            match adopt_access_rules() {
+                Ok(true) => self.adoption_next = None,
+                Ok(false) => {}
+                Err(error) => last_logged.log("pg_ha could not adopt the access rules of pg_hba.conf", error),
+            }
         }
         if self.purge_next <= Instant::now() {
             let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))

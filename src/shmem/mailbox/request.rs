@@ -50,6 +50,8 @@ pub(crate) struct MemberInfo {
     pub(crate) is_witness: bool,
     /// It is another member, and a connection to it would probably not have to wait.
     pub(crate) responds: bool,
+    /// The checksum of its marked lines in `pg_hba.conf`, as it has last reported it.
+    pub(crate) access: Option<u32>,
     /// The logical slots that it would lose as the primary.
     pub(crate) slots: Option<SlotShortfall>,
 }

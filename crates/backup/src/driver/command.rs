@@ -85,7 +85,24 @@ impl Store for Program {
 
     fn claim(&self, owner: &Owner, _member: &Member) -> Result<()> {
         // A program need not have wal-push if archive_command is the user's. If it is not, the archiver fails too.
-        let _tried_again_by_the_next_job = owner.push(OWNER_FILE, |path| self.push(path));
+        let _tried_again_by_the_next_job =
+            super::as_wal_file(OWNER_FILE, &owner.text()?, |path| self.push(path));
+        Ok(())
+    }
+
+    /// A program need not have this action or the next.
+    fn document(&self) -> Result<Option<String>> {
+        let private = Temporary::new()?;
+        let path = private.path().join("document");
+        let fetched = process::run(self.command("config-fetch").arg(&path));
+        Ok(fetched.ok().and_then(|_| fs_err::read_to_string(path).ok()))
+    }
+
+    fn store_document(&self, text: &str, _member: &Member) -> Result<()> {
+        let private = Temporary::new()?;
+        let path = private.path().join("document");
+        fs_err::write(&path, text)?;
+        let _may_be_unknown = process::run(self.command("config-push").arg(path));
         Ok(())
     }
 

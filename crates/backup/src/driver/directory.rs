@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! pg_ha_backup.json                       whose repository this is
+//! pg_ha_config.toml                       the group's configuration
 //! base/LABEL/                             pg_basebackup's files, and backup.json
 //! wal/0000000100000000/SEGMENT.zst
 //! wal/00000002.history.zst
@@ -14,6 +15,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
+use pg_ha_backup_policy::config::DOCUMENT_FILE;
 use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::wal::Segment;
@@ -133,6 +135,14 @@ impl Store for Directory {
 
     fn claim(&self, _owner: &Owner, member: &Member) -> Result<()> {
         self.initialize(member).map(drop)
+    }
+
+    fn document(&self) -> Result<Option<String>> {
+        files::if_exists(fs::read_to_string(self.root.join(DOCUMENT_FILE)))
+    }
+
+    fn store_document(&self, text: &str, _member: &Member) -> Result<()> {
+        files::write_durably(&self.root.join(DOCUMENT_FILE), text.as_bytes())
     }
 
     fn push(&self, path: &Path) -> Result<()> {

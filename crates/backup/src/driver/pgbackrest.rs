@@ -36,6 +36,8 @@ const DEFAULT_STANZA: &str = "pg_ha";
 const QUEUE_LIMIT: &str = "archive-push-queue-max";
 /// Names the owner. pgBackRest stores any file that is archived, and expires only those with the names of WAL files.
 const OWNER_FILE: &str = "pg_ha.owner";
+/// The group's document, which is archived in the same way.
+const DOCUMENT_FILE: &str = "pg_ha.config";
 
 pub(super) struct PgBackRest {
     location: String,
@@ -214,6 +216,13 @@ impl PgBackRest {
         unless_missing(self.output(&mut command, || ())?)
     }
 
+    /// Archives a file that is no WAL, in this repository alone: another one may be another group's.
+    fn replace_file(&self, name: &str, text: &str, member: &Member) -> Result<()> {
+        let data = Path::new(&member.data_directory);
+        let others = [self.other_repos(), self.missing.clone()].concat();
+        super::as_wal_file(name, text, |path| several::push_except(self, data, path, &others))
+    }
+
     /// The entries of a path within the repository.
     fn names(&self, path: &str, options: &[&str]) -> Result<Vec<String>> {
         let text = self.run(self.command("repo-ls").args(options).arg(path))?;
@@ -337,10 +346,15 @@ impl Store for PgBackRest {
     }
 
     fn claim(&self, owner: &Owner, member: &Member) -> Result<()> {
-        // It would replace the file in another repository, which may be another group's.
-        let data = Path::new(&member.data_directory);
-        let others = [self.other_repos(), self.missing.clone()].concat();
-        owner.push(OWNER_FILE, |path| several::push_except(self, data, path, &others))
+        self.replace_file(OWNER_FILE, &owner.text()?, member)
+    }
+
+    fn document(&self) -> Result<Option<String>> {
+        self.read(DOCUMENT_FILE)
+    }
+
+    fn store_document(&self, text: &str, member: &Member) -> Result<()> {
+        self.replace_file(DOCUMENT_FILE, text, member)
     }
 
     fn push(&self, path: &Path) -> Result<()> {

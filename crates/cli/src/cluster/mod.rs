@@ -1,9 +1,11 @@
 //! Running members: sessions with them, and what is read or changed through a session.
 
 pub(crate) mod access;
+pub(crate) mod access_rules;
 pub(crate) mod binding;
 pub(crate) mod certificates;
 pub(crate) mod citus;
+pub(crate) mod configuration;
 pub(crate) mod connection;
 pub(crate) mod dormancy;
 pub(crate) mod dump;

@@ -15,12 +15,12 @@ use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
 use crate::cluster::terms::{Standing, TermOptions};
-use crate::cluster::{access, dormancy, roles, shard, superuser};
+use crate::cluster::{access_rules, dormancy, roles, shard, superuser};
 use crate::host::password;
 use crate::setup::join;
 use crate::setup::options::parse_object_name;
 use crate::terminal::error::{Error, Result};
-use crate::terminal::{interrupt, output};
+use crate::terminal::{interrupt, outcome, output};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DatabaseAction {
@@ -189,6 +189,7 @@ fn copy(origin: &Connection, groups: &[&Session], wish: &Wish) -> Result<()> {
     }
     match &wish.consistency {
         Some(level) if groups.is_empty() && standing.level().as_ref() != Some(level) => {
+            outcome::set_changed(true);
             origin.cancelable(|origin| origin.execute("SELECT ha.set_consistency($1)", &[level]))
         }
         _ => Ok(()),
@@ -211,7 +212,7 @@ fn add(session: &Session, name: &str, owner: Option<&str>, terms: &TermOptions) 
         let checked = check(primary, name, primaries.len() - 1);
         checked.map_err(|error| error.within(&format!("group \"{}\"", primary.group)))?;
     }
-    access::admit_database(session, name)?;
+    outcome::set_changed(access_rules::admit_database(session, name)?);
     let mut sites = Vec::new();
     for primary in &primaries {
         let major = "SELECT current_setting('server_version_num')::int / 10000";
@@ -255,6 +256,9 @@ fn add(session: &Session, name: &str, owner: Option<&str>, terms: &TermOptions) 
     }
     let wish = wish_for(source, *presence, name, terms)?;
     interrupt::RESUMABLE.store(true, SeqCst);
+    if sites.iter().any(|site| site.0 != Presence::Replicated) {
+        outcome::set_changed(true);
+    }
     if *presence == Presence::Missing {
         output::step(&format!(
             "- create database \"{name}\" on group \"{}\"",
@@ -404,7 +408,7 @@ fn remove(session: &Session, name: &str, yes: bool, force: bool) -> Result<()> {
         if !roles::has_database(&session.connection, name)? {
             return Err(Error::new(format!("database \"{name}\" does not exist")));
         }
-        say!("Database \"{name}\" is not replicated.");
+        output::unchanged(&format!("Database \"{name}\" is not replicated."));
         return Ok(());
     }
     for kept in sites.iter().filter(|site| site.group == session.group && !force) {

@@ -10,7 +10,7 @@ use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::{access, dormancy, roles, superuser};
-use crate::host::hba::{self, LINK_ROLE, TlsScope};
+use crate::host::hba::{self, LINK_ROLE};
 use crate::host::server::Server;
 use crate::host::settings::{self, Settings};
 use crate::host::{container, machine, password};
@@ -107,13 +107,11 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
         "create a server",
         |directory| local.initdb(&directory.staging()),
         |text| {
-            let text = hba::with_networks(text, &options.dbname, &networks);
-            if requires_tls {
-                let is_container = std::env::var_os(container::SETTINGS_VARIABLE).is_some();
-                hba::with_tls(&text, TlsScope::All { is_container })
-            } else {
-                text
-            }
+            let text = match std::env::var_os(container::SETTINGS_VARIABLE) {
+                Some(_) => hba::with_founders_lines_marked(text),
+                None => text.to_owned(),
+            };
+            hba::of_first_member(&text, &options.dbname, &networks, requires_tls)
         },
     )?;
     if !options.no_checksums {

@@ -1,7 +1,9 @@
 //! The subcommands: their options, the order of their steps, and their output. None imports another.
 
+pub(crate) mod allow;
 pub(crate) mod backup;
 pub(crate) mod compare;
+pub(crate) mod config;
 pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod dry_run;

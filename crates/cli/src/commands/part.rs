@@ -162,5 +162,5 @@ fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
 }
 
 fn report_absent(name: &str) {
-    say!("\"{name}\" is not in the cluster.");
+    output::unchanged(&format!("\"{name}\" is not in the cluster."));
 }

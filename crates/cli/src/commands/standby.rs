@@ -81,7 +81,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     }
     let registered = source.check_newcomer(&local, true)?;
     confirm_private_data(&source, options)?;
-    let networks = source.admit(&local)?;
+    let rules = source.admit(&local)?;
     // The archive has the WAL that follows a backup.
     let copies = local.destination.server.is_none() && repository.is_none() && !common.dry_run;
     let slot = copies.then(|| retain_wal(source.connection()));
@@ -107,9 +107,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         }
         make_standby(&source, &directory.staging())
     };
-    local.prepare(&what, fill, |text| {
-        hba::with_networks_like(text, &source.database, &networks, &source.hba)
-    })?;
+    local.prepare(&what, fill, |text| hba::of_further_member(text, &rules))?;
     source.share_passwords(&local)?;
     // Only now: a backup that fails leaves no member behind, whose slot would retain WAL.
     if registered {
@@ -168,10 +166,10 @@ fn report_ignored(destination: &Destination, options: &StandbyOptions) {
             .priority
             .is_some_and(|priority| u32::from(priority) != own.priority)
         {
-            output::step("--priority is ignored; use ha.node_set().");
+            output::step("--priority is ignored; use \"pg_ha config set\".");
         }
         if options.reporting && !state.is_reporting(own.id.node) {
-            output::step("--reporting is ignored; use ha.node_set().");
+            output::step("--reporting is ignored; use \"pg_ha config set\".");
         }
     }
 }

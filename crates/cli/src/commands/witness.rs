@@ -53,7 +53,7 @@ pub(crate) fn run(options: &MemberOptions) -> Result<()> {
     {
         say!(
             "\nWhile one of the two members with data is down, the other commits alone, and only its disk has those commits.\n\
-             To have commits wait instead, add a standby, or run: SELECT ha.config_set('sync_strict', 'on')"
+             To have commits wait instead, add a standby, or run: pg_ha config set sync_strict on"
         );
     }
     Ok(())

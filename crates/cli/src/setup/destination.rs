@@ -188,7 +188,10 @@ fn report_ignored(server: &Server, options: &ServerOptions) {
     let ignored = |option: &str, instead: &str| output::step(&format!("{option} is ignored; {instead}."));
     for (name, value) in &options.settings {
         if server.setting(name).as_ref() != Some(value) {
-            ignored(&format!("--set {name}"), "use ha.parameter_set() or ALTER SYSTEM");
+            ignored(
+                &format!("--set {name}"),
+                "use \"pg_ha config set\" or ALTER SYSTEM",
+            );
         }
     }
     if options.port.is_some_and(|port| server.port() != Some(port)) {
@@ -207,7 +210,7 @@ fn report_ignored(server: &Server, options: &ServerOptions) {
         .as_ref()
         .is_some_and(|region| *region != own.region)
     {
-        ignored("--region", "use ha.node_set()");
+        ignored("--region", "use \"pg_ha config set\"");
     }
     let dsn = Conninfo::parse(&own.dsn).unwrap_or_default();
     if options.host.is_some() && options.host.as_deref() != dsn.get("host") {

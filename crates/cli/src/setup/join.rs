@@ -65,14 +65,14 @@ pub(crate) fn create_server<'a>(
     )?;
     local.locks = Some(settings::least_locks(local.programs.major));
     let registered = source.check_newcomer(&local, false)?;
-    let networks = source.admit(&local)?;
+    let rules = source.admit(&local)?;
     let fill = |directory: &mut NewDirectory| {
         local.initdb(&directory.staging())?;
         source.copy_access_files(&directory.staging())
     };
     local.prepare("create a server", fill, |text| {
         // The cluster's rules need not admit this host's user.
-        hba::with_own_user(&hba::with_networks(text, &source.database, &networks))
+        hba::with_own_user(&hba::of_further_member(text, &rules))
     })?;
     source.share_passwords(&local)?;
     local.start()?;

@@ -190,7 +190,7 @@ pub(crate) fn rejection(primary: &str, cause: &str) -> Error {
         .detail(cause)
         .hint(
             "The primary needs a free walsender, and a line in pg_hba.conf for the database \"replication\", the nodes' \
-             role and this host. \"pg_ha allow --members\" puts back the lines that this command wrote. Then run this \
+             role and this host. \"pg_ha allow --members\" puts the group's rules back. Then run this \
              command again.",
         )
 }
@@ -212,7 +212,7 @@ pub(crate) fn show_group(session: &Session) -> Result<()> {
     } else {
         say!(
             "\nThe group has {voters} voters, and survives the loss of no more of them than with {}. Add a witness, or take \
-             one standby's vote: SELECT ha.node_set(NAME, 'reporting', 'on').",
+             one standby's vote: pg_ha config set members.NAME.reporting on",
             voters - 1
         );
     }

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
+use pg_ha_config::access::rules;
 use pg_ha_model::conninfo::pasted::Bare;
 use pg_ha_model::text::shell_word;
 use pg_ha_model::{Conninfo, auto_conf, raw_text};
 use pg_ha_tls::Authority;
 
 use super::local::{ClusterDefaults, Local};
+use crate::cluster::access_rules;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::{self, Node};
@@ -29,7 +31,7 @@ pub(crate) struct Source {
     pub(crate) link: Conninfo,
     pub(crate) major: u32,
     pub(crate) database: String,
-    pub(crate) hba: String,
+    hba: String,
     pub(super) authority: Option<Rc<Authority>>,
     /// The primary's certificate. It may be the user's although the cluster has an authority.
     pub(crate) certificate: CertificateKind,
@@ -314,33 +316,32 @@ impl Source {
         }
     }
 
-    /// Has every member admit the new server. Returns the networks that the new server must admit itself: none if the
-    /// administrator writes `pg_hba.conf` alone.
-    pub(crate) fn admit(&self, local: &Local<'_>) -> Result<Vec<hba::Network>> {
-        let mut networks = hba::networks_in(&self.hba);
-        if networks.is_empty() {
+    /// Has every member admit the new server. Returns the rules that it must have itself.
+    pub(crate) fn admit(&self, local: &Local<'_>) -> Result<Vec<hba::Rule>> {
+        let present = access_rules::of_member(self.connection())?;
+        if !present.iter().any(hba::Rule::is_link) {
             if !local.options.allow.is_empty() {
                 return Err(Error::new(
                     "cannot use --allow, because the cluster's pg_hba.conf has no lines by pg_ha",
                 )
                 .hint("Edit that file on every member."));
             }
-            return Ok(networks);
+            return Ok(present);
         }
-        let new = hba::missing(&networks, &local.networks(self.connection())?);
+        let mut new = hba::missing(&[], &local.networks(self.connection())?);
+        new.retain(|network| !rules::knows(&present, *network));
         if !new.is_empty() {
             local
                 .options
                 .step(&format!("admit {} on all members", hba::list(&new)), || {
-                    access::allow_everywhere(&self.session, &new)
+                    access_rules::admit_networks(&self.session, &new)
                 })?;
         }
-        networks.extend(new);
         self.check_members(local)?;
-        Ok(networks)
+        access_rules::of_member(self.connection())
     }
 
-    /// Fails if a running member rejects this host, as one does that was down during `pg_ha allow`.
+    /// Fails if a running member rejects this host, as one does that cannot write its `pg_hba.conf`.
     fn check_members(&self, local: &Local<'_>) -> Result<()> {
         for node in self
             .session

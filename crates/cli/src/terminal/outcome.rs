@@ -51,6 +51,11 @@ pub(crate) fn is_wanted() -> bool {
     IS_WANTED.load(Relaxed)
 }
 
+/// Leaves the standard output to a command that only prints something. Returns whether that is to be JSON.
+pub(crate) fn give_way() -> bool {
+    IS_WANTED.swap(false, Relaxed)
+}
+
 /// A command counts as having changed something until it says otherwise.
 pub(crate) fn set_changed(has_changed: bool) {
     HAS_CHANGED.store(has_changed, Relaxed);

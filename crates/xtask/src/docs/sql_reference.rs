@@ -60,7 +60,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
     (
         "failover",
         "Failover groups",
-        "config explain_failover explain_promotion history lost_commits parameter pause promote reinit rejoin restart resume standby_create status_regions status_restart switchover witness_create",
+        "access config explain_failover explain_promotion history lost_commits parameter pause promote reinit rejoin restart resume standby_create status_regions status_restart switchover witness_create",
     ),
     ("status", "Status and the router", "doctor events status"),
     (INTERNAL, "Internal objects and trigger functions", ""),

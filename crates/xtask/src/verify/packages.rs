@@ -23,6 +23,7 @@ const PURE_MAY_USE: &[&str] = &[
     "smallvec",
     "rustc-hash",
     "pg_ha_router_api",
+    "pg_ha_failover",
     "base64",
     "hmac",
     "md-5",

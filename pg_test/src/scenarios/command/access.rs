@@ -1,11 +1,13 @@
-//! Failure story: a member can no longer log in to the others, because a tool has dropped its line of `pg_hba.conf` or a
-//! rotation has ended its password.
+//! Failure story: the members admit different clients, or no longer each other, because one was down during a change, a tool
+//! has dropped a line of `pg_hba.conf`, or a rotation has ended a password.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use testkit::command::trimmed_output;
 use testkit::process::signal;
 
 use super::load::Background;
@@ -13,21 +15,15 @@ use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::init;
 use crate::harness::subcommands::perform;
-use crate::harness::wait;
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
-        "command_dropped_hba_line",
-        "pg_ha allow cannot put back the members' line of pg_hba.conf, or puts it back without TLS",
-        dropped_line,
+        "command_access_missed",
+        "a member that was down when rules changed or a database was added has the old rules as the primary",
+        missed_change,
     ),
-    Scenario::new(
-        "command_database_missed",
-        "a member that was down when a database was added rejects its clients after a switchover",
-        missed_database,
-    )
-    .full_only(),
     Scenario::new(
         "command_rotate_lagging_standby",
         "a rotation ends the password that a lagging standby still has in its connection strings",
@@ -36,78 +32,113 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
 ];
 
-fn dropped_line(stage: &Stage) -> Result<()> {
-    const HINTS: &str = "SELECT bool_and(hint ~ '\"pg_ha allow --members\"') FROM ha.doctor() \
-                          WHERE NOT ok AND check_name ~ 'pg_hba.conf|replication connection'";
-    let user = Operator::new(stage)?;
-    init(&user, &[])?;
-    user.add("standby", "n2", "n1")?;
-    let file = |name: &str| user.home.join(name).join("pg_hba.conf");
-    let rules = |name: &str| {
-        let mut lines: Vec<String> = fs::read_to_string(file(name))?
-            .lines()
-            .map(str::to_owned)
-            .collect();
-        lines.sort();
-        Ok::<_, anyhow::Error>(lines)
-    };
-    let (admin, whole) = (superuser(&user, "n1")?, rules("n1")?);
-    let networks = ["allow", "127.0.0.0/8", "::1"];
-    for (names, dropped, words) in [
-        (&["n2"][..], "ha_link", &["allow", "--members"][..]),
-        (&["n1", "n2"], "ha_link", &networks),
-        (&["n2"], "# pg_ha", &networks),
-    ] {
-        for name in names {
-            let text = fs::read_to_string(file(name))?;
-            let kept = text.split_inclusive('\n').filter(|line| !line.contains(dropped));
-            fs::write(
-                file(name),
-                kept.collect::<String>().replace("host    replication", "#"),
-            )?;
-        }
-        user.wait_for_value(&admin, HINTS, "t")?;
-        user.run("n1", words)?;
-        for name in names {
-            let ours = |lines: Vec<String>| {
-                Vec::from_iter(lines.into_iter().filter(|line| line.ends_with("# pg_ha")))
-            };
-            let found = ours(rules(name)?);
-            ensure!(
-                found == ours(whole.clone()),
-                "after {words:?}, {name} has {found:#?}"
-            );
-        }
-    }
-    user.run("n1", &["switchover", "n2"])?;
-    user.wait_for("n2", &["doctor"], "checks passed")
+const FINDINGS: &str =
+    "SELECT coalesce(string_agg(check_name || ': ' || found, '; '), 'none') FROM ha.doctor() WHERE NOT ok";
+
+fn file(user: &Operator<'_>, name: &str) -> PathBuf {
+    user.home.join(name).join("pg_hba.conf")
 }
 
-fn missed_database(stage: &Stage) -> Result<()> {
-    const CURE: &str = "pg_ha allow --members";
+fn read(user: &Operator<'_>, name: &str) -> Result<String> {
+    Ok(fs::read_to_string(file(user, name))?)
+}
+
+fn marked(user: &Operator<'_>, name: &str) -> Result<Vec<String>> {
+    let text = read(user, name)?;
+    let lines = text.lines().filter(|line| line.ends_with("# pg_ha"));
+    Ok(lines.map(str::to_owned).collect())
+}
+
+fn await_same_lines(user: &Operator<'_>, name: &str, model: &str) -> Result<()> {
+    wait::until(&format!("{name} has the lines of {model}"), TIMEOUT, || {
+        let found = marked(user, name)?;
+        Ok(Probe::when(found == marked(user, model)?, format!("{found:#?}")))
+    })
+}
+
+fn drop_lines(user: &Operator<'_>, name: &str, word: &str) -> Result<()> {
+    let text = read(user, name)?;
+    let kept = text.split_inclusive('\n').filter(|line| !line.contains(word));
+    let kept = kept.collect::<String>().replace("host    replication", "#");
+    Ok(fs::write(file(user, name), kept)?)
+}
+
+/// Keeps a member's controller from replacing its file, until the returned directory is removed.
+pub(super) fn block_rules(user: &Operator<'_>, name: &str) -> Result<PathBuf> {
+    let path = file(user, name).with_extension("pg_ha_new");
+    fs::create_dir(&path)?;
+    Ok(path)
+}
+
+fn missed_change(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
     init(&user, &[])?;
-    user.add("standby", "n2", "n1")?;
+    perform(user.setup("standby", "n2", Some("n1"))?.args(["--priority", "0"]))?;
     user.add("standby", "n3", "n1")?;
-    perform(user.program("pg_ha").args(["stop", "-D", "n3"]))?;
-    let added = user.on("n1", &["database", "add", "blog"])?.output()?;
-    let warning = String::from_utf8_lossy(&added.stderr);
+    let admin = superuser(&user, "n1")?;
+    for role in ["added", "removed"] {
+        user.sql(&admin, &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"))?;
+    }
+    user.sql(&admin, "CREATE DATABASE reports")?;
+    let allow = |role| ["allow", "127.0.0.1", "--database", "reports", "--role", role];
+    let third = user.dsn("n3")?;
+    let login = |role: &str, kind: &str| {
+        let dsn = format!("{third} dbname=reports user={role} password=secret target_session_attrs={kind}");
+        user.sql(&dsn, "SELECT")
+    };
+    // initdb's lines admit this host to all databases.
+    for name in ["n1", "n2", "n3"] {
+        drop_lines(&user, name, "host    all")?;
+    }
+    user.run("n2", &allow("removed"))?;
+    user.wait_for_value(
+        &superuser(&user, "n3")?,
+        "SELECT count(*) FROM pg_database WHERE datname = 'reports'",
+        "1",
+    )?;
+    login("removed", "any")?;
     ensure!(
-        added.status.success() && warning.contains(CURE),
-        "it said: {warning}"
+        login("added", "any").is_err(),
+        "a role without a rule is admitted"
+    );
+    ensure!(
+        user.run("n1", &[&allow("removed")[..], &["--json"]].concat())?
+            .contains("\"changed\":false")
     );
 
-    perform(user.program("pg_ha").args(["start", "-D", "n3"]))?;
-    let dry_run = ["switchover", "n3", "--dry-run"];
-    user.wait_for("n1", &dry_run, "Clients: On \"n3\", pg_hba.conf rule")?;
-    let hint =
-        "SELECT hint ~ 'pg_ha allow --members' FROM ha.doctor() WHERE check_name ~ 'n3.*same for clients'";
-    user.wait_for_value(&superuser(&user, "n1")?, hint, "t")?;
+    user.wait_for_value(&admin, FINDINGS, "none")?;
+    user.crash("n3")?;
+    user.run("n1", &[&allow("removed")[..], &["--remove"]].concat())?;
+    user.run("n1", &allow("added"))?;
+    user.run("n1", &["database", "add", "blog"])?;
+    ensure!(
+        user.run("n1", &["database", "add", "blog", "--json"])?
+            .contains("\"changed\":false")
+    );
+    let list = user.run("n2", &["allow", "--list"])?;
+    ensure!(list.contains("added") && !list.contains("removed"), "{list}");
 
-    user.run("n1", &["allow", "--members"])?;
-    user.wait_for("n1", &["doctor"], "checks passed")?;
-    user.run("n1", &["switchover", "n3"])?;
-    user.wait_for_value(&user.owner("n3", "blog")?, "SELECT pg_is_in_recovery()", "f")
+    user.crash("n1")?;
+    trimmed_output(
+        user.program("pg_ctl")
+            .args(["start", "-W", "-D", "n3", "-l", "n3.log"]),
+    )?;
+    let mut was_admitted = false;
+    wait::until_fast("n3 is the primary", TIMEOUT, || {
+        was_admitted |= login("removed", "primary").is_ok();
+        Ok(Probe::when(login("added", "primary").is_ok(), "no login"))
+    })?;
+    ensure!(
+        !was_admitted && login("removed", "any").is_err(),
+        "the removed rule has held on the new primary"
+    );
+    user.wait_for_value(&user.owner("n3", "blog")?, "SELECT pg_is_in_recovery()", "f")?;
+
+    // The former primary misses a change too, and may be rewound.
+    user.run("n3", &["allow", "192.0.2.0/24"])?;
+    perform(user.program("pg_ha").args(["start", "-D", "n1"]))?;
+    await_same_lines(&user, "n1", "n3")?;
+    user.wait_for_value(&superuser(&user, "n3")?, FINDINGS, "none")
 }
 
 fn lagging_standby(stage: &Stage) -> Result<()> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::trimmed_output;
 
+use super::access::block_rules;
 use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::init;
@@ -136,6 +137,7 @@ fn rejecting_member(user: &Operator<'_>) -> Result<()> {
     let kept = rules
         .split_inclusive('\n')
         .filter(|line| !line.starts_with("host") || line.contains("ha_link"));
+    block_rules(user, "n2")?;
     fs::write(&file, kept.collect::<String>())?;
     trimmed_output(user.program("pg_ctl").args(["reload", "-D", "n2"]))?;
     let dsn = superuser(user, "n2")?;

@@ -6,6 +6,7 @@ mod as_root;
 mod attached_settings;
 mod backup_repositories;
 mod bad_input;
+mod config;
 mod configuration_files;
 mod databases;
 mod dead_region;
@@ -89,6 +90,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     members::SCENARIOS,
     dry_run::SCENARIOS,
     access::SCENARIOS,
+    config::SCENARIOS,
     attached_settings::SCENARIOS,
     configuration_files::SCENARIOS,
     dead_region::SCENARIOS,

@@ -29,7 +29,6 @@ const LEFT: &str = "SELECT concat((SELECT string_agg(rolname, ' ') FROM pg_roles
 
 /// The administrator's own rules for the link role.
 const NARROWED: &str = "host replication +ha_replication 192.0.2.5/32 reject
-hostssl shop,replication ha_link 192.0.2.0/24 scram-sha-256 clientcert=verify-full  # pg_ha
 host replication replicator 198.51.100.0/24 trust
 ";
 /// The rules that decide about the new role outside of loopback.
@@ -87,6 +86,10 @@ fn uninstall(stage: &Stage) -> Result<()> {
     refused(&mut user.on("n1", &["uninstall"])?, 1, "--yes")?;
 
     with_closed_databases(&user, &shop)?;
+    user.sql(
+        &shop,
+        "SELECT ha.access_add('192.0.2.0/24', 'shop,replication', 'ha_link', options => 'clientcert=verify-full')",
+    )?;
     for name in ["n1", "n2", "n3"] {
         let file = user.home.join(name).join("pg_hba.conf");
         fs::write(&file, format!("{NARROWED}{}", fs::read_to_string(&file)?))?;

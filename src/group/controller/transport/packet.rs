@@ -77,6 +77,9 @@ pub(crate) struct MemberStatus {
     pub(crate) pending_restart: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) limits: Option<LimitsReport>,
+    /// The checksum of its marked lines in `pg_hba.conf`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) access: Option<u32>,
     /// The standby is short of space, and needs a checkpoint to remove WAL.
     #[serde(default)]
     pub(crate) wants_checkpoint: bool,

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use pg_ha_config::access::rules;
 use pg_ha_model::access::UNBOUND_METHODS;
 use pg_ha_model::conninfo::{BINDING, Conninfo};
 use pg_ha_model::sql::quote_literal;
@@ -11,15 +12,15 @@ use pg_ha_tls::Authority;
 
 use super::members::{Cluster, MemberConnection};
 use super::{announce, connection_strings};
-use crate::cluster::access;
+use crate::cluster::access_rules;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::host::hba::{self, LINK_ROLE, Network, TlsScope};
+use crate::host::hba::{self, LINK_ROLE, Network, Rule};
 use crate::host::{debian, machine};
 use crate::terminal::error::{Error, Result};
-use crate::terminal::output;
 use crate::terminal::poll::Poll;
+use crate::terminal::{outcome, output};
 
 /// libpq's words for a certificate that lacks a name. They have no code, and a member's libpq always speaks English.
 const WRONG_HOST_NAME: &str = "does not match host name";
@@ -29,12 +30,29 @@ const CITUS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Makes a cluster like a new one. Without `force`, the owner's certificates stay.
 pub(crate) fn enable(session: &Session, force: bool, yes: bool) -> Result<()> {
     let mut cluster = Cluster::open(session)?;
+    let before = fingerprint(&cluster)?;
+    outcome::set_changed(false);
     match own_certificate(&cluster)?.filter(|_| !force) {
         Some(own) => bind_channels(&cluster, own, session.is_sharded)?,
         None => certify(&mut cluster, None, session.is_sharded)?,
     }
     require_tls_of_nodes(&cluster)?;
-    require_tls_of_clients(&cluster, yes)
+    require_tls_of_clients(&cluster, yes)?;
+    if fingerprint(&cluster)? != before {
+        outcome::set_changed(true);
+    }
+    Ok(())
+}
+
+/// The connection strings, and each member's certificates and `pg_hba.conf`.
+fn fingerprint(cluster: &Cluster) -> Result<(Vec<Conninfo>, Vec<String>)> {
+    let sql = "SELECT concat(file, pem) FROM ha.status_tls \
+               UNION SELECT encode(pg_read_binary_file(current_setting('hba_file')), 'hex') ORDER BY 1";
+    let mut files = Vec::new();
+    for member in &cluster.members {
+        files.extend(member.with(|connection| connection.column(sql, &[]))?);
+    }
+    Ok((connection_strings::all(cluster)?, files))
 }
 
 pub(crate) fn replace_authority(session: &Session, authority: &Authority) -> Result<()> {
@@ -169,6 +187,9 @@ fn certify(cluster: &mut Cluster, given: Option<&Authority>, is_sharded: bool) -
             member.connection = protected;
         }
         let authority = member.with(certificates::read_authority)?;
+        if authority.is_none() {
+            outcome::set_changed(true);
+        }
         authorities.extend(authority.map(|authority| (*kind != CertificateKind::Managed, authority)));
     }
     // The one that was there first is the one that nodes and clients trust.
@@ -309,8 +330,16 @@ fn require_tls_of_nodes(cluster: &Cluster) -> Result<()> {
             ));
         }
     }
-    for member in &cluster.members {
-        member.with(|connection| access::require_tls(connection, false))?;
+    require_tls(cluster, false)
+}
+
+fn require_tls(cluster: &Cluster, of_clients: bool) -> Result<()> {
+    let require = |list: &mut Vec<Rule>| {
+        rules::require_tls(list, of_clients);
+        Ok(())
+    };
+    for primary in cluster.primaries.iter().filter_map(|sessions| sessions.first()) {
+        access_rules::change_group(primary, &require)?.complete()?;
     }
     Ok(())
 }
@@ -330,10 +359,7 @@ fn require_tls_of_clients(cluster: &Cluster, yes: bool) -> Result<()> {
         })?;
     }
     announce("require TLS from clients on other hosts in pg_hba.conf");
-    for member in &cluster.members {
-        member.with(|connection| access::require_tls(connection, true))?;
-    }
-    Ok(())
+    require_tls(cluster, true)
 }
 
 /// The other hosts that are connected without TLS to a member whose lines are about to change, and have no exception.
@@ -345,11 +371,18 @@ fn clear_clients(cluster: &Cluster) -> Result<BTreeSet<String>> {
                 WHERE NOT client_addr <<= ANY ('{127.0.0.0/8, ::1}'::inet[])";
     let mut addresses = BTreeSet::new();
     for member in &cluster.members {
-        let text = member.with(|connection| access::read(connection, "hba_file"))?;
-        if hba::lines_needing_tls(&text, TlsScope::All { is_container: false }).is_empty() {
+        let list = member.with(access_rules::of_member)?;
+        if !list
+            .iter()
+            .any(|rule| rule.admits_either_way() && !rule.is_for_loopback())
+        {
             continue;
         }
-        let excepted = hba::networks_without_tls(&text);
+        let excepted = Vec::from_iter(
+            list.iter()
+                .filter(|rule| rule.is_exception())
+                .filter_map(Rule::network),
+        );
         let found = member.with(|connection| connection.column(sql, &[&LINK_ROLE]))?;
         let found = Vec::from_iter(found.iter().flat_map(|address| Network::parse(address)));
         addresses.extend(hba::missing(&excepted, &found).iter().map(Network::to_string));

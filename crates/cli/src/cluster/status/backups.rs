@@ -31,7 +31,7 @@ impl fmt::Display for Backups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(location) = self.location.as_deref().map(printable) else {
             return f.write_str(
-                "Backups: none. Standbys do not undo a DROP TABLE; name a place with ha.backup_configure().",
+                "Backups: none. Standbys do not undo a DROP TABLE; see \"pg_ha config set backup.location\".",
             );
         };
         match &self.last_backup_at {

@@ -9,7 +9,7 @@ use super::staleness::History;
 use super::{sql, stream};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::{access, binding, dormancy, primary, roles, superuser};
+use crate::cluster::{access_rules, binding, dormancy, primary, roles, superuser};
 use crate::host::password;
 use crate::setup::join;
 use crate::terminal::error::{Error, Result};
@@ -177,7 +177,7 @@ impl<'s> Group<'s> {
     /// Does what `pg_ha database add` does, with the encoding and locale of the database that `there` is connected to.
     pub(super) fn add_database(&self, there: &Connection) -> Result<()> {
         let name = there.database();
-        access::admit_database(self.session, &name)?;
+        access_rules::admit_database(self.session, &name)?;
         roles::create_database_like(&self.first, there)?;
         let here = self.claim_database(&name)?;
         if !roles::is_node(&here)? {

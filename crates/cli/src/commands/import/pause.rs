@@ -16,7 +16,7 @@ use super::tables::{self, Kind, Relation};
 use super::{
     ImportOptions, jobs, rehearsal, rights, role_names, schema, seal, sql, start, stream, survey, views,
 };
-use crate::cluster::access;
+use crate::cluster::access_rules;
 use crate::cluster::connection::Connection;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
@@ -169,7 +169,7 @@ impl<'a> Move<'a> {
         let relations = require_current(database, &copy, group.history()?)?.relations;
         database.report_differences(&copy);
         // A member may have been down when the database was added.
-        access::admit_database(group.session, &database.name)?;
+        access_rules::admit_database(group.session, &database.name)?;
         let refresher = group.session.connection.in_database(&database.name)?;
         refresher.execute("SET default_transaction_read_only = off", &[])?;
         let mut copiers = Vec::new();

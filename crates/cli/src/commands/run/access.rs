@@ -1,30 +1,27 @@
-//! The member's `pg_hba.conf`, in step with `PG_HA_ALLOW` and `PG_HA_HBA`. Other lines of the file stay as they are.
+//! `PG_HA_ALLOW`, which changes the group's access rules, and `PG_HA_HBA`, which has the member's own lines of `pg_hba.conf`.
 
 use std::net::IpAddr;
 
+use pg_ha_config::access::ENTRY;
+use pg_ha_config::access::rules::{self, Cluster};
 use pg_ha_model::access::{self, RULES_BEGIN, RULES_END};
 use pg_ha_model::raw_text;
 
-use super::member::{self, Member};
+use super::member::{self, Member, Role};
+use super::record::Record;
 use super::volume::Volume;
-use crate::host::hba::{self, Network};
-use crate::host::{directory, machine};
+use crate::cluster::access_rules;
+use crate::cluster::connection::Connection;
+use crate::host::hba::{self, Network, Rule, file};
+use crate::host::{directory, machine, raft_log};
 use crate::terminal::error::{Error, Result};
 
 /// The record's key for `PG_HA_ALLOW`.
 const ALLOWED: &str = "allow";
 
-/// The line by which the founder admits a network to all databases. `pg_ha init` makes it `hostssl` in a group with TLS.
+/// The line by which the founder admits a network to all databases. `pg_ha init` makes it one of the group's rules.
 pub(super) fn founder_line(network: Network) -> String {
     access::founder_line("host", &network.to_string()) + "\n"
-}
-
-/// The type and the network of such a line.
-fn parse_founder_line(line: &str) -> Option<(&str, Network)> {
-    let mut words = line.split_whitespace();
-    let kind = words.next().filter(|kind| ["host", "hostssl"].contains(kind))?;
-    let network = Network::parse(words.nth(2)?).ok()?;
-    (access::founder_line(kind, &network.to_string()) == line).then_some((kind, network))
 }
 
 pub(super) fn parse_rule(line: &str) -> std::result::Result<String, String> {
@@ -34,19 +31,33 @@ pub(super) fn parse_rule(line: &str) -> std::result::Result<String, String> {
     }
 }
 
+fn declared(member: &Member) -> Option<String> {
+    member.allowed.as_deref().map(hba::list)
+}
+
+/// The networks that the variable had, if it has changed since it last took effect.
+fn former_networks(member: &Member, record: &Record) -> Option<Vec<Network>> {
+    let recorded = record.get(ALLOWED);
+    let former = recorded
+        .as_ref()
+        .map(|list| list.split(", ").flat_map(Network::parse).collect());
+    (recorded != declared(member)).then(|| former.unwrap_or_else(member::all_networks))
+}
+
+/// Prepares the file for a start. A group that has rules gets new networks only once the server runs, and until then the
+/// members must be able to reach each other from them.
 pub(super) fn apply(member: &Member, volume: &Volume) -> Result<()> {
-    let file = volume.data.join("pg_hba.conf");
-    let old = raw_text::decode(&std::fs::read(&file).unwrap_or_default());
-    let mut text = with_rules(&old, &[]);
-    let (recorded, declared) = (
-        volume.record.get(ALLOWED),
-        member.allowed.as_deref().map(hba::list),
-    );
-    if recorded != declared {
-        let former = recorded.map(|list| list.split(", ").flat_map(Network::parse).collect());
-        let former = former.unwrap_or_else(member::all_networks);
-        text = with_networks(&text, &member.database, &former, &member.networks());
-        if admits_own_address(member, &old) && !admits_own_address(member, &text) {
+    let path = volume.data.join("pg_hba.conf");
+    let has_rules = raft_log::read(&volume.state).is_ok_and(|state| state.entries.get(ENTRY).is_some());
+    let mut text = with_rules(&raw_text::decode(&std::fs::read(&path).unwrap_or_default()), &[]);
+    if !has_rules {
+        text = hba::with_founders_lines_marked(&text);
+    }
+    if let Some(former) = former_networks(member, &volume.record) {
+        let old = file::marked(&text);
+        let mut new = old.clone();
+        replace_networks(&mut new, &member.database, &former, &member.networks());
+        if admits_own_address(member, &old) && !admits_own_address(member, &new) {
             return Err(Error::new("PG_HA_ALLOW would shut the members out")
                 .detail(format!(
                     "No address of this member is in {}.",
@@ -54,12 +65,28 @@ pub(super) fn apply(member: &Member, volume: &Volume) -> Result<()> {
                 ))
                 .hint("Add the members' network."));
         }
+        let edits = if has_rules {
+            file::repairs(&text, &new)
+        } else {
+            file::edits(&text, &new)
+        };
+        text = edits.applied_to(&text);
     }
-    directory::edit_file(&file, |_| with_rules(&text, &member.hba_rules))?;
-    volume.record.set(ALLOWED, declared.as_deref())
+    directory::edit_file(&path, |_| with_rules(&text, &member.hba_rules))
 }
 
-fn admits_own_address(member: &Member, text: &str) -> bool {
+/// Changes the group's rules, but only after a change of the variable, so that those from `pg_ha allow` stay.
+pub(super) fn reconcile(member: &Member, record: &Record, own: &Connection) -> Result<()> {
+    if let Some(former) = former_networks(member, record).filter(|_| member.role != Role::Witness) {
+        access_rules::change_shared(own, &|list| {
+            replace_networks(list, &member.database, &former, &member.networks());
+            Ok(())
+        })?;
+    }
+    record.set(ALLOWED, declared(member).as_deref())
+}
+
+fn admits_own_address(member: &Member, list: &[Rule]) -> bool {
     // A pod's own name does not resolve yet when it starts.
     let addresses = match machine::is_loopback(&member.address.host) {
         true => machine::resolve(&member.address.host).unwrap_or_default(),
@@ -72,48 +99,30 @@ fn admits_own_address(member: &Member, text: &str) -> bool {
             addresses.filter(|address| !is_local(address)).collect()
         }
     };
-    let admitted = hba::networks_in(text);
     addresses
         .into_iter()
-        .any(|address| hba::missing(&admitted, &[Network::only(address)]).is_empty())
+        .any(|address| rules::knows(list, Network::only(address)))
 }
 
-/// The text without pg_ha's lines for those networks of `former` and of the founder that are not `wanted`, and with those
-/// for the new ones.
-fn with_networks(text: &str, database: &str, former: &[Network], wanted: &[Network]) -> String {
-    let of_founder = |line: &str| parse_founder_line(line).map(|(_, network)| network);
-    let present: Vec<Network> = text.lines().filter_map(of_founder).collect();
-    let is_dropped = |network: &Network| {
-        !wanted.contains(network) && (former.contains(network) || present.contains(network))
-    };
-    let is_kept = |line: &&str| {
-        !hba::networks_in(line)
-            .iter()
-            .chain(&of_founder(line))
-            .any(is_dropped)
-    };
-    let mut kept: String = text
-        .lines()
-        .filter(is_kept)
-        .flat_map(|line| [line, "\n"])
-        .collect();
-    // An adopted server has no such lines, and its other databases stay closed.
-    if !present.is_empty() {
-        let new = wanted.iter().filter(|network| !present.contains(network));
-        let remote_kind = hba::remote_client_kind(text);
-        for network in new.map(Network::to_string) {
-            let kind = if access::is_loopback(&network) {
-                "host"
-            } else {
-                &remote_kind
-            };
-            kept.extend([&access::founder_line(kind, &network), "\n"]);
-        }
+/// Admits the `wanted` networks as the `former` ones are, and those no longer.
+fn replace_networks(list: &mut Vec<Rule>, database: &str, former: &[Network], wanted: &[Network]) {
+    let present = rules::networks(list);
+    if present.is_empty() {
+        return;
     }
-    match hba::networks_in(text).is_empty() {
-        true => kept,
-        false => hba::with_networks_like(&kept, database, wanted, text),
-    }
+    let cluster = Cluster {
+        databases: vec![database.to_owned()],
+        home: former.iter().copied().find(|network| present.contains(network)),
+        ..Cluster::default()
+    };
+    wanted.iter().for_each(|network| cluster.admit(list, *network));
+    let is_dropped = |network: Network| {
+        former.contains(&network)
+            && present.contains(&network)
+            && !wanted.contains(&network)
+            && !network.is_loopback()
+    };
+    list.retain(|rule| rule.rejects() || !rule.network().is_some_and(is_dropped));
 }
 
 /// The text with these rules in place of earlier ones. Only the lines by which the members connect come before them.
@@ -128,7 +137,8 @@ fn with_rules(text: &str, rules: &[String]) -> String {
     }
     if !rules.is_empty() {
         let is_of_members = |line: &&&str| {
-            line.starts_with("local") || !hba::networks_in(line).is_empty() && line.contains(hba::LINK_ROLE)
+            line.starts_with("local")
+                || line.contains(access::MARK) && Rule::of_line(line).is_some_and(|it| it.is_link())
         };
         let top = lines.iter().take_while(is_of_members).count();
         let block = [RULES_BEGIN]
@@ -143,72 +153,28 @@ fn with_rules(text: &str, rules: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::hba::TlsScope;
 
     fn founded() -> String {
         let all = member::all_networks();
         let own: String = all.iter().copied().map(founder_line).collect();
         let text = format!("# initdb's\nhost all report 0.0.0.0/0 md5\n{own}");
-        hba::with_networks(&text, "shop", &hba::first_networks("127.0.0.1", &all).unwrap())
+        let networks = hba::first_networks("127.0.0.1", &all).unwrap();
+        hba::of_first_member(&hba::with_founders_lines_marked(&text), "shop", &networks, true)
     }
 
     #[test]
-    fn networks_are_replaced_and_the_administrators_lines_stay() {
-        let (all, narrow) = (member::all_networks(), [Network::parse("10.0.0.0/8").unwrap()]);
-        let narrowed = with_networks(&founded(), "shop", &all, &narrow);
-        assert_eq!(
-            hba::list(&hba::networks_in(&narrowed)),
-            "127.0.0.0/8, ::1/128, 10.0.0.0/8"
-        );
-        let open: Vec<&str> = narrowed.lines().filter(|line| line.contains("/0 ")).collect();
-        assert_eq!(open, ["host all report 0.0.0.0/0 md5"]);
-        assert!(narrowed.contains(&founder_line(narrow[0])));
-
-        let sorted = |text: &str| {
-            text.lines()
-                .map(str::to_owned)
-                .collect::<std::collections::BTreeSet<_>>()
-        };
-        assert_eq!(
-            sorted(&with_networks(&narrowed, "shop", &narrow, &all)),
-            sorted(&founded())
-        );
-    }
-
-    #[test]
-    fn a_new_network_needs_tls_if_the_former_did() {
+    fn a_new_network_takes_the_place_of_the_former_ones() {
         let narrow = [Network::parse("10.0.0.0/8").unwrap()];
-        for (scope, kinds) in [
-            (
-                TlsScope::All { is_container: true },
-                ["hostssl", "hostssl", "hostssl"],
-            ),
-            (TlsScope::Nodes, ["hostssl", "host", "host"]),
-        ] {
-            let text = with_networks(
-                &hba::with_tls(&founded(), scope),
-                "shop",
-                &member::all_networks(),
-                &narrow,
-            );
-            let lines = text.lines().filter(|line| line.contains("10.0.0.0/8"));
-            assert_eq!(
-                Vec::from_iter(lines.filter_map(|line| line.split(' ').next())),
-                kinds
-            );
-            assert_eq!(text.matches("/0 ").count(), 1, "{text}");
-        }
-    }
-
-    #[test]
-    fn a_replaced_network_passes_its_options_on() {
-        let [old, new] = ["10.1.0.0/16", "10.2.0.0/16"].map(|text| [Network::parse(text).unwrap()]);
-        let text = hba::with_tls(&hba::with_networks("", "shop", &old), TlsScope::Nodes);
-        let text = text.replacen("  # pg_ha", " clientcert=verify-full  # pg_ha", 1);
-        assert_eq!(
-            with_networks(&text, "shop", &old, &new),
-            text.replace("10.1.", "10.2.")
-        );
+        let mut list = file::marked(&founded());
+        replace_networks(&mut list, "shop", &member::all_networks(), &narrow);
+        let text = file::with_rules(&founded(), &list);
+        let open: Vec<&str> = text.lines().filter(|line| line.contains("/0 ")).collect();
+        assert_eq!(open, ["host all report 0.0.0.0/0 md5"]);
+        list.retain(|rule| !rule.is_for_loopback());
+        let wanted = "hostssl shop,replication ha_link 10.0.0.0/8 scram-sha-256
+                      hostssl all all 10.0.0.0/8 scram-sha-256
+                      hostssl shop,postgres all 10.0.0.0/8 scram-sha-256";
+        assert_eq!(list, file::all_rules(wanted));
     }
 
     #[test]

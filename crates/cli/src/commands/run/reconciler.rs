@@ -14,7 +14,7 @@ use super::logins::{self, LoginTask};
 use super::member::{Member, Role};
 use super::record::Record;
 use super::volume::Volume;
-use super::{certificate, monitor, notices, registration, sites};
+use super::{access, certificate, monitor, notices, registration, sites};
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::host::directory;
@@ -101,6 +101,7 @@ impl Reconciler {
             certificate::announce(member, record, own, || primary(member))
                 .map_err(|error| error.within("could not tell the other nodes of the new certificate"))
         });
+        once("PG_HA_ALLOW", &|| access::reconcile(member, record, own));
         once("PG_HA_REGION", &|| set_region(member, record));
         for (setting, declared) in sites::SETTINGS.iter().zip(&member.site_settings) {
             once(setting.variable, &|| {

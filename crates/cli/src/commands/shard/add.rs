@@ -8,7 +8,7 @@ use pg_ha_model::text::shell_word;
 use crate::cluster::connection::Connection;
 use crate::cluster::link::rotation;
 use crate::cluster::session::Session;
-use crate::cluster::{access, citus, shard_directory, status};
+use crate::cluster::{citus, shard_directory, status};
 use crate::setup::destination::Destination;
 use crate::setup::options::MemberOptions;
 use crate::setup::sharded::restored::{self, Restored};
@@ -38,13 +38,12 @@ pub(crate) fn run(options: &AddOptions) -> Result<()> {
     if let Some(location) = &options.backup_to {
         backups::check(location, &destination.path)?;
     }
-    let mut source = Source::open_coordinator(&options.member.from)?;
+    let source = Source::open_coordinator(&options.member.from)?;
     let destination = match destination.has_node(common)? {
         true => destination,
         false => {
             rotation::require_finished(&source.session, "add a group")?;
             first_member::create(common, options.backup_to.is_some(), destination, &source)?;
-            source.hba = access::read(source.connection(), "hba_file")?;
             Destination::inspect(common)?
         }
     };

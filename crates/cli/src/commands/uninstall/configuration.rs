@@ -12,7 +12,7 @@ pub(super) const MARK: &str = "# pg_ha uninstall";
 
 /// An awk program that drops the link role's lines of `pg_hba.conf`, and leaves the others without their marks.
 const WITHOUT_LINK_ROLE: &str =
-    r#"/[ \t]ha_link[ \t].*# pg_ha *$/ { next } { sub(/ *# pg_ha( uninstall)? *$/, ""); print }"#;
+    r#"/[ \t]ha_link[ \t].*# pg_ha( repair)? *$/ { next } { sub(/ *# pg_ha( uninstall)? *$/, ""); print }"#;
 
 /// Removes pg_ha from the settings and from `pg_hba.conf`, and reloads. Only on a server where the link role is gone: without
 /// its own lines, it would be admitted like a client.

@@ -209,7 +209,7 @@ fn check_certificates(primary: &Connection, role: &str) -> Result<()> {
         Some(rule) if primary.exists(sql, &[&LINK_ROLE])? => Err(Error::new(format!(
             "the standbys' client certificates would not admit role \"{role}\""
         ))
-        .detail(format!("This rule of pg_hba.conf checks their name: {}", rule.last_line.trim()))
+        .detail(format!("This rule of pg_hba.conf checks their name: {}", rule.masked()))
         .hint("Let it check a password and clientcert=verify-ca until the standbys have certificates for the new role.")),
         _ => Ok(()),
     }

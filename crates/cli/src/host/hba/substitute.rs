@@ -3,9 +3,10 @@
 //! Its lines go to the top of `pg_hba.conf`. They repeat the model's rules in their order, with every option, also those that
 //! reject and those that the model has through a group or `all`.
 
+use pg_ha_config::access::items;
 use pg_ha_model::sql::quote_identifier;
 
-use super::rule::{self, Rule};
+use super::Rule;
 
 /// A rule with what the server has made of it.
 pub(crate) struct ParsedRule {
@@ -19,7 +20,7 @@ pub(crate) struct ParsedRule {
 impl ParsedRule {
     /// The field of the databases, for a line in any file.
     fn databases(&self) -> String {
-        if !rule::items(&self.rule.databases).any(|item| item.starts_with('@')) {
+        if !items(&self.rule.databases).any(|item| item.starts_with('@')) {
             return self.rule.databases.clone();
         }
         let item = |name: &String| match name.as_str() {
@@ -30,7 +31,7 @@ impl ParsedRule {
     }
 
     fn is_for_replication(&self) -> bool {
-        rule::items(&self.databases()).any(|item| item == "replication")
+        items(&self.databases()).any(|item| item == "replication")
     }
 }
 
@@ -53,7 +54,7 @@ pub(crate) fn first_by_certificate(rules: &[ParsedRule]) -> Option<&Rule> {
         .iter()
         .filter(|rule| rule.matches_model && rule.is_for_replication());
     own.map(|parsed| &parsed.rule)
-        .find(|rule| rule.method.starts_with("cert") || rule.method.contains("verify-full"))
+        .find(|rule| rule.method == "cert" || rule.options.contains("verify-full"))
 }
 
 fn lines(rules: &[&ParsedRule], role: &str, databases: Option<&str>) -> Vec<String> {
@@ -63,7 +64,12 @@ fn lines(rules: &[&ParsedRule], role: &str, databases: Option<&str>) -> Vec<Stri
     let count = rules.iter().rposition(needed).map_or(0, |last| last + 1);
     let copy = |parsed: &&ParsedRule| {
         let databases = databases.map_or_else(|| parsed.databases(), str::to_owned);
-        parsed.rule.text_for(&databases, &quote_identifier(role))
+        let copy = Rule {
+            databases,
+            roles: quote_identifier(role),
+            ..parsed.rule.clone()
+        };
+        copy.to_string()
     };
     let mut lines = Vec::from_iter(rules[..count].iter().filter(|rule| rule.matches_model).map(copy));
     // Several databases may have the same rule.
@@ -100,11 +106,14 @@ host  all,replication  all  0.0.0.0/0  md5
     fn parsed(text: &str) -> Vec<ParsedRule> {
         let parse = |rule: Rule| ParsedRule {
             databases: vec!["a b".to_owned(), "replication".to_owned()],
-            matches_role: ["all", "new"].contains(&rule.users.as_str()),
-            matches_model: ["all", "ha_link", "+nodes"].contains(&rule.users.as_str()),
+            matches_role: ["all", "new"].contains(&rule.roles.as_str()),
+            matches_model: ["all", "ha_link", "+nodes"].contains(&rule.roles.as_str()),
             rule,
         };
-        rule::all(text).into_iter().map(parse).collect()
+        super::super::file::all_rules(text)
+            .into_iter()
+            .map(parse)
+            .collect()
     }
 
     #[test]
@@ -121,8 +130,8 @@ host  all,replication  all  0.0.0.0/0  md5
             ]
         );
         assert_eq!(
-            first_by_certificate(&parsed(RULES)).map(|rule| rule.number),
-            Some(3)
+            first_by_certificate(&parsed(RULES)).map(|rule| rule.address.as_str()),
+            Some("10.1.0.0/16")
         );
     }
 

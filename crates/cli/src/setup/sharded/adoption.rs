@@ -3,12 +3,14 @@
 //! The link role's password must be equal before Citus adds the group: Citus copies the coordinator's roles, and the
 //! group's standbys could no longer connect with the old one.
 
+use pg_ha_config::access::rules;
+
 use super::logins;
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::cluster::connection::Connection;
 use crate::cluster::link::{rotation, tls};
 use crate::cluster::session::Session;
-use crate::cluster::{access, node, superuser};
+use crate::cluster::{access_rules, node, superuser};
 use crate::host::{hba, machine, password};
 use crate::setup::options::ServerOptions;
 use crate::setup::source::Source;
@@ -58,8 +60,8 @@ fn verifies(link: &pg_ha_model::Conninfo) -> bool {
 /// Makes the group's and the cluster's members admit each other.
 pub(crate) fn admit(options: &ServerOptions, group: &Session, source: &Source) -> Result<()> {
     let (theirs, own) = (
-        hba::networks_in(&source.hba),
-        hba::networks_in(&access::read(&group.connection, "hba_file")?),
+        rules::networks(&access_rules::of_member(source.connection())?),
+        rules::networks(&access_rules::of_member(&group.connection)?),
     );
     let mut networks = [&theirs[..], &options.allow, &own].concat();
     for node in group.members() {
@@ -73,7 +75,7 @@ pub(crate) fn admit(options: &ServerOptions, group: &Session, source: &Source) -
             ));
         } else if !new.is_empty() {
             let what = format!("admit {} on the members of the {whose}", hba::list(&new));
-            options.step(&what, || access::allow_everywhere(session, &new))?;
+            options.step(&what, || access_rules::admit_networks(session, &new))?;
         }
     }
     Ok(())

@@ -48,13 +48,13 @@ pub(crate) fn create(
     if copy.is_none() {
         store_own_password(common, source)?;
     }
-    let networks = source.admit(&local)?;
+    let rules = source.admit(&local)?;
     let fill = |directory: &mut NewDirectory| {
         local.initdb(&directory.staging())?;
         source.copy_access_files(&directory.staging())
     };
     local.prepare("create a server", fill, |text| {
-        let text = hba::with_networks_like(text, &source.database, &networks, &source.hba);
+        let text = hba::of_further_member(text, &rules);
         match origin {
             Origin::New => hba::with_own_user(&text),
             _ => text,

@@ -153,7 +153,7 @@ fn adapt_to_version(workspace: &Workspace, layout: &Layout) -> Result<()> {
 }
 
 /// Leaves only the certificate authority in the new state directory and, on the primary, the group's parameters,
-/// passwords and lineage. A group that is founded takes its entries from that file.
+/// passwords, access rules and lineage. A group that is founded takes its entries from that file.
 pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     let [old, new] = [Side::Old, Side::New].map(|side| Files {
         data_directory: journal.layout.data(side),
@@ -188,11 +188,11 @@ pub(super) fn reset_state(journal: &Journal) -> Result<()> {
     let lineage = inherited.unwrap_or_else(|| old_identifier.cast_unsigned().to_string());
     entries.insert(LINEAGE.to_owned(), lineage);
     let old_state = raft_log::read(&old.state_directory)?;
-    let secrets = old_state
+    let kept = old_state
         .entries
         .iter()
-        .filter(|(key, _)| key.starts_with(passwords::PREFIX));
-    entries.extend(secrets.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        .filter(|(key, _)| key.starts_with(passwords::PREFIX) || *key == pg_ha_config::access::ENTRY);
+    entries.extend(kept.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let text = serde_json::to_vec(&entries).context(failed)?;
     directory::write_file(
         &new.state_directory.join(ENTRIES_FILE),

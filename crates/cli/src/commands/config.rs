@@ -1,0 +1,214 @@
+//! `pg_ha config`: the group's configuration as one document.
+
+use std::convert::Infallible;
+
+use pg_ha_config::document::Key;
+use pg_ha_config::plan::{Item, Plan, RuleChange, Wanted};
+
+use crate::cluster::configuration::{self, file};
+use crate::cluster::session::Session;
+use crate::cluster::target::Target;
+use crate::host::hba::Rule;
+use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum ConfigAction {
+    /// Print the group's configuration as TOML, without secrets
+    Show(Target),
+    /// Change one group setting, parameter, option of the backups or option of a member
+    Set {
+        /// A name such as sync_count, work_mem, backup.retention or members.n3.priority
+        name: String,
+        /// The new value
+        #[arg(required_unless_present = "reset", allow_negative_numbers = true)]
+        value: Option<String>,
+        /// Return to the default
+        #[arg(long, conflicts_with = "value")]
+        reset: bool,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Make the group's configuration that of a file
+    Apply {
+        /// A file such as "pg_ha config show" prints, or - for the standard input
+        #[arg(value_parser = Input::read)]
+        file: Input,
+        /// Return what the file omits to its default
+        #[arg(long)]
+        prune: bool,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChangeOptions {
+    /// Print the differences, change nothing, and exit with 1 if there are any
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before a change that gives up data
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// A file, read before root becomes the server's user.
+#[derive(Debug, Clone)]
+pub(crate) struct Input {
+    name: String,
+    text: Result<String>,
+}
+
+impl Input {
+    fn read(name: &str) -> std::result::Result<Input, Infallible> {
+        let text = if name == "-" {
+            std::io::read_to_string(std::io::stdin())
+        } else {
+            std::fs::read_to_string(name)
+        };
+        Ok(Input {
+            name: name.to_owned(),
+            text: text.map_err(|error| Error::new(format!("could not read \"{name}\": {error}"))),
+        })
+    }
+
+    fn wanted(&self) -> Result<Wanted> {
+        let wanted = file::parse(&self.text.clone()?)?;
+        // As after a "show" that has failed. Pruning would turn everything off.
+        if wanted == Wanted::default() {
+            return Err(Error::new(format!("\"{}\" has no setting", self.name)));
+        }
+        Ok(wanted)
+    }
+}
+
+impl ConfigAction {
+    pub(crate) fn target(&self) -> &Target {
+        match self {
+            ConfigAction::Show(target) => target,
+            ConfigAction::Set { options, .. } | ConfigAction::Apply { options, .. } => &options.target,
+        }
+    }
+}
+
+/// Returns false if a dry run has found differences.
+pub(crate) fn run(session: impl Fn() -> Result<Session>, action: &ConfigAction) -> Result<bool> {
+    match action {
+        ConfigAction::Show(_) => show(&session()?).map(|()| true),
+        ConfigAction::Set {
+            name, value, options, ..
+        } => {
+            let item = Item {
+                key: Key::parse(name),
+                value: value.clone(),
+                line: None,
+            };
+            let wanted = Wanted {
+                items: vec![item],
+                ..Wanted::default()
+            };
+            let primary = session()?.into_primary()?;
+            let plan = configuration::plan(&primary.connection, &wanted)?;
+            if let Some(name) = plan.strangers.first() {
+                return Err(Error::new(format!(
+                    "group \"{}\" has no member \"{name}\"",
+                    primary.group
+                )));
+            }
+            change(&primary, &plan, options)
+        }
+        ConfigAction::Apply { file, prune, options } => {
+            let wanted = Wanted {
+                prunes: *prune,
+                ..file.wanted()?
+            };
+            let primary = session()?.into_primary()?;
+            change(
+                &primary,
+                &configuration::plan(&primary.connection, &wanted)?,
+                options,
+            )
+        }
+    }
+}
+
+/// A standby's catalog may lag, so the primary is asked if it answers.
+fn show(session: &Session) -> Result<()> {
+    let sql = "SELECT node_name FROM ha.status \
+                WHERE role = 'primary' AND state = 'running' AND group_name = $1 AND NOT is_local";
+    let name = session.connection.value(sql, &[&session.group])?;
+    // On a witness this fails, with the reason.
+    session.node(&session.name)?;
+    let primary = name.and_then(|name| session.move_to(session.node(&name).ok()?).ok());
+    let document = configuration::document(&primary.as_ref().unwrap_or(session).connection)?;
+    say!("{}", document.trim_end());
+    Ok(())
+}
+
+fn print_rules(change: &RuleChange) {
+    let from = change.from.as_deref().unwrap_or_default();
+    let to = Vec::from_iter(change.to.iter().map(Rule::masked));
+    let removed = from.iter().filter(|rule| !to.contains(rule));
+    removed.for_each(|rule| say!("access: - {rule}"));
+    let added = to.iter().filter(|rule| !from.contains(rule));
+    added.for_each(|rule| say!("access: + {rule}"));
+    if change.from.is_none() {
+        say!("access: these replace each member's lines that end in \"# pg_ha\"");
+    } else if from == to {
+        say!("access: a secret changes");
+    } else if !from
+        .iter()
+        .filter(|rule| to.contains(rule))
+        .eq(to.iter().filter(|rule| from.contains(rule)))
+    {
+        say!("access: the order of the rules changes");
+    }
+}
+
+fn print_differences(plan: &Plan) {
+    for change in &plan.changes {
+        let to = change.to.as_ref().map(|to| change.key.shown(to));
+        let [from, to] = [&change.from, &to].map(|value| value.as_deref().unwrap_or("(not set)"));
+        let note = if change.needs_restart {
+            ", after a restart"
+        } else {
+            ""
+        };
+        say!("{}: {from} -> {to}{note}", change.key);
+    }
+    plan.rules.iter().for_each(print_rules);
+    for name in &plan.strangers {
+        say!("members.{name}: left out, because the group has no such member");
+    }
+}
+
+fn change(primary: &Session, plan: &Plan, options: &ChangeOptions) -> Result<bool> {
+    print_differences(plan);
+    if plan.is_empty() {
+        output::unchanged("Nothing to change.");
+        return Ok(!options.dry_run || plan.strangers.is_empty());
+    }
+    if options.dry_run {
+        plan.losses.iter().for_each(|loss| say!("{loss}"));
+        return Ok(false);
+    }
+    if !plan.losses.is_empty() {
+        output::confirm(&plan.losses.join("\n"), options.yes)?;
+    }
+    configuration::carry_out(&primary.connection, plan)?;
+    if plan.backup_awaits_restart {
+        return Err(
+            Error::new("the backups are not on yet, because archive_mode needs a restart")
+                .detail("All other changes are made.")
+                .hint("Run \"pg_ha restart\", and then this command again."),
+        );
+    }
+    if plan.changes.iter().any(|change| change.needs_restart) {
+        say!("Done. For the changes that need a restart, run: pg_ha restart");
+    } else {
+        say!("Done.");
+    }
+    Ok(true)
+}

@@ -1,0 +1,408 @@
+//! A list of rules, and its usual changes.
+
+use pg_ha_model::access::LINK_ROLE;
+
+use super::rule::name_of;
+use super::{Network, Rule, items, quoted_name};
+
+pub const SCRAM: &str = "scram-sha-256";
+/// The command finds a server's first replicated database through this one.
+const ENTRANCE: &str = "postgres";
+
+/// The rules as the group stores them.
+pub fn text(rules: &[Rule]) -> String {
+    rules.iter().map(|rule| format!("{rule}\n")).collect()
+}
+
+/// That text without its secrets.
+pub fn masked_text(rules: &[Rule]) -> String {
+    text(&Vec::from_iter(rules.iter().map(Rule::masked)))
+}
+
+/// What members compare of their lists.
+pub fn checksum(rules: &[Rule]) -> u32 {
+    crc32fast::hash(text(rules).as_bytes())
+}
+
+/// Adds a rule unless the list has it. The nodes' rules come first, then those that reject, and then the others.
+pub fn add(rules: &mut Vec<Rule>, rule: Rule) {
+    if rules.contains(&rule) {
+        return;
+    }
+    let index = match (rule.is_link(), rule.rejects()) {
+        (true, true) => 0,
+        (false, false) => rules.len(),
+        _ => rules.iter().take_while(|rule| rule.is_link()).count(),
+    };
+    rules.insert(index, rule);
+}
+
+fn admits_nodes(rule: &Rule) -> bool {
+    rule.is_link() && !rule.rejects()
+}
+
+fn admits_clients(rule: &Rule) -> bool {
+    !rule.is_link() && !rule.rejects() && !rule.is_exception()
+}
+
+/// The networks from which the nodes are admitted.
+pub fn networks(rules: &[Rule]) -> Vec<Network> {
+    let mut networks = Vec::new();
+    for network in rules
+        .iter()
+        .filter(|rule| admits_nodes(rule))
+        .filter_map(Rule::network)
+    {
+        if !networks.contains(&network) {
+            networks.push(network);
+        }
+    }
+    networks
+}
+
+/// Whether the list has a rule for the nodes in this network, or in a wider one.
+pub fn knows(rules: &[Rule], network: Network) -> bool {
+    rules.iter().any(|rule| rule.is_link() && rule.spans(network))
+}
+
+/// The databases to which the nodes are admitted.
+fn databases(rules: &[Rule]) -> Vec<String> {
+    let of_nodes = rules.iter().filter(|rule| admits_nodes(rule));
+    of_nodes
+        .flat_map(|rule| items(&rule.databases).filter_map(name_of))
+        .collect()
+}
+
+/// What new rules for a cluster need to know of it.
+#[derive(Debug, Clone, Default)]
+pub struct Cluster {
+    /// The replicated ones.
+    pub databases: Vec<String>,
+    /// Where a present member is.
+    pub home: Option<Network>,
+    /// Whether the nodes log in as [`LINK_ROLE`].
+    pub has_link_role: bool,
+    pub has_tls: bool,
+}
+
+impl Cluster {
+    fn plain_rule(&self, other_database: &str, roles: &str, address: &str) -> Rule {
+        let mut databases = Vec::from_iter(self.databases.iter().map(|name| quoted_name(name)));
+        if !databases.iter().any(|name| name == other_database) {
+            databases.push(other_database.to_owned());
+        }
+        let mut rule = Rule {
+            kind: "host".to_owned(),
+            databases: databases.join(","),
+            roles: roles.to_owned(),
+            address: address.to_owned(),
+            method: SCRAM.to_owned(),
+            options: String::new(),
+        };
+        if self.has_tls && (rule.is_link() || !rule.is_for_loopback()) {
+            "hostssl".clone_into(&mut rule.kind);
+        }
+        rule
+    }
+
+    /// The rule for all clients at an address, where no present one is its model.
+    pub fn client_rule(&self, address: &str) -> Rule {
+        self.plain_rule(ENTRANCE, "all", address)
+    }
+
+    /// The rules that the members' own network has for the replicated databases, copied for another network. A method that
+    /// checks nothing does not spread.
+    pub fn rules_for(&self, rules: &[Rule], network: Network) -> Vec<Rule> {
+        let rank = |rule: &&Rule| {
+            (
+                self.home.is_some_and(|home| rule.spans(home)),
+                !rule.is_for_loopback(),
+            )
+        };
+        let link = rules
+            .iter()
+            .rev()
+            .filter(|rule| admits_nodes(rule))
+            .max_by_key(rank);
+        let replicated = databases(rules);
+        let is_model = |rule: &&Rule| {
+            let is_replicated =
+                rule.databases == "all" || replicated.iter().any(|name| rule.names_database(name));
+            link.is_some_and(|link| link.address == rule.address)
+                && (rule.is_link() || rule.rejects() || is_replicated && !rule.is_exception())
+        };
+        let mut copies = Vec::from_iter(rules.iter().filter(is_model).cloned());
+        for copy in &mut copies {
+            if let Some(link) =
+                link.filter(|_| copy.admits_either_way() && copy.is_for_loopback() && !network.is_loopback())
+            {
+                copy.kind.clone_from(&link.kind);
+            }
+            if ["trust", "ident", "password"].contains(&copy.method.as_str()) {
+                SCRAM.clone_into(&mut copy.method);
+                copy.options =
+                    Vec::from_iter(copy.options.split(' ').filter(|it| it.starts_with("client"))).join(" ");
+            }
+            copy.address = network.to_string();
+        }
+        if link.is_none() && self.has_link_role {
+            copies.push(self.plain_rule("replication", LINK_ROLE, &network.to_string()));
+        }
+        if !copies.iter().any(admits_clients) {
+            copies.push(self.client_rule(&network.to_string()));
+        }
+        copies
+    }
+
+    /// Admits the nodes and the clients of a network. Rules that it has already may have been narrowed, and get no others
+    /// beside them.
+    pub fn admit(&self, rules: &mut Vec<Rule>, network: Network) {
+        let present = Vec::from_iter(rules.iter().filter(|rule| rule.network() == Some(network)));
+        let has_nodes = present.iter().any(|rule| rule.is_link());
+        if has_nodes && present.iter().any(|rule| admits_clients(rule)) {
+            return;
+        }
+        for rule in self.rules_for(rules, network) {
+            if !(has_nodes && rule.is_link()) {
+                add(rules, rule);
+            }
+        }
+    }
+
+    /// Admits those of the networks that the rules do not know yet.
+    pub fn admit_unknown(&self, rules: &mut Vec<Rule>, networks: &[Network]) {
+        for &network in networks {
+            if !knows(rules, network) {
+                self.admit(rules, network);
+            }
+        }
+    }
+
+    /// Admits the nodes alone, from those of the networks that the rules do not know yet.
+    pub fn admit_nodes(&self, rules: &mut Vec<Rule>, networks: &[Network]) {
+        for &network in networks {
+            if !knows(rules, network) {
+                let new = self.rules_for(rules, network).into_iter().filter(Rule::is_link);
+                new.for_each(|rule| add(rules, rule));
+            }
+        }
+    }
+
+    /// Admits a network's clients, to these databases or as these roles, with the method of the members' own network.
+    pub fn admit_clients(&self, rules: &mut Vec<Rule>, network: Network, selection: &Selection) {
+        let plain = self.client_rule(&network.to_string());
+        let models = self.rules_for(rules, network);
+        let model = models
+            .into_iter()
+            .find(admits_clients)
+            .unwrap_or_else(|| plain.clone());
+        let rule = Rule {
+            databases: selection.databases.clone().unwrap_or(plain.databases),
+            roles: selection.roles.clone().unwrap_or_else(|| model.roles.clone()),
+            ..model
+        };
+        add(rules, rule);
+    }
+}
+
+/// Lets the clients whom a network's selected rules admit with TLS do without it. The error is a rule that cannot.
+pub fn waive_tls(rules: &mut Vec<Rule>, network: Network, selection: &Selection) -> Result<(), String> {
+    let is_selected = |rule: &&Rule| {
+        admits_clients(rule)
+            && rule.network() == Some(network)
+            && selection
+                .databases
+                .as_ref()
+                .is_none_or(|it| *it == rule.databases)
+            && selection.roles.as_ref().is_none_or(|it| *it == rule.roles)
+    };
+    for mut rule in Vec::from_iter(rules.iter().filter(is_selected).cloned()) {
+        if rule.needs_certificate() {
+            return Err(rule.masked().to_string());
+        }
+        "hostnossl".clone_into(&mut rule.kind);
+        add(rules, rule);
+    }
+    Ok(())
+}
+
+/// Makes the nodes' rules require TLS, and if asked those of other hosts' clients. One that rejects goes on rejecting without
+/// TLS too.
+pub fn require_tls(rules: &mut [Rule], of_clients: bool) {
+    for rule in rules.iter_mut().filter(|rule| rule.admits_either_way()) {
+        if rule.is_link() || of_clients && !rule.is_for_loopback() {
+            "hostssl".clone_into(&mut rule.kind);
+        }
+    }
+}
+
+/// Gives a new replicated database the first one's rules. Those that admit a network to that database alone stay so.
+pub fn add_database(rules: &mut [Rule], name: &str) {
+    let known = databases(rules);
+    let Some(model) = known.first().filter(|_| !known.iter().any(|it| it == name)) else {
+        return;
+    };
+    let of_nodes = Vec::from_iter(
+        rules
+            .iter()
+            .filter(|it| it.is_link())
+            .map(|it| it.address.clone()),
+    );
+    for rule in rules.iter_mut() {
+        let is_general = rule.rejects() || rule.names_database(ENTRANCE) || of_nodes.contains(&rule.address);
+        if is_general && rule.names_database(model) && !rule.names_database(name) {
+            let mut list = Vec::from_iter(items(&rule.databases).map(str::to_owned));
+            let is_other = |item: &&String| ["replication", ENTRANCE].contains(&item.as_str());
+            let others = list.iter().skip(1).rev().take_while(is_other).count();
+            list.insert(list.len() - others, quoted_name(name));
+            rule.databases = list.join(",");
+        }
+    }
+}
+
+/// The fields that a user has named. None stands for any.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    pub kind: Option<String>,
+    pub databases: Option<String>,
+    pub roles: Option<String>,
+}
+
+/// A list without the items of another. None if it has none of them.
+fn without_items(list: &str, removed: &str) -> Option<String> {
+    let is_same =
+        |one: &str, other: &str| one == other || name_of(one).is_some() && name_of(one) == name_of(other);
+    let kept = Vec::from_iter(items(list).filter(|item| !items(removed).any(|it| is_same(item, it.trim()))));
+    (kept.len() < items(list).count()).then(|| kept.join(","))
+}
+
+/// Takes the selected databases and roles out of the rules for an address. Returns how many rules have changed or gone.
+pub fn remove(rules: &mut Vec<Rule>, address: &str, selection: &Selection) -> usize {
+    let mut count = 0;
+    for rule in std::mem::take(rules) {
+        let rest = |list: &str, named: &Option<String>| match named {
+            Some(named) => without_items(list, named),
+            None => Some(String::new()),
+        };
+        let is_meant =
+            rule.address == address && selection.kind.as_ref().is_none_or(|kind| *kind == rule.kind);
+        let rests = rest(&rule.databases, &selection.databases).zip(rest(&rule.roles, &selection.roles));
+        let Some((databases, roles)) = rests.filter(|_| is_meant) else {
+            rules.push(rule);
+            continue;
+        };
+        count += 1;
+        // The other databases keep all roles, and the selected ones keep the other roles.
+        if !databases.is_empty() {
+            rules.push(Rule {
+                databases: databases.clone(),
+                ..rule.clone()
+            });
+        }
+        if !roles.is_empty() {
+            let selected = without_items(&rule.databases, &databases);
+            rules.push(Rule {
+                databases: selected.unwrap_or_else(|| rule.databases.clone()),
+                roles,
+                ..rule
+            });
+        }
+    }
+    count
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::all_rules;
+    use super::*;
+
+    fn network(text: &str) -> Network {
+        Network::parse(text).unwrap()
+    }
+
+    fn cluster(home: &str) -> Cluster {
+        Cluster {
+            databases: vec!["shop".to_owned()],
+            home: Some(network(home)),
+            has_link_role: true,
+            has_tls: true,
+        }
+    }
+
+    fn founded() -> Vec<Rule> {
+        let mut rules = Vec::new();
+        cluster("127.0.0.1").admit_unknown(
+            &mut rules,
+            &["127.0.0.0/8", "10.1.0.0/16", "10.1.2.3"].map(network),
+        );
+        rules
+    }
+
+    #[test]
+    fn other_hosts_need_tls_unless_they_are_an_exception() {
+        let mut rules = founded();
+        waive_tls(&mut rules, network("10.1.0.0/16"), &Selection::default()).unwrap();
+        add_database(&mut rules, "a b");
+        let wanted = all_rules(
+            "hostssl shop,\"a b\",replication ha_link 127.0.0.0/8 scram-sha-256
+             hostssl shop,\"a b\",replication ha_link 10.1.0.0/16 scram-sha-256
+             host shop,\"a b\",postgres all 127.0.0.0/8 scram-sha-256
+             hostssl shop,\"a b\",postgres all 10.1.0.0/16 scram-sha-256
+             hostnossl shop,\"a b\",postgres all 10.1.0.0/16 scram-sha-256",
+        );
+        assert_eq!(rules, wanted);
+        add_database(&mut rules, "a b");
+        cluster("10.1.0.1").admit(&mut rules, network("10.1.0.0/16"));
+        require_tls(&mut rules, true);
+        assert_eq!(rules, wanted);
+    }
+
+    #[test]
+    fn a_new_network_is_admitted_as_the_members_own() {
+        let mut rules = all_rules(
+            "hostssl shop,replication ha_link 10.9.0.0/16 md5
+             hostssl shop,replication ha_link 10.1.0.0/16 trust clientcert=verify-full
+             host all bob 10.1.0.0/16 reject
+             hostssl shop +staff 10.1.0.0/16 cert
+             hostssl other carol 10.1.0.0/16 md5
+             hostnossl shop +staff 10.1.0.0/16 md5",
+        );
+        let new = network("10.2.0.0/16");
+        cluster("10.1.0.1").admit(&mut rules, new);
+        assert!(waive_tls(&mut rules, new, &Selection::default()).is_err());
+        rules.retain(|rule| rule.network() == Some(new));
+        let wanted = "hostssl shop,replication ha_link 10.2.0.0/16 scram-sha-256 clientcert=verify-full
+                      host all bob 10.2.0.0/16 reject
+                      hostssl shop +staff 10.2.0.0/16 cert";
+        assert_eq!(rules, all_rules(wanted));
+    }
+
+    #[test]
+    fn a_rule_for_one_database_does_not_get_a_new_one() {
+        let mut rules = founded();
+        let selection = Selection {
+            databases: Some("shop".to_owned()),
+            ..Selection::default()
+        };
+        cluster("10.1.0.1").admit_clients(&mut rules, network("10.3.0.1"), &selection);
+        add_database(&mut rules, "wiki");
+        assert_eq!(
+            rules[4..],
+            all_rules("hostssl shop all 10.3.0.1/32 scram-sha-256")
+        );
+    }
+
+    #[test]
+    fn a_removal_takes_only_what_is_named() {
+        let mut rules = all_rules("host a,b x,y ::1/128 md5\nhost a all ::1/128 md5\nhost a x all md5");
+        let selection = Selection {
+            kind: None,
+            databases: Some("\"a\"".to_owned()),
+            roles: Some("x".to_owned()),
+        };
+        assert_eq!(remove(&mut rules, "::1/128", &selection), 1);
+        let rest = "host b x,y ::1/128 md5\nhost a y ::1/128 md5\nhost a all ::1/128 md5\nhost a x all md5";
+        assert_eq!(rules, all_rules(rest));
+        assert_eq!(remove(&mut rules, "::1/128", &Selection::default()), 3);
+    }
+}

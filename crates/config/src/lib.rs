@@ -1,0 +1,11 @@
+//! A group's configuration: its access rules, the document that has all of it, and the plan that makes a group equal to a
+//! document.
+//!
+//! Everything here is pure: no PostgreSQL, no operating system, no clock.
+#![forbid(unsafe_code)]
+
+pub mod access;
+pub mod document;
+pub mod plan;
+pub mod settings;
+pub mod value;

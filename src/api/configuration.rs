@@ -1,0 +1,79 @@
+//! The group's access rules, and its configuration as one document.
+
+use pg_ha_config::access::Rule;
+use pg_ha_config::access::rules::{self, Selection};
+use pgrx::pg_extern;
+use serde_json::json;
+
+use super::arguments::{longest_duration, optional, required, text};
+use crate::configuration;
+use crate::group::{access, document};
+use crate::node::peer::handshake::invalid;
+use crate::pg::error::or_raise;
+use crate::pg::text::{Json, Text};
+
+#[pg_extern(sql = false)]
+fn access_add(
+    address: Option<Text>,
+    database: Option<Text>,
+    role: Option<Text>,
+    method: Option<Text>,
+    options: Option<Text>,
+    kind: Option<Text>,
+    rule_number: Option<i32>,
+) -> bool {
+    let rule = Rule {
+        address: text("address", address),
+        kind: optional(kind).unwrap_or_default(),
+        databases: optional(database).unwrap_or_default(),
+        roles: text("role", role),
+        method: text("method", method),
+        options: optional(options).unwrap_or_default(),
+    };
+    or_raise(access::add(rule, rule_number))
+}
+
+#[pg_extern(sql = false)]
+fn access_drop(address: Option<Text>, database: Option<Text>, role: Option<Text>, kind: Option<Text>) -> i32 {
+    let selection = Selection {
+        kind: optional(kind),
+        databases: optional(database),
+        roles: optional(role),
+    };
+    or_raise(access::remove(&text("address", address), &selection)) as i32
+}
+
+#[pg_extern(sql = false)]
+fn access_read() -> Json {
+    let rules = access::shared().unwrap_or_default();
+    Json(json!(Vec::from_iter(rules.iter().map(Rule::masked))))
+}
+
+#[pg_extern(sql = false)]
+fn access_lines() -> Option<Text> {
+    access::shared().map(|shared| Text(rules::text(&shared)))
+}
+
+#[pg_extern(sql = false)]
+fn access_replace(expected: Option<Text>, lines: Option<Text>) -> Option<Text> {
+    let lacking = or_raise(access::replace(
+        optional(expected).as_deref(),
+        &text("lines", lines),
+    ));
+    lacking.map(|names| Text(names.join(", ")))
+}
+
+#[pg_extern(sql = false)]
+fn config_document() -> Text {
+    Text(or_raise(document::text()))
+}
+
+#[pg_extern(sql = false)]
+fn config_plan(wanted: Option<Json>) -> Json {
+    let wanted =
+        serde_json::from_value(required("wanted", wanted).0).map_err(|error| invalid("request", &error));
+    Json(json!(or_raise(configuration::plan(
+        or_raise(wanted),
+        longest_duration
+    ))))
+}

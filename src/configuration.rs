@@ -1,0 +1,221 @@
+//! The plan for a configuration file: every check that can be made before the first change, and the changes in their order.
+//! The caller makes them, with the function of each store.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pg_ha_backup_policy::config::Driver;
+use pg_ha_config::document::{Document, Key, NO_SCHEDULE, REGION};
+use pg_ha_config::plan::{self, Change, Plan, Wanted, location_key};
+use pg_ha_config::value;
+use pg_ha_model::conninfo::MASK;
+use pgrx::datum::Interval;
+use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
+
+use crate::backup::commands as backups;
+use crate::group::{access, document, parameters};
+use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::pg::error::{Report, SqlResult};
+use crate::pg::wal::files::archiver;
+use crate::pg::{parameter, spi, subxact};
+use crate::topology::{commands, options};
+
+/// How long an interval counts as a retention.
+type Length = fn(Interval) -> Duration;
+
+fn invalid(message: impl Into<String>) -> Report {
+    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.into())
+}
+
+fn at(line: Option<usize>, report: Report) -> Report {
+    match line {
+        Some(line) => report.prefixed(&format!("line {line}")),
+        None => report,
+    }
+}
+
+/// The value itself, or the group's spelling if that means the same.
+fn parameter_value(name: &str, given: &str, present: Option<&str>) -> SqlResult<String> {
+    if given.contains(MASK) {
+        return Err(invalid(format!("the value of parameter \"{name}\" is masked"))
+            .hint("Write the secret itself, or leave the parameter out."));
+    }
+    parameters::validate(name, given)?;
+    let sql =
+        "SELECT vartype, coalesce(unit, '') FROM pg_catalog.pg_settings WHERE pg_catalog.lower(name) = $1";
+    let found = spi::read_one(sql, &[name.into()], |row| {
+        Ok((row.get::<String>(1)?, row.get::<String>(2)?))
+    })?;
+    let (kind, unit) = found.unwrap_or_default();
+    Ok(present
+        .filter(|present| value::are_same(&kind, &unit, present, given))
+        .unwrap_or(given)
+        .to_owned())
+}
+
+fn retention(given: &str, length: Length) -> SqlResult<String> {
+    let hint = "Write how far back restores must be able to go, such as \"14 days\".";
+    // An interval would take it for seconds.
+    if given.parse::<f64>().is_ok() {
+        return Err(invalid(format!("retention {given} has no unit")).hint(hint));
+    }
+    let interval = spi::read_one("SELECT $1::interval", &[given.into()], |row| {
+        row.get::<Interval>(1)
+    })?;
+    let micros = interval.and_then(|interval| i64::try_from(length(interval).as_micros()).ok());
+    let micros = micros.filter(|micros| *micros > 0);
+    micros
+        .map(value::interval)
+        .ok_or_else(|| invalid("retention must be positive and finite").hint(hint))
+}
+
+/// Validates a value, and spells it as the group does.
+fn spelled(key: &Key, given: &str, present: Option<&str>, length: Length) -> SqlResult<String> {
+    let trimmed = given.trim();
+    Ok(match (key, key.name()) {
+        (Key::Parameter(name), _) => parameter_value(name, given, present)?,
+        (Key::Group(name), _) => commands::check_setting(name, trimmed).map(|()| trimmed.to_owned())?,
+        (Key::Backup(_), "retention") => retention(trimmed, length)?,
+        (Key::Backup(_), "schedule" | "verify_schedule") if trimmed.is_empty() || trimmed == NO_SCHEDULE => {
+            NO_SCHEDULE.to_owned()
+        }
+        (Key::Backup(_), name @ ("schedule" | "verify_schedule")) => {
+            backups::validate_schedule(name, Some(trimmed)).map(|()| trimmed.to_owned())?
+        }
+        (Key::Member { .. }, REGION) => options::region(Some(trimmed.to_owned()))?.unwrap_or_default(),
+        (Key::Member { .. }, "priority") => options::parse_priority(given)?.to_string(),
+        (Key::Member { .. }, "weight") => options::parse_weight(given)?.to_string(),
+        (Key::Member { .. }, _) if key.default_value().is_some() => match value::boolean(given) {
+            Some(is_on) => if is_on { "on" } else { "off" }.to_owned(),
+            None => {
+                return Err(
+                    invalid(format!("invalid value \"{given}\" for {key}")).hint("Use true or false.")
+                );
+            }
+        },
+        _ => trimmed.to_owned(),
+    })
+}
+
+/// Checks the repository, and adds `archive_mode` to the plan if the backups need it.
+fn check_backups(present: &Document, wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
+    let driver_key = Key::Backup("driver".to_owned());
+    let is_changed = plan
+        .changes
+        .iter()
+        .any(|change| matches!(change.key, Key::Backup(_)));
+    let Some(location) = plan.outcome(present, &location_key()).filter(|_| is_changed) else {
+        return Ok(());
+    };
+    let driver = plan.outcome(present, &driver_key).unwrap_or_default();
+    let line = wanted.line_of(&if Driver::parse(driver).is_some() {
+        location_key()
+    } else {
+        driver_key
+    });
+    let repository =
+        backups::validate_repository(driver, location.to_owned()).map_err(|report| at(line, report))?;
+    let is_new = plan.change_of(&location_key()).is_some();
+    if is_new && repository.driver == Driver::Directory && !Path::new(location).is_dir() {
+        let report = invalid(format!("backup location \"{location}\" is not a directory"));
+        return Err(at(
+            line,
+            report.hint("Create or mount it on every member, writable by the server's user."),
+        ));
+    }
+    plan.backup_awaits_restart = !archiver::is_enabled();
+    let key = Key::Parameter("archive_mode".to_owned());
+    let is_off = plan
+        .outcome(present, &key)
+        .is_none_or(|mode| value::boolean(mode) == Some(false));
+    if plan.backup_awaits_restart && is_off {
+        if let Some(line) = wanted.line_of(&key) {
+            return Err(at(
+                Some(line),
+                invalid("backups require \"archive_mode\" to be on"),
+            ));
+        }
+        plan.changes.retain(|change| change.key != key);
+        plan.changes.push(Change {
+            from: present.get(&key).map(|from| key.shown(from)),
+            key,
+            to: Some("on".to_owned()),
+            needs_restart: true,
+        });
+    }
+    Ok(())
+}
+
+/// Checks that this server would start after all changes of parameters. A refusal names a line that fails alone too.
+fn check_parameters(wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
+    let mut changes = Vec::new();
+    for change in &mut plan.changes {
+        if let Key::Parameter(name) = &change.key {
+            change.needs_restart = parameter::requires_restart(name);
+            changes.push((name.as_str(), change.to.as_deref()));
+        }
+    }
+    let Err(report) = parameters::try_changes(&changes) else {
+        return Ok(());
+    };
+    for change in changes.iter().copied() {
+        if let Err(report) = parameters::try_changes(&[change]) {
+            return Err(at(wanted.line_of(&Key::Parameter(change.0.to_owned())), report));
+        }
+    }
+    Err(report)
+}
+
+fn check_members(wanted: &Wanted, plan: &Plan) -> SqlResult<()> {
+    let key = Key::Member {
+        member: require_local_node()?.node_name,
+        option: "reporting".to_owned(),
+    };
+    if plan
+        .change_of(&key)
+        .is_some_and(|change| change.to.as_deref() == Some("on"))
+    {
+        let report = invalid(format!("cannot set {key}, because that member is the primary"));
+        return Err(at(wanted.line_of(&key), report.hint("Switch over first.")));
+    }
+    Ok(())
+}
+
+fn check_rules(present: &Document, wanted: &Wanted, plan: &Plan) -> SqlResult<()> {
+    let Some(change) = &plan.rules else { return Ok(()) };
+    access::check::run(&access::complete(&change.to, &present.rules)?).map_err(|refusal| {
+        let line = refusal
+            .rule
+            .and_then(|index| wanted.rules.as_ref()?.get(index)?.0);
+        at(line, refusal.report)
+    })
+}
+
+/// Changes nothing.
+pub(crate) fn plan(mut wanted: Wanted, length: Length) -> SqlResult<Plan> {
+    reject_in_recovery("plan a change of the configuration")?;
+    let mut present = document::read()?;
+    let names_backups = wanted.items.iter().any(|item| matches!(item.key, Key::Backup(_)));
+    if names_backups || !wanted.prunes && present.get(&location_key()).is_some() {
+        document::imply_backups(&mut present);
+    }
+    for item in &mut wanted.items {
+        let now = present.get(&item.key);
+        let checked = subxact::run(|| match (&item.value, &item.key) {
+            (None, Key::Parameter(name)) if now.is_none() => parameter::validate(name, None).map(|()| None),
+            (Some(given), key) if Some(given.as_str()) != now => spelled(key, given, now, length).map(Some),
+            (value, _) => Ok(value.clone()),
+        });
+        let checked = checked.unwrap_or_else(|caught| Err(caught.into()));
+        item.value = checked.map_err(|report| at(item.line, report))?;
+    }
+    let mut plan = plan::plan(&present, &wanted).map_err(|problem| {
+        at(problem.line, invalid(problem.message))
+            .hint("\"pg_ha config show\" prints the names and their values.")
+    })?;
+    check_backups(&present, &wanted, &mut plan)?;
+    check_members(&wanted, &plan)?;
+    check_rules(&present, &wanted, &plan)?;
+    check_parameters(&wanted, &mut plan)?;
+    Ok(plan)
+}
