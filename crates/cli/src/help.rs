@@ -53,7 +53,7 @@ const EXAMPLES: &[&str] = &[
     "pg_ha init -D /var/lib/postgresql/15/main --name n1 --host db1.example.com --dbname shop",
     "pg_ha standby -D /var/lib/postgresql/15/main --name n2 --from db1.example.com",
     "pg_ha witness -D /var/lib/postgresql/15/main --name w --from db1.example.com",
-    "pg_ha join -D /var/lib/postgresql/15/main --name us1 --region us --from db1.example.com --consistency synchronous",
+    "pg_ha join -D /srv/pg/us1 --name us1 --region us --from db1.example.com --consistency synchronous",
     "pg_ha run --name pg1 --peers pg1,pg2,pg3",
     "pg_ha import --from 'host=old.example.com user=admin' --dry-run",
     "pg_ha import --from 'host=old.example.com user=admin' --rename-role postgres=owner",
