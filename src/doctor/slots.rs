@@ -73,7 +73,7 @@ pub(super) fn checks() -> Vec<Check> {
                 lost_slot::advice_for_slot(&slot.name),
             ));
         }
-        let is_refused = !slot_wal::can_be_sent(restart) && wal::slot_position(&slot.name) == restart;
+        let is_refused = restart < slot_wal::sendable_from() && wal::slot_position(&slot.name) == restart;
         let found = "has WAL that the server had removed, and sends only after a restart";
         let hint = "Restart this member with ha.restart().";
         is_refused.then(|| Check::new(name(&slot.name), false, found, WANTED, hint))

@@ -156,7 +156,7 @@ struct Controller {
     restarting: Option<(std::process::Child, Instant)>,
     maintenance: maintenance::Maintenance,
     clone_queue: CloneQueue,
-    slots: slot_sync::SlotSync,
+    slots: slot_sync::SlotTask,
     /// The stored state of a group of one was damaged, so the next bootstrap starts a new generation.
     lost_state: bool,
     /// Identifies this run of the controller.
@@ -228,7 +228,7 @@ impl Controller {
             restarting: None,
             maintenance: maintenance::Maintenance::default(),
             clone_queue: CloneQueue::default(),
-            slots: slot_sync::SlotSync::default(),
+            slots: slot_sync::SlotTask::default(),
             lost_state: false,
             boot_id: run_id::new_boot_id(),
             monitor: impairment::Monitor::default(),
@@ -578,8 +578,10 @@ impl Controller {
         let local = self.view.local.as_ref();
         let known = local.and_then(|local| Some((local.state()?, local.me)));
         self.view.status = self.observer.observe(known, &mut self.standby_names);
-        self.view.status.has_slot_copies = local.is_some() && self.slots.has_all();
-        self.view.status.lacking_slots = self.slots.members_lacking_copies(&self.view);
+        if let Some(core) = local.map(|local| &local.core) {
+            self.view.status.has_slot_copies = core.slots().has_all();
+            self.view.status.lacking_slots = core.slots().members_lacking_copies(core.view());
+        }
         self.view.status.restored_copy = restore::ready_copy(&self.view);
         Observation {
             wall: PgTimestamp(crate::pg::now()),

@@ -11,6 +11,7 @@ use pgrx::{pg_guard, pg_sys};
 
 use crate::group::consumers;
 use crate::group::fence::{self, notifications, sequences};
+use crate::group::slot_sync::wait as slot_wait;
 use crate::logical::capture::{delete_trigger, rewrite};
 use crate::logical::catalog::residency_labels;
 use crate::logical::consistency::{admission, redirect};
@@ -109,6 +110,9 @@ fn each_watcher(function: pg_sys::Oid, mut run: impl FnMut(fn(pg_sys::Oid))) {
     }
     if consumers::watches(function) {
         run(|_| consumers::wrap_advance());
+    }
+    if slot_wait::watches(function) {
+        run(|_| slot_wait::wrap());
     }
     if polling::watches(function) {
         run(|_| polling::wrap());

@@ -33,7 +33,7 @@ pub(crate) mod large_object {
 }
 
 /// The functions that may get a wrapper. Keep the table in `SECURITY.md` true.
-const WRAPPED: [u32; 25] = [
+const WRAPPED: [u32; 30] = [
     // In a router's backends, whose session state follows their clients.
     pg_sys::F_NEXTVAL,
     pg_sys::F_SETVAL_REGCLASS_INT8,
@@ -49,6 +49,11 @@ const WRAPPED: [u32; 25] = [
     pg_sys::F_PG_LOGICAL_SLOT_GET_BINARY_CHANGES,
     pg_sys::F_PG_LOGICAL_SLOT_PEEK_CHANGES,
     pg_sys::F_PG_LOGICAL_SLOT_PEEK_BINARY_CHANGES,
+    pg_sys::F_PG_CREATE_LOGICAL_REPLICATION_SLOT,
+    pg_sys::F_PG_COPY_LOGICAL_REPLICATION_SLOT_NAME_NAME,
+    pg_sys::F_PG_COPY_LOGICAL_REPLICATION_SLOT_NAME_NAME_BOOL,
+    pg_sys::F_PG_COPY_LOGICAL_REPLICATION_SLOT_NAME_NAME_BOOL_NAME,
+    pg_sys::F_PG_DROP_REPLICATION_SLOT,
     // In backends of a database with strict tables, from PostgreSQL 19 on.
     pg_sys::F_RI_FKEY_CHECK_INS,
     pg_sys::F_RI_FKEY_CHECK_UPD,

@@ -56,6 +56,18 @@ pub(crate) fn invalidate(name: &str) -> SqlResult<()> {
     })
 }
 
+/// Drops the slot that this session has just created, and may still hold. Raises on failure.
+pub(crate) fn drop_created(name: &str) {
+    let Ok(name) = c_name(name) else { return };
+    // SAFETY: gives back the slot of this process, if any. The drop raises if another process has taken it since.
+    unsafe {
+        if !pg_sys::MyReplicationSlot.is_null() {
+            pg_sys::ReplicationSlotRelease();
+        }
+        pg_sys::ReplicationSlotDrop(name.as_ptr(), true);
+    }
+}
+
 /// The confirmed LSN of this walsender's slot.
 pub(crate) fn own_confirmed() -> Option<u64> {
     // SAFETY: the slot of this process, whose position only this process changes.

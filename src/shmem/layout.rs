@@ -56,6 +56,9 @@ pub(crate) struct Area {
     pub(crate) controller_pid: AtomicI32,
     /// Its latch, while it has a process id here.
     pub(crate) controller_latch: SharedLatch,
+    /// How often sessions have created or dropped a logical slot, and how many of these changes the group has recorded.
+    pub(crate) slot_requests: AtomicU64,
+    pub(crate) recorded_slot_requests: AtomicU64,
     /// The bytes of WAL written per second, recently. Written by the controller.
     pub(crate) wal_rate: AtomicU64,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
@@ -294,7 +297,7 @@ pub(crate) struct MemberView {
 }
 
 /// Most logical slots that are copied to standbys: they have to fit into one packet of the controller.
-pub(crate) const MAX_SLOTS: usize = 100;
+pub(crate) const MAX_SLOTS: usize = pg_ha_failover::slots::MAX_SLOTS;
 
 /// The standbys that have copies of this primary's logical slots; written by the controller alone.
 #[derive(Clone, Copy)]

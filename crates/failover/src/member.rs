@@ -6,7 +6,8 @@
 //!    [`MemberLoop::packet_to`]; [`MemberLoop::receive_response`]; [`MemberLoop::connection_failed`];
 //! 2. calls [`MemberLoop::iterate`] with what it has observed on its server;
 //! 3. steps the [requests of its sessions](crate::request::Requests), if it has any;
-//! 4. sends [`MemberLoop::request_to`] each of the [`MemberLoop::due_peers`].
+//! 4. sends [`MemberLoop::request_to`] each of the [`MemberLoop::due_peers`];
+//! 5. calls [`MemberLoop::step_slots`] if that is due, and performs its commands.
 //!
 //! After each input it calls [`MemberLoop::poll`] and performs the outputs, until there is none. The loop stands still
 //! while it has a [`MemberLoop::pending_write`], so nothing relies on a record before that is durable.
@@ -31,6 +32,9 @@ use crate::pacing::{is_steady, request_interval};
 use crate::packet::{GenerationReport, Packet, PeerReport};
 use crate::queues::{FailoverQueues, RaftQueues};
 use crate::rejoin::source::better_leader;
+use crate::slots::protocol::SlotReports;
+use crate::slots::server::{SlotCommand, SlotObservation};
+use crate::slots::sync::SlotSync;
 use crate::stop::protocol::StopRequest;
 use crate::view::MemberView;
 use admission::Return;
@@ -41,6 +45,8 @@ pub const HURRY_TIME: Millis = Millis(500);
 /// Nobody can connect to a rejoining member. It asks each peer this often in a heartbeat, so that a lease request waits
 /// only briefly for its turn.
 pub const POLLS_PER_HEARTBEAT: u64 = 4;
+/// The most bytes of messages in a packet that also carries reports on slots.
+pub const MAX_BYTES_WITH_SLOTS: usize = 4 * 1024;
 
 /// Which member a loop runs.
 #[derive(Debug, Clone)]
@@ -167,6 +173,7 @@ pub struct MemberLoop {
     distort: fn(&mut GroupState),
     consensus: Consensus,
     rules: Controller,
+    slots: SlotSync,
     raft_queues: RaftQueues,
     failover_queues: FailoverQueues,
     /// Nodes that have left the group are removed when that is applied.
@@ -209,6 +216,7 @@ impl MemberLoop {
             distort: options.distort,
             consensus,
             rules: Controller::new(identity.id.node, identity.instance, now),
+            slots: SlotSync::default(),
             raft_queues: RaftQueues::default(),
             failover_queues: FailoverQueues::default(),
             peers: BTreeMap::new(),
@@ -257,6 +265,23 @@ impl MemberLoop {
         self.rules.view()
     }
 
+    /// The machine that synchronizes logical slots.
+    pub fn slots(&self) -> &SlotSync {
+        &self.slots
+    }
+
+    /// The same, to tell it what a command has done, and to pass snapshots on.
+    pub fn slots_mut(&mut self) -> &mut SlotSync {
+        &mut self.slots
+    }
+
+    /// Steps that machine, and proposes what it wants in the registry. Returns the commands for the server, in order.
+    pub fn step_slots(&mut self, observation: &SlotObservation<'_>) -> Vec<SlotCommand> {
+        let (commands, proposals) = self.slots.step(self.rules.view(), observation);
+        proposals.into_iter().for_each(|command| self.propose(command));
+        commands
+    }
+
     /// The interval of heartbeats, and of Raft's ticks.
     pub fn heartbeat(&self) -> Millis {
         self.view().heartbeat()
@@ -296,6 +321,8 @@ impl MemberLoop {
         }
         let from = packet.from.node;
         self.peers.entry(from).or_default().report = Some((now, report));
+        self.slots
+            .receive(now, self.rules.view(), from, packet.boot_id, packet.slots);
         self.work
             .extend(packet.consensus.into_iter().map(|bytes| Work::Raft(from, bytes)));
         // The failover messages may refer to these entries.
@@ -442,14 +469,23 @@ impl MemberLoop {
         );
         let state = self.consensus.state();
         let receiver = state.and_then(|state| state.members.get(&to.node));
+        let consensus = self.raft_queues.take(to);
+        let failover = self.failover_queues.take(to.node);
+        let bytes: usize = consensus.iter().chain(&failover).map(Vec::len).sum();
+        let slots = if bytes <= MAX_BYTES_WITH_SLOTS {
+            self.slots.reports_for(self.rules.view(), to.node)
+        } else {
+            SlotReports::default()
+        };
         Packet {
             from: self.id,
             from_name: self.name.clone(),
             to,
             to_name: receiver.map(|member| member.name.clone()).unwrap_or_default(),
             boot_id: self.boot_id,
-            consensus: self.raft_queues.take(to),
-            failover: self.failover_queues.take(to.node),
+            consensus,
+            failover,
+            slots,
             generation: state
                 .and_then(|state| GenerationReport::new(state, self.rules.view(), Some(to.node))),
             // A witness does not know the identity that a new member is given.
@@ -554,6 +590,7 @@ impl MemberLoop {
         {
             self.shown = current;
             (self.distort)(&mut state);
+            self.slots.note_state(&state);
             self.step_rules(now, Input::Group { state, leading });
         }
     }

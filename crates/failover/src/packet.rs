@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::impairment::Impairment;
 use crate::returning::confirmed_history;
+use crate::slots::protocol::SlotReports;
 use crate::stop::protocol::StopStage;
 use crate::view::MemberView;
 
@@ -29,6 +30,8 @@ pub struct Packet {
     pub consensus: Vec<Vec<u8>>,
     /// Encoded [`Message`](crate::Message)s.
     pub failover: Vec<Vec<u8>>,
+    /// The reports on logical slots, if they are due.
+    pub slots: SlotReports,
     /// Absent in the first generation.
     pub generation: Option<GenerationReport>,
     /// The receiver is a new learner. A server without a membership may become that member.

@@ -3,13 +3,20 @@
 //! Each standby keeps a copy of the primary's logical slots. A copy is of use only if the standby could decode from it
 //! on its own: it must have the WAL, the snapshot that decoding begins with, and all catalog rows that the slot still
 //! needs. Rows are removed on the primary, so that the primary has to keep them for every copy ([`guard`]).
+//! [`sync`] is the machine that each member runs for this.
 //!
 //! No consumer may be ahead of a member that can become primary. Changes are held back until enough standbys have them
 //! ([`holds`]).
 
 pub mod archive;
+pub mod bridge;
 pub mod physical;
+pub mod protocol;
+pub mod registry;
 pub mod rewind;
+pub mod server;
+pub mod shortfall;
+pub mod sync;
 pub mod wal;
 
 use std::collections::BTreeSet;
@@ -19,6 +26,32 @@ use pg_ha_model::{Lsn, NodeId};
 
 /// How the `last_error` of a standby begins that lacks a complete copy of a slot.
 pub const CANNOT_CONTINUE: &str = "could not continue logical";
+
+/// The most logical slots that are copied.
+pub const MAX_SLOTS: usize = 100;
+
+/// A logical slot that outlives its session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogicalSlot {
+    /// Its name.
+    pub name: String,
+    /// Its output plugin.
+    pub plugin: String,
+    /// The OID of its database.
+    pub database: u32,
+    /// Where it is.
+    pub position: SlotPosition,
+    /// It decodes prepared transactions.
+    pub two_phase: bool,
+    /// From this position on.
+    pub two_phase_at: u64,
+    /// It has PostgreSQL's option `failover`.
+    pub failover: bool,
+    /// The server has marked it as synchronized from a primary.
+    pub synced: bool,
+    /// It has not lost what its reader needs.
+    pub valid: bool,
+}
 
 /// The positions of a logical slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 //!
 //! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
 //! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, `PG_HA_TAKEOVERS=N` how many with a forced promotion,
+//! `PG_HA_SLOTS=N` how many with logical slots,
 //! `PG_HA_STEP_FAULTS=N` how many for each step of an operation, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use pg_ha_simulation::failover::{
-    Breakage, Summary, gaps, partial, restarted_site, restore, run, sites, steps, takeover, turns,
+    Breakage, Summary, gaps, partial, restarted_site, restore, run, sites, slots, steps, takeover, turns,
 };
 
 fn number(name: &str) -> Option<u64> {
@@ -87,6 +88,38 @@ fn two_sites_keep_their_promises_and_come_back() {
     assert!(
         seeds.end - seeds.start < 50 || total.switches > 0 && total.abandoned_switches > 0,
         "some switches must succeed, and some must fail"
+    );
+}
+
+/// A slot that is reported as copied survives a promotion, and any other is reported as lost.
+#[test]
+fn slots_survive_or_are_reported_as_lost() {
+    let outcomes = on_all_processors(seeds("PG_HA_SLOTS", 200), slots::run);
+    let failed = Vec::from_iter(
+        outcomes
+            .iter()
+            .filter_map(|(seed, outcome)| Some((seed, outcome.as_ref().err()?))),
+    );
+    for (seed, what) in failed.iter().take(3) {
+        println!("PG_HA_SEED={seed}: {what}");
+    }
+    let passed = || outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok());
+    let continued: usize = passed().map(|outcome| outcome.continued).sum();
+    let lost: usize = passed().map(|outcome| outcome.lost).sum();
+    let rejoined: usize = passed().map(|outcome| outcome.rejoined).sum();
+    println!(
+        "{} histories: {continued} slots continued, {lost} lost, {rejoined} rejoins",
+        outcomes.len()
+    );
+    let failed = Vec::from_iter(
+        failed
+            .iter()
+            .map(|(seed, what)| (seed, what.lines().next().unwrap_or_default())),
+    );
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    assert!(
+        outcomes.len() < 50 || continued > 0 && lost > 0 && rejoined > 0,
+        "the histories lack a kind of event"
     );
 }
 

@@ -229,7 +229,7 @@ impl Controller {
                     _ if member.id == local.me => self.access.checksum,
                     peer => peer.and_then(|peer| peer.member_status.access),
                 },
-                slots: self.slots.shortfall_of(&self.view, *node),
+                slots: local.core.slots().shortfall_of(local.core.view(), *node),
             })
             .collect();
         Ok(json!(infos))

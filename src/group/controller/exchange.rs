@@ -204,7 +204,7 @@ impl LocalMember {
             .then_some(packet)
     }
 
-    /// The control packet for what the loop sends, without reports on slots and the archive.
+    /// The control packet for what the loop sends, without snapshots and the reports on physical slots and the archive.
     pub(super) fn wrap(&self, mut contents: packet::Packet, status: MemberStatus) -> Packet {
         let to = contents.to;
         if self.too_old.contains_key(&to) {
@@ -228,6 +228,8 @@ impl LocalMember {
             failover: contents.failover.iter().map(|bytes| to_hex(bytes)).collect(),
             vitals: status,
             life: contents.boot_id,
+            offer: contents.slots.offer,
+            copies: contents.slots.copies,
             wants_back: contents.wants_back,
             generation: contents.generation,
             sent_at: pg::now(),

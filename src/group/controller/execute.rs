@@ -392,7 +392,7 @@ impl Controller {
             .filter(|_| clone && journal::failures() == 0);
         let nearby = local.and_then(|local| nearby_source(local.core.view(), local.me.node, |_| true));
         let source = nearby.unwrap_or(primary);
-        self.slots.keep_wal_for_rejoin();
+        self.slots.keep_wal_for_rejoin(&self.view);
         journal::save_rejoin(&Rejoin {
             step: RejoinStep::Planned,
             clone,

@@ -148,7 +148,10 @@ impl Controller {
             self.poll_fast();
         }
         self.slots.publish_holdback(&self.view);
-        self.slots.step(&self.view, self.observer.released);
+        if self.slots.step(&mut self.view, self.observer.released) {
+            self.poll_fast();
+        }
+        self.drive();
         self.maintenance
             .physical_slots
             .step(&self.view, &mut self.observer);
@@ -224,7 +227,7 @@ impl Controller {
                     .or_else(|| peer?.last_error.clone());
                 Some((
                     *node,
-                    error.or_else(|| self.slots.status_error(&self.view, *node))?,
+                    error.or_else(|| local.core.slots().status_error(local.core.view(), *node))?,
                 ))
             })
             .collect();

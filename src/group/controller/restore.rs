@@ -4,6 +4,7 @@ use pg_ha_backup_policy::group_restore::{Standing, Step};
 use pg_ha_failover::member::MemberLoop;
 use pg_ha_failover::request::{Plan, RequestError, no_member, plan};
 use pg_ha_failover::retirement::{LINEAGE, is_retired};
+use pg_ha_failover::slots::protocol::KnownSlot;
 use pg_ha_failover::{ServerRole, strictness};
 use pg_ha_model::group::{GroupState, Member, RestoreAttempt, RestoreCommand, RestoreStage, Restored};
 use pg_ha_model::{Release, Timeline};
@@ -11,7 +12,7 @@ use pg_ha_model::{Release, Timeline};
 use super::log_throttle::log_once;
 use super::{LocalMember, View};
 use crate::group::rejoin::restored_copy;
-use crate::group::slot_sync::state::{self, KnownSlot};
+use crate::group::slot_sync::state;
 use crate::pg::error::SqlResult;
 use crate::pg::slot::logical;
 use crate::pg::wal::files::archiver;
@@ -128,12 +129,8 @@ pub(super) fn complete_last_segment(view: &View) {
 /// Makes the next start install the copy. The promotion that follows marks the primary's logical slots as lost.
 pub(super) fn plan_installation(view: &View) -> SqlResult<()> {
     if view.status.role == ServerRole::Primary {
-        let known = logical::logical_slots().into_iter().map(|slot| KnownSlot {
-            name: slot.name,
-            plugin: slot.plugin,
-            database: slot.database,
-            is_lost: !slot.valid,
-        });
+        let slots = logical::logical_slots();
+        let known = slots.iter().map(KnownSlot::of);
         state::set_primary_slots(Some(&Vec::from_iter(known)))?;
     }
     pgrx::log!("pg_ha controller: restarting to install the restored copy");

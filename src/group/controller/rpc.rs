@@ -2,22 +2,21 @@
 
 use std::time::Instant;
 
+use pg_ha_failover::member::MAX_BYTES_WITH_SLOTS;
 use pg_ha_failover::packet::{self, Rejection};
 use pg_ha_model::group::MemberId;
-use pg_ha_model::{NodeId, PgTimestamp};
+use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 
 use super::exchange::reject_too_old;
 use super::log_throttle::log_once;
+use super::slot_sync::snapshots;
 use super::status::ReceivedStatus;
-use super::transport::packet::Packet;
+use super::transport::packet::{Packet, from_hex};
 use super::{Controller, now, observe};
 use crate::group::membership;
 use crate::pg;
 use crate::shmem::mailbox;
 use crate::shmem::mailbox::request::{FROM_PEER, FROM_SESSION};
-
-/// The most bytes of messages in a packet that also carries slot reports.
-const MAX_BYTES_WITH_SLOTS: usize = 4 * 1024;
 
 impl Controller {
     /// Sends the requests that are due.
@@ -44,16 +43,16 @@ impl Controller {
             .chain(&contents.failover)
             .map(Vec::len)
             .sum();
-        let (offer, copies, piece) = if taken <= MAX_BYTES_WITH_SLOTS {
-            self.slots.reports_for(&self.view, to)
-        } else {
-            Default::default()
-        };
+        let slots = self.view.local.as_mut()?.core.slots_mut();
+        let asked = contents
+            .slots
+            .copies
+            .as_ref()
+            .and_then(|_| slots.take_snapshot_request(to));
+        let piece = asked.map(snapshots::chunk);
         let member_status = observe::member_status(&self.view.status, &mut self.observer);
         let local = self.view.local.as_ref()?;
         let packet = Packet {
-            offer,
-            copies,
             archive: Some(self.maintenance.archive_report()),
             physical_slots: (taken <= MAX_BYTES_WITH_SLOTS && piece.is_none())
                 .then(|| self.maintenance.slot_report())
@@ -150,7 +149,11 @@ impl Controller {
         };
         self.view.peer_status.insert(from, status);
         self.maintenance.receive_reports(from, packet);
-        self.slots.receive_reports(&self.view, from, packet);
+        if let (Some(local), Some(piece)) = (&mut self.view.local, &packet.piece) {
+            let bytes = from_hex(&piece.bytes).unwrap_or_default();
+            let slots = local.core.slots_mut();
+            slots.receive_snapshot(Lsn(piece.lsn), piece.offset, piece.length, &bytes);
+        }
     }
 
     /// Stores a member's catalog uid, in case it has to be invited again.

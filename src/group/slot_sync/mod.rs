@@ -4,4 +4,5 @@ pub(crate) mod archive;
 pub(crate) mod fetch_worker;
 pub(crate) mod physical;
 pub(crate) mod state;
+pub(crate) mod wait;
 pub(crate) mod wal;

@@ -4,9 +4,10 @@
 //!
 //! A standby also stores which slots its primary has, to know after a restart or a promotion which ones it lacks.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use pg_ha_failover::slots::protocol::KnownSlot;
 
 use crate::node::state_dir::{Error, directory, ensure_directory, read_sealed, remove, write_sealed};
 use crate::node::state_dir::{read_json, write_json};
@@ -24,7 +25,7 @@ pub(crate) fn list() -> Option<Vec<String>> {
 }
 
 /// Replaces them. Written by the controller alone.
-pub(crate) fn replace(names: &[&str]) -> Result<(), Error> {
+pub(crate) fn replace(names: &BTreeSet<String>) -> Result<(), Error> {
     ensure_directory()?;
     let payload = serde_json::to_vec(names).map_err(|error| Error::Damaged {
         path: path(),
@@ -33,21 +34,11 @@ pub(crate) fn replace(names: &[&str]) -> Result<(), Error> {
     write_sealed(&path(), &payload)
 }
 
-/// A logical slot of the primary.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KnownSlot {
-    pub(crate) name: String,
-    pub(crate) plugin: String,
-    pub(crate) database: u32,
-    /// It is invalidated there.
-    pub(crate) is_lost: bool,
-}
-
 fn primary_slots_path() -> PathBuf {
     directory().join("primary-slots")
 }
 
-/// The primary's slots as it last offered them. None on a primary, and on a standby that has had no offer since it was one.
+/// The primary's slots as it last offered them. None on a primary that has accounted for them, and on a new standby.
 pub(crate) fn primary_slots() -> Option<Vec<KnownSlot>> {
     read_json(&primary_slots_path()).ok().flatten()
 }

@@ -27,10 +27,10 @@ pub(crate) fn read() -> Option<LocalWal> {
     ))
 }
 
-/// Whether a walsender would read the WAL at this position. It refuses all segments up to the last that a checkpoint has
-/// removed since the server started, even if they are back.
-pub(crate) fn can_be_sent(position: Lsn) -> bool {
-    position.0 / wal::segment_size() > wal::last_removed_segment()
+/// The oldest position that a walsender would read. It refuses all segments up to the last that a checkpoint has removed
+/// since the server started, even if they are back.
+pub(crate) fn sendable_from() -> Lsn {
+    Lsn((wal::last_removed_segment() + 1) * wal::segment_size())
 }
 
 /// None if the disk's size is not known.

@@ -19,9 +19,10 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::{compression, cork};
 use crate::group::consumers;
+use crate::group::slot_sync::wait as slot_wait;
 use crate::pg::comm::{CommMethods, METHODS};
 use crate::pg::error::Report;
-use crate::pg::{latch, now, server};
+use crate::pg::{latch, now, server, slot};
 use crate::shmem;
 use crate::shmem::holdback::{self, Released};
 
@@ -56,6 +57,9 @@ const WITHOUT_CONTROLLER: Duration = Duration::from_secs(3);
 const COPY_DATA: c_char = b'd' as c_char;
 /// The one with which a stream begins.
 const COPY_BOTH_RESPONSE: c_char = b'W' as c_char;
+/// A walsender that holds a slot sends this one only for `CREATE_REPLICATION_SLOT`.
+const ROW_DESCRIPTION: c_char = b'T' as c_char;
+const COMMAND_COMPLETE: c_char = b'C' as c_char;
 /// Header of a message of the replication protocol: its kind and a position.
 const HEADER: usize = 9;
 const DATA: u8 = b'w';
@@ -125,10 +129,17 @@ pub(super) fn flush_corked() {
     }
 }
 
-/// As [`flush_if_writable`]. No hook runs when a stream begins, but the client has not been answered yet here.
+/// As [`flush_if_writable`]. No hook runs for a replication command, but the client has not been answered yet here.
 unsafe extern "C-unwind" fn put_message(kind: c_char, content: *const c_char, length: usize) -> c_int {
-    if kind == COPY_BOTH_RESPONSE {
-        consumers::before_stream();
+    // SAFETY: the caller's message of `length` bytes, which lives during the call.
+    let starts_with = |tag: &[u8]| {
+        length >= tag.len() && unsafe { core::slice::from_raw_parts(content.cast::<u8>(), tag.len()) } == tag
+    };
+    match kind {
+        COPY_BOTH_RESPONSE => consumers::before_stream(),
+        ROW_DESCRIPTION if slot::streams_persistent() => slot_wait::after_create_command(),
+        COMMAND_COMPLETE if starts_with(b"DROP_REPLICATION_SLOT") => slot_wait::after_drop(),
+        _ => {}
     }
     // SAFETY: the server's own function, with the caller's message.
     SERVERS_METHODS.get().map_or(0, |methods| unsafe {

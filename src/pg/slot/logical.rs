@@ -6,6 +6,7 @@
 
 use std::ffi::{CStr, CString};
 
+pub(crate) use pg_ha_failover::slots::LogicalSlot;
 use pg_ha_failover::slots::{SlotPosition, precedes};
 use pg_ha_model::Lsn;
 use pgrx::{PgSqlErrorCode, pg_sys};
@@ -13,22 +14,6 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 use crate::pg::compat::{self, slot};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{bgworker, wal};
-
-/// A logical slot that outlives its session.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LogicalSlot {
-    pub(crate) name: String,
-    pub(crate) plugin: String,
-    pub(crate) database: u32,
-    pub(crate) position: SlotPosition,
-    pub(crate) two_phase: bool,
-    pub(crate) two_phase_at: u64,
-    pub(crate) failover: bool,
-    /// The server has marked it as synchronized from a primary.
-    pub(crate) synced: bool,
-    /// It has not lost what its reader needs.
-    pub(crate) valid: bool,
-}
 
 /// All persistent logical slots.
 pub(crate) fn logical_slots() -> Vec<LogicalSlot> {
@@ -141,12 +126,8 @@ fn database_in_drop() -> Report {
 }
 
 /// Creates the copy of a slot. `complete` is called once it retains the files of `pg_logical`, and must ensure that they
-/// exist; if it fails, no slot remains. `synced` marks the slot as a copy.
-pub(crate) fn make(
-    slot: &LogicalSlot,
-    synced: bool,
-    complete: impl FnOnce() -> SqlResult<()>,
-) -> SqlResult<()> {
+/// exist; if it fails, no slot remains.
+pub(crate) fn make(slot: &LogicalSlot, complete: impl FnOnce() -> SqlResult<()>) -> SqlResult<()> {
     let _database = DatabaseLock::keep(slot.database).ok_or_else(database_in_drop)?;
     let name = super::c_name(&slot.name)?;
     let made = bgworker::catch(|| {
@@ -161,7 +142,7 @@ pub(crate) fn make(
             own.data.restart_lsn = slot.position.restart.0;
             own.data.confirmed_flush = slot.position.confirmed.0;
             own.data.two_phase_at = slot.two_phase_at;
-            slot::set_synced(&mut own.data, synced, slot.failover);
+            slot::set_synced(&mut own.data, slot.synced, slot.failover);
             // Last: it makes a logical slot of it, whose snapshots checkpoints keep. No lock orders these writes.
             std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
             own.data.database = pg_sys::Oid::from(slot.database);
@@ -208,7 +189,7 @@ pub(crate) fn make_lost(name: &str, plugin: &str, database: u32) -> SqlResult<()
 }
 
 /// Moves a copy to where its slot is.
-pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> SqlResult<()> {
+pub(crate) fn follow(slot: &LogicalSlot) -> SqlResult<()> {
     let _database = DatabaseLock::keep(slot.database).ok_or_else(database_in_drop)?;
     change(&slot.name, |own| {
         own.data.catalog_xmin = slot.position.catalog_xmin.into();
@@ -216,7 +197,7 @@ pub(crate) fn follow(slot: &LogicalSlot, synced: bool) -> SqlResult<()> {
         own.data.confirmed_flush = slot.position.confirmed.0;
         own.data.two_phase = slot.two_phase;
         own.data.two_phase_at = slot.two_phase_at;
-        slot::set_synced(&mut own.data, synced, slot.failover);
+        slot::set_synced(&mut own.data, slot.synced, slot.failover);
     })
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pg_ha_backup_policy::group_restore::Step;
 use pg_ha_failover::Impairment;
 use pg_ha_failover::request::RequestError;
+use pg_ha_failover::slots::protocol::SlotShortfall;
 use pg_ha_router_api::topology::Guest;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
@@ -54,15 +55,6 @@ pub(crate) struct MemberInfo {
     pub(crate) access: Option<u32>,
     /// The logical slots that it would lose as the primary.
     pub(crate) slots: Option<SlotShortfall>,
-}
-
-/// Why a standby could not continue logical slots, as requests and control packets carry it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotShortfall {
-    pub(crate) reason: String,
-    pub(crate) hint: String,
-    /// It will not end in a moment by itself.
-    pub(crate) is_lasting: bool,
 }
 
 /// An [`Impairment`] as requests and control packets carry it.

@@ -17,7 +17,7 @@
 //! When the faults end, the group must have a primary that accepts commits, with all standbys streaming, in a bounded
 //! time. [`partial`] has histories in which one fault lasts, and the group must go on meanwhile. [`sites`] has histories
 //! on two sites, [`takeover`] those with a forced promotion, and [`steps`] a fault at each step of an operation.
-//! [`turns`] has planned stops, and [`restore`] a restore of the whole group.
+//! [`turns`] has planned stops, [`slots`] logical slots, and [`restore`] a restore of the whole group.
 
 mod breakage;
 mod check;
@@ -38,6 +38,7 @@ mod server;
 mod sessions;
 mod settings;
 pub mod sites;
+pub mod slots;
 pub mod steps;
 pub mod takeover;
 mod tampering;

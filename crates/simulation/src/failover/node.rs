@@ -25,6 +25,7 @@ use super::partial::{Failure, Fault};
 use super::reports::Report;
 use super::server::{Role, Server};
 use super::sessions::Session;
+use super::slots::server::SlotServer;
 use crate::random::Random;
 
 /// A write that takes no longer than this ends within the step.
@@ -60,6 +61,7 @@ pub(super) enum Task {
     Iterate,
     StepRequests,
     Send,
+    StepSlots,
 }
 
 /// Which process the server's state calls for.
@@ -88,6 +90,8 @@ pub(super) struct Node {
     pub(super) boot_id: Option<u64>,
     pub(super) core: Option<MemberLoop>,
     pub(super) server: Option<Server>,
+    /// Only the histories of [`super::slots`] have logical slots.
+    pub(super) slots: Option<Box<SlotServer>>,
     /// In shared memory: it survives the controller.
     pub(super) fence: Option<(Epoch, u64)>,
     /// When the write that the process waits for ends.
@@ -149,6 +153,7 @@ impl Node {
             boot_id: None,
             core: None,
             server,
+            slots: None,
             fence: None,
             writing_until: None,
             links: BTreeMap::new(),
@@ -379,7 +384,8 @@ impl Node {
         };
         if !self.round.is_empty() || self.has_new_session() || self.core.as_ref().is_some_and(is_due) {
             self.last_round = clock;
-            self.round.extend([Task::Iterate, Task::StepRequests, Task::Send]);
+            self.round
+                .extend([Task::Iterate, Task::StepRequests, Task::Send, Task::StepSlots]);
         }
     }
 
@@ -416,6 +422,11 @@ impl Node {
             (Task::StepRequests, Some(_)) if self.phase == Phase::Rejoining => self.advise_rejoin(env.now),
             (Task::StepRequests, Some(_)) => self.step_requests(env),
             (Task::Send, Some(_)) => self.send_requests(env),
+            (Task::StepSlots, Some(core)) => {
+                if let (Some(slots), Some(server)) = (&mut self.slots, &self.server) {
+                    slots.drive(now, core, server, env.random);
+                }
+            }
         }
     }
 

@@ -175,6 +175,7 @@ impl Node {
                 } as u64),
             })
             .collect();
+        let slot_sync = self.core.as_ref().filter(|_| self.slots.is_some());
         ServerStatus {
             done: server.done,
             role,
@@ -191,8 +192,9 @@ impl Node {
             streams: env.streams.iter().any(|(standby, _)| *standby == self.id),
             timelines: server.timelines(),
             rejoin_failures: server.rejoin_failures,
-            has_slot_copies: true,
-            lacking_slots: Vec::new(),
+            has_slot_copies: slot_sync.is_none_or(|core| core.slots().has_all()),
+            lacking_slots: slot_sync
+                .map_or_else(Vec::new, |core| core.slots().members_lacking_copies(core.view())),
             comparable: server.comparable,
             is_stuck: false,
             wal_gone: None,

@@ -61,7 +61,15 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("migration", &[BASE, &[CATALOG, "group", "logical::ddl"]]),
     (
         "logical::output",
-        &[BASE, &[CATALOG, "group::consumers", "group::fence"]],
+        &[
+            BASE,
+            &[
+                CATALOG,
+                "group::consumers",
+                "group::fence",
+                "group::slot_sync::wait",
+            ],
+        ],
     ),
     ("logical::receiver", &[BASE, &[CATALOG]]),
     (
@@ -279,11 +287,11 @@ const FAILOVER_LAYERS: &[&str] = &[
     "health state_table lease adaptive_lease start_delay retirement strictness sync_set clone_detection stream_owner \
      recovery_commands profile diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
     // Observations, and the view that holds them.
-    "progress blocked_port announcements impairment event fence candidate view",
+    "slots::bridge progress blocked_port announcements impairment event fence candidate view",
     // Questions about the view.
     "outbox readiness switchover handover lost_state force_promote commits turn restart pacing port_check slots::rewind rejoin::source",
     // Tasks.
-    "relay replay restore rejoin::nearby returning takeover stale_data renewal regions stop heartbeat primary leader",
+    "slots::sync relay replay restore rejoin::nearby returning takeover stale_data renewal regions stop heartbeat primary leader",
     "controller",
     // The loop, and the requests that sessions make of it.
     "packet queues member request::reply request::goal request::plan request::force request::pending request",

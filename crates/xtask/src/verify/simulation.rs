@@ -28,11 +28,12 @@ const FIRST_STEP_FAULTS: u64 = 1;
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
 /// The tests whose histories depend on the seeds.
-const SEEDED_TESTS: [&str; 5] = [
+const SEEDED_TESTS: [&str; 6] = [
     "all_nodes_converge",
     "groups_keep_their_promises",
     "groups_go_on",
     "two_sites_keep",
+    "slots_survive",
     "a_fault_at_each_step",
 ];
 
@@ -103,6 +104,7 @@ fn simulate(seeds: Seeds) -> Result<PartOutcome> {
         .args(["--package", "pg_ha_simulation", "--", "--nocapture"])
         .env("PG_HA_HISTORIES", HISTORIES.to_string())
         .env("PG_HA_FAILOVERS", failovers.to_string())
+        .env("PG_HA_SLOTS", failovers.to_string())
         .env("PG_HA_PARTIAL_FAULTS", partial.to_string())
         .env("PG_HA_TWO_SITES", two_sites.to_string())
         .env("PG_HA_STEP_FAULTS", step_faults.to_string());

@@ -38,6 +38,7 @@ pub(crate) mod sequences;
 pub(crate) mod silent_member;
 pub(crate) mod single_member;
 pub(crate) mod sites;
+mod slot_registry;
 pub(crate) mod slot_sync;
 pub(crate) mod sql_consumers;
 pub(crate) mod stale_data;
@@ -59,6 +60,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     single_member::SCENARIOS,
     away::SCENARIOS,
     slot_sync::SCENARIOS,
+    slot_registry::SCENARIOS,
     consumers::SCENARIOS,
     sql_consumers::SCENARIOS,
     reports::SCENARIOS,

@@ -181,7 +181,7 @@ fn ids(node: &Node) -> Result<BTreeSet<i64>> {
 }
 
 /// Waits until all standbys have a copy of the slot.
-fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
+pub(super) fn wait_copied(group: &Cluster, slot: &str) -> Result<()> {
     let sql = format!(
         "SELECT cardinality(copied_to), copied_to FROM ha.status_slots WHERE slot_name = {}",
         literal(slot)
@@ -562,13 +562,13 @@ fn orphaned_slots(stage: &Stage) -> Result<()> {
     })
 }
 
-fn create_slot(group: &Cluster, slot: &str) -> Result<()> {
+pub(super) fn create_slot(group: &Cluster, slot: &str) -> Result<()> {
     let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')");
     group.node(1)?.exec(&sql)
 }
 
 /// Changes the catalogs and reads all that there is, so that the slot needs less of them and of the WAL.
-fn read_on(group: &Cluster, slot: &str) -> Result<()> {
+pub(super) fn read_on(group: &Cluster, slot: &str) -> Result<()> {
     let read = format!("SELECT count(*) FROM pg_logical_slot_get_changes('{slot}', NULL, NULL)");
     let change = "SET synchronous_commit = on; COMMENT ON TABLE acknowledged IS 'once more'";
     // A slot moves to where its reader was the time before.
@@ -596,7 +596,7 @@ fn wait_needing(group: &Cluster, (member, kept_by): (&Node, &str), slot: &str) -
     )
 }
 
-fn wait_following(group: &Cluster, standby: &Node, slot: &str) -> Result<()> {
+pub(super) fn wait_following(group: &Cluster, standby: &Node, slot: &str) -> Result<()> {
     wait_needing(group, (standby, slot), slot)
 }
 

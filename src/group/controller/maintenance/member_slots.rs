@@ -15,7 +15,7 @@ use super::due;
 use crate::group::controller::{
     View, application_name,
     observe::{self, Observer},
-    slot_sync::SlotSync,
+    slot_sync::SlotTask,
 };
 use crate::group::rejoin::REWIND_SLOT;
 use crate::pg::error::SqlResult;
@@ -52,20 +52,20 @@ impl MemberSlotTask {
         }
     }
 
-    pub(super) fn step(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+    pub(super) fn step(&mut self, view: &View, observer: &Observer, sync: &mut SlotTask) {
         if due(&mut self.checked_at, INTERVAL) {
             self.maintain(view, observer, sync);
         }
     }
 
     /// Advances the slots now.
-    pub(super) fn advance(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+    pub(super) fn advance(&mut self, view: &View, observer: &Observer, sync: &mut SlotTask) {
         self.advanced_at = None;
         self.maintain(view, observer, sync);
     }
 
     /// Creates and drops slots now.
-    pub(super) fn maintain(&mut self, view: &View, observer: &Observer, sync: &mut SlotSync) {
+    pub(super) fn maintain(&mut self, view: &View, observer: &Observer, sync: &mut SlotTask) {
         let role = view.status.role;
         let ready = matches!(role, ServerRole::Primary | ServerRole::Standby);
         let Some(local) = view.local.as_ref().filter(|_| ready) else {

@@ -1,89 +1,83 @@
-//! The bridge slot: it retains WAL on a new or rebuilt standby until the copies of the logical slots are complete.
-//!
-//! Fetching that WAL again would not do: once a restartpoint has removed a segment, walsenders refuse all earlier ones
-//! until the server restarts.
-
-use std::time::{Duration, Instant};
+//! The controller's part in the [bridge slot](pg_ha_failover::slots::bridge).
 
 use pg_ha_failover::ServerRole;
+use pg_ha_failover::slots::bridge::{Bridge, BridgeChange, BridgeObservation, Demand};
 use pg_ha_model::Lsn;
 
-use super::super::{LocalMember, View};
+use super::super::log_throttle::log_once;
+use super::super::{LocalMember, View, now};
 use crate::group::rejoin::REWIND_SLOT;
-use crate::group::slot_sync::wal::{BRIDGE_SLOT, can_be_sent, room};
+use crate::group::slot_sync::wal::{BRIDGE_SLOT, room, sendable_from};
 use crate::guc;
-use crate::pg::error::SqlResult;
 use crate::pg::server;
-use crate::pg::slot::physical;
+use crate::pg::slot::{logical, physical};
 use crate::pg::wal::{self, files};
 
-/// How long the slot waits for the primary's first offer once the standby is up, and for the shutdown before a rejoin.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// What the primary's slots need of the bridge slot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Demand {
-    /// The primary has not offered them yet.
-    #[default]
-    Unknown,
-    /// Copies are still to be created or completed, and need the WAL from here.
-    From(Lsn),
-    Nothing,
-}
-
 #[derive(Debug, Default)]
-pub(super) struct Bridge {
+pub(super) struct BridgeTask {
     has_started: bool,
-    standby_since: Option<Instant>,
-    rejoin_planned_at: Option<Instant>,
+    bridge: Bridge,
 }
 
-impl Bridge {
-    /// Retains the WAL from `position` through the rejoin that is about to begin.
-    pub(super) fn keep_for_rejoin(&mut self, position: Lsn) -> SqlResult<()> {
-        self.rejoin_planned_at = Some(Instant::now());
-        physical::set_position(BRIDGE_SLOT, position)
-    }
-
-    /// The server must have loaded its slots.
-    pub(super) fn step(&mut self, view: &View, demand: Demand) -> SqlResult<()> {
-        if !std::mem::replace(&mut self.has_started, true) && is_new_standby(view) {
-            let directory = server::data_directory().join("pg_wal");
-            if let Some(oldest) = files::oldest(&directory, wal::segment_size()) {
-                physical::set_position(BRIDGE_SLOT, oldest)?;
-            }
-        }
-        // A copy that waits for replay may need WAL that a restartpoint is about to remove.
-        if let Demand::From(needed) = demand
-            && view.status.role == ServerRole::Standby
-            && needed.0 / wal::segment_size() < wal::replayed().0 / wal::segment_size()
-            && wal::slot_reader(BRIDGE_SLOT).is_none()
-            && can_be_sent(needed)
-            && has_room(needed)
+impl BridgeTask {
+    /// Retains the WAL of all slots, and from `pending` on, through the rejoin that is about to begin.
+    pub(super) fn keep_for_rejoin(&mut self, pending: Option<Lsn>) {
+        let slots = logical::logical_slots().into_iter().filter(|slot| slot.valid);
+        let own = position().filter(|position| position.is_valid());
+        if let Some(oldest) = slots
+            .map(|slot| slot.position.restart)
+            .chain(pending)
+            .chain(own)
+            .min()
         {
-            physical::set_position(BRIDGE_SLOT, needed)?;
+            self.bridge.keep_for_rejoin(now());
+            change(BridgeChange::Set(oldest));
         }
-        let is_rejoining = self.rejoin_planned_at.is_some_and(|at| at.elapsed() < TIMEOUT);
-        if is_rejoining || wal::slot_reader(BRIDGE_SLOT).is_none() {
-            return Ok(());
+    }
+
+    /// Retains all WAL of a new standby. The server must have loaded its slots.
+    pub(super) fn start(&mut self, view: &View) {
+        if !std::mem::replace(&mut self.has_started, true)
+            && is_new_standby(view)
+            && let Some(oldest) = files::oldest(&server::data_directory().join("pg_wal"), wal::segment_size())
+        {
+            change(BridgeChange::Set(oldest));
         }
-        let role = view.status.role;
-        let is_overdue = role == ServerRole::Standby
-            && self.standby_since.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT;
-        let has_room = has_room(wal::slot_position(BRIDGE_SLOT));
-        match demand {
-            _ if role == ServerRole::Primary || !has_room => wal::drop_slot(BRIDGE_SLOT),
-            Demand::From(needed) => wal::advance_slot(BRIDGE_SLOT, needed),
-            Demand::Unknown if !is_overdue => Ok(()),
-            Demand::Unknown | Demand::Nothing => wal::drop_slot(BRIDGE_SLOT),
+    }
+
+    pub(super) fn step(&mut self, role: ServerRole, demand: Demand) {
+        let position = position();
+        if position.is_none() && !matches!(demand, Demand::From(_)) {
+            return;
+        }
+        let seen = BridgeObservation {
+            role,
+            position,
+            replayed: wal::replayed(),
+            segment_size: wal::segment_size(),
+            sendable_from: sendable_from(),
+            room: room(),
+        };
+        if let Some(next) = self.bridge.step(now(), demand, &seen) {
+            change(next);
         }
     }
 }
 
-/// Whether the WAL from `position` on may be retained. The disk guard does not run before the standby is up.
-fn has_room(position: Lsn) -> bool {
-    let retained = wal::replayed().bytes_since(position);
-    position.is_valid() && room().is_some_and(|room| room.limit(retained, 0).is_none())
+fn position() -> Option<Lsn> {
+    wal::slot_reader(BRIDGE_SLOT).map(|_| wal::slot_position(BRIDGE_SLOT))
+}
+
+fn change(change: BridgeChange) {
+    let changed = match change {
+        BridgeChange::Set(position) => physical::set_position(BRIDGE_SLOT, position),
+        BridgeChange::Drop => wal::drop_slot(BRIDGE_SLOT),
+    };
+    if let Err(error) = changed {
+        log_once(format!(
+            "could not maintain replication slot \"{BRIDGE_SLOT}\": {error}"
+        ));
+    }
 }
 
 /// Whether this server is a standby with new data, which have no slots, and is a member or meant to become one.

@@ -9,8 +9,12 @@ use std::path::PathBuf;
 
 use pg_ha_model::Lsn;
 
+use super::super::transport::packet::{SnapshotChunk, to_hex};
 use crate::node::durable;
 use crate::pg::server;
+
+/// The most bytes of a snapshot in one packet.
+const CHUNK_BYTES: u64 = 8 * 1024;
 
 fn directory() -> PathBuf {
     server::data_directory().join("pg_logical/snapshots")
@@ -42,13 +46,24 @@ pub(super) fn exists(lsn: Lsn) -> bool {
     path(lsn).is_file()
 }
 
-/// Returns a snapshot's length, and at most `limit` bytes from `offset`.
-pub(crate) fn read(lsn: Lsn, offset: u64, limit: u64) -> io::Result<(u64, Vec<u8>)> {
+/// The piece of a snapshot that a member has asked for. A removed snapshot has length 0: the slot has advanced.
+pub(in crate::group::controller) fn chunk((lsn, offset): (Lsn, u64)) -> SnapshotChunk {
+    let (length, bytes) = read(lsn, offset).unwrap_or_default();
+    SnapshotChunk {
+        lsn: lsn.0,
+        offset,
+        length,
+        bytes: to_hex(&bytes),
+    }
+}
+
+/// Returns a snapshot's length, and a piece from `offset`.
+fn read(lsn: Lsn, offset: u64) -> io::Result<(u64, Vec<u8>)> {
     let mut file = File::open(path(lsn))?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(offset))?;
     let mut bytes = Vec::new();
-    file.take(limit).read_to_end(&mut bytes)?;
+    file.take(CHUNK_BYTES).read_to_end(&mut bytes)?;
     Ok((length, bytes))
 }
 

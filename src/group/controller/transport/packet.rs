@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_compression::control::{self, PacketCodec};
 use pg_ha_failover::packet::{self, GenerationReport, PeerReport, RejectReason, Rejection};
-use pg_ha_failover::slots::SlotPosition;
+use pg_ha_failover::slots::protocol::{SlotCopies, SlotOffer, SlotReports};
 use pg_ha_failover::stop::protocol::StopStage;
 use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, NodeId, Timeline, TooOld, require_node_release};
@@ -15,10 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
-use crate::group::slot_sync::state::KnownSlot;
-use crate::pg::slot::logical::LogicalSlot;
 use crate::shmem::layout::MAX_MAIL_BYTES;
-use crate::shmem::mailbox::request::{MemberFault, SlotShortfall};
+use crate::shmem::mailbox::request::MemberFault;
 
 /// The version of the packet format. A controller rejects other versions with an error message.
 pub(crate) const VERSION: u32 = 1;
@@ -198,104 +196,6 @@ pub(crate) struct Invitation {
     pub(crate) node_uid: String,
 }
 
-/// A logical slot of a primary.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OfferedSlot {
-    pub(crate) name: String,
-    pub(crate) plugin: String,
-    pub(crate) database: u32,
-    pub(crate) restart: u64,
-    pub(crate) confirmed: u64,
-    pub(crate) catalog_xmin: u32,
-    pub(super) two_phase: bool,
-    pub(super) two_phase_at: u64,
-    pub(crate) failover: bool,
-    /// The first snapshot that decoding from the slot reads, if there is one.
-    pub(crate) snapshot: Option<u64>,
-    /// The first rewrite of a catalog whose mapping files the slot needs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) mapping: Option<u64>,
-}
-
-impl OfferedSlot {
-    pub(crate) fn of(slot: &LogicalSlot, snapshot: Option<Lsn>, mapping: Option<Lsn>) -> OfferedSlot {
-        OfferedSlot {
-            name: slot.name.clone(),
-            plugin: slot.plugin.clone(),
-            database: slot.database,
-            restart: slot.position.restart.0,
-            confirmed: slot.position.confirmed.0,
-            catalog_xmin: slot.position.catalog_xmin,
-            two_phase: slot.two_phase,
-            two_phase_at: slot.two_phase_at,
-            failover: slot.failover,
-            snapshot: snapshot.map(|lsn| lsn.0),
-            mapping: mapping.map(|lsn| lsn.0),
-        }
-    }
-
-    pub(crate) fn to_local(&self) -> LogicalSlot {
-        LogicalSlot {
-            name: self.name.clone(),
-            plugin: self.plugin.clone(),
-            database: self.database,
-            position: SlotPosition {
-                restart: Lsn(self.restart),
-                confirmed: Lsn(self.confirmed),
-                catalog_xmin: self.catalog_xmin,
-            },
-            two_phase: self.two_phase,
-            two_phase_at: self.two_phase_at,
-            failover: self.failover,
-            synced: false,
-            valid: true,
-        }
-    }
-}
-
-/// A primary's slots, of which standbys keep copies.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotOffer {
-    /// The catalog xmin retained for the receiver, according to its report; 0: none.
-    pub(crate) guarded: u32,
-    pub(crate) slots: Vec<OfferedSlot>,
-    /// Its invalidated slots, which stay so on the next primary.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) lost: Vec<KnownSlot>,
-}
-
-impl SlotOffer {
-    /// All slots, as a standby stores them.
-    pub(crate) fn known_slots(&self) -> Vec<KnownSlot> {
-        let valid = self.slots.iter().map(|slot| KnownSlot {
-            name: slot.name.clone(),
-            plugin: slot.plugin.clone(),
-            database: slot.database,
-            is_lost: false,
-        });
-        valid.chain(self.lost.iter().cloned()).collect()
-    }
-}
-
-/// A member's report on its own logical slots.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotCopies {
-    /// Their oldest catalog xmin; 0: there are no slots.
-    pub(crate) needs: u32,
-    /// Those that it could continue.
-    pub(crate) names: Vec<String>,
-    /// It would help if the primary's slots needed less WAL.
-    pub(crate) lacks_wal: bool,
-    /// Why a copy is missing or incomplete.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) shortfall: Option<SlotShortfall>,
-    /// The snapshot that the member needs, and how many bytes of it were received.
-    pub(crate) wants: Option<(u64, u64)>,
-    /// While the primary is absent: its slots as this standby knows them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) known: Vec<KnownSlot>,
-}
-
 /// A piece of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
@@ -388,6 +288,10 @@ impl Packet {
             boot_id: self.life,
             consensus: self.consensus.iter().filter_map(|text| from_hex(text)).collect(),
             failover: self.failover.iter().filter_map(|text| from_hex(text)).collect(),
+            slots: SlotReports {
+                offer: self.offer.clone(),
+                copies: self.copies.clone(),
+            },
             generation,
             invites: self.invitation.is_some(),
             wants_back: self.wants_back,
