@@ -8,7 +8,7 @@ use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::wal::History;
 use pg_ha_failover::slots::archive::{FileStatus, WalFile};
 
-use crate::group::slot_sync::archive::state::ArchiveState;
+use crate::group::archive::state::ArchiveState;
 use crate::node::state_dir;
 use crate::node::state_dir::{read_json, write_json};
 use crate::pg::error::SqlResult;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use pg_ha_failover::slots::archive::{FileStatus, TimelineHistory, WalFile};
 
-use crate::group::slot_sync::archive::retention_limit;
-use crate::group::slot_sync::archive::state::ArchiveState;
+use crate::group::archive::retention_limit;
+use crate::group::archive::state::ArchiveState;
 use crate::group::slot_sync::{self, physical};
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;

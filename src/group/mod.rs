@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod address;
+pub(crate) mod archive;
 pub(crate) mod backup_launcher;
 pub(crate) mod clients;
 pub(crate) mod consumers;

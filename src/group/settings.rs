@@ -14,7 +14,7 @@ use pg_ha_failover::recovery_commands;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
-use super::slot_sync::archive::CLONE_LABEL;
+use super::archive::CLONE_LABEL;
 use super::{membership, restart, run_id, sharded};
 use crate::node::state_dir;
 use crate::node::state_dir::{read_json, write_json};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use pg_ha_failover::wal_space::{DiskGuard, Space};
 use pg_ha_model::{NodeId, slot_name, text};
 
+use super::archive::ARCHIVE_SLOT;
 use super::rejoin::REWIND_SLOT;
-use super::slot_sync::archive::ARCHIVE_SLOT;
 use crate::pg::slot::holders::{self, Holder};
 use crate::pg::{disk, server, wal};
 use crate::{guc, shmem};

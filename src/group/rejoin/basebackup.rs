@@ -9,7 +9,7 @@ use super::staging::{CLONE, REWIND};
 use super::subprocess::{self, Program, ProgramError};
 use super::supervisor::Supervisor;
 use super::{journal, pgdata};
-use crate::group::slot_sync::archive::CLONE_LABEL;
+use crate::group::archive::CLONE_LABEL;
 use crate::pg::server;
 
 /// Takes the backup of the member `name`. Returns the program's output, or the reason for the failure.

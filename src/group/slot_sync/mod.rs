@@ -1,6 +1,5 @@
 //! The slots that are synchronized to standbys: their stored state, and their WAL.
 
-pub(crate) mod archive;
 pub(crate) mod fetch_worker;
 pub(crate) mod physical;
 pub(crate) mod state;

@@ -7,8 +7,8 @@ use pg_ha_failover::slots::physical::{PhysicalSlot, SharedSlots, SlotOrigin};
 use pg_ha_model::Lsn;
 use serde::{Deserialize, Serialize};
 
+use crate::group::archive::ARCHIVE_SLOT;
 use crate::group::rejoin::REWIND_SLOT;
-use crate::group::slot_sync::archive::ARCHIVE_SLOT;
 use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::node::state_dir::{self, Error};
 

@@ -15,10 +15,10 @@ use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use super::super::log_throttle::log_once;
+use crate::group::archive::partial::PartialSegment;
+use crate::group::archive::state::{ArchiveReport, ArchiveState};
+use crate::group::archive::{ARCHIVE_SLOT, CLONE_LABEL, fill, probe, rejected, retention_limit};
 use crate::group::controller::{LocalMember, View, now};
-use crate::group::slot_sync::archive::partial::PartialSegment;
-use crate::group::slot_sync::archive::state::{ArchiveReport, ArchiveState};
-use crate::group::slot_sync::archive::{ARCHIVE_SLOT, CLONE_LABEL, fill, probe, rejected, retention_limit};
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};

@@ -11,8 +11,8 @@ use pgrx::prelude::*;
 
 use super::super::log_throttle::log_once;
 use super::due;
+use crate::group::archive::ARCHIVE_SLOT;
 use crate::group::controller::{View, now, observe::Observer};
-use crate::group::slot_sync::archive::ARCHIVE_SLOT;
 use crate::group::slot_sync::physical::is_internal;
 use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::group::wal_space;

@@ -12,8 +12,8 @@ use pg_ha_model::group::MemberId;
 use pg_ha_model::{Lsn, NodeId, Timeline, TooOld, require_node_release};
 use serde::{Deserialize, Serialize};
 
+use crate::group::archive::state::ArchiveReport;
 use crate::group::rejoin::report::RejoinReport;
-use crate::group::slot_sync::archive::state::ArchiveReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::shmem::layout::MAX_MAIL_BYTES;
 use crate::shmem::mailbox::request::MemberFault;
