@@ -30,6 +30,8 @@ struct Running {
     /// A backup that is filed later may not be in the survey.
     records: Vec<Record>,
     started: Instant,
+    /// The group's document has changed since it began.
+    is_outdated: bool,
 }
 
 #[derive(Default)]
@@ -43,6 +45,14 @@ impl Auditor {
     /// Ends a running survey. The next step begins it again.
     pub(super) fn cancel(&mut self) {
         self.running = None;
+    }
+
+    /// Makes each repository due at once. A running survey ends first.
+    pub(super) fn repeat(&mut self) {
+        self.last.clear();
+        if let Some(running) = &mut self.running {
+            running.is_outdated = true;
+        }
     }
 
     /// `archived` gives the number of the first segment that is not archived in a repository.
@@ -76,8 +86,10 @@ impl Auditor {
         // The signal that shuts this server down also ends the program. That says nothing about the repository.
         bgworker::handle_interrupts(0);
         let (records, repo) = (std::mem::take(&mut running.records), running.repo);
-        self.last
-            .insert(repo, (Instant::now(), running.started.elapsed()));
+        if !running.is_outdated {
+            self.last
+                .insert(repo, (Instant::now(), running.started.elapsed()));
+        }
         self.cancel();
         file(config, registry, repo, &records, survey)
     }
@@ -110,6 +122,7 @@ impl Auditor {
                     repo,
                     records: registry.records_in(repo),
                     started,
+                    is_outdated: false,
                 });
                 Ok(())
             }

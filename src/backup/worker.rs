@@ -144,8 +144,7 @@ impl Worker {
         // Its failure must not keep backups from being taken.
         let has_changed = self.document.step();
         if matches!(has_changed, Ok(true)) {
-            // Each repository is due at once.
-            self.auditor = Auditor::default();
+            self.auditor.repeat();
         }
         if self.active.is_none() {
             self.auditor

@@ -31,6 +31,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::BackupTools])
     .full_only(),
     Scenario::new(
+        "backup_document_pgbackrest",
+        "pgBackRest's repository does not get the group's configuration, or keeps the first one",
+        document,
+    )
+    .needs(&[Need::BackupTools])
+    .full_only(),
+    Scenario::new(
         "backup_losses",
         "backups or WAL are deleted from the location, and the status still promises a restore",
         |stage| losses(stage, DIRECTORY),
@@ -106,6 +113,19 @@ fn owner_file(test: &Backed) -> Result<PathBuf> {
     } else {
         "pg_ha.owner"
     })
+}
+
+fn document(stage: &Stage) -> Result<()> {
+    let test = Backed::with_backup(stage, PGBACKREST, plan(1))?;
+    for value in ["5MB", "6MB"] {
+        test.exec(&format!("SELECT ha.parameter_set('work_mem', '{value}')"))?;
+        wait::until("the repository has the change", TIMEOUT, || {
+            let stored = fs::read_to_string(test.file("pg_ha.config")?)?;
+            Ok(Probe::when(stored.contains(value), stored))
+        })?;
+    }
+    test.verify("NULL")?;
+    test.expect_findings("none")
 }
 
 fn owner(stage: &Stage, driver: &'static str) -> Result<()> {
