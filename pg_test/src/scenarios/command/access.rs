@@ -14,9 +14,12 @@ use super::load::Background;
 use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::init;
+use super::unfinished::{pg_ha, released};
 use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+const PREVIOUS: &str = "0.7.0";
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -24,6 +27,25 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a member that was down when rules changed or a database was added has the old rules as the primary",
         missed_change,
     ),
+    Scenario::new(
+        "command_access_damaged",
+        "a change of rules cuts members off, or a member hides that it lacks them, fights a tool, or cannot be repaired",
+        damaged,
+    ),
+    Scenario::new(
+        "command_access_upgrade_alike",
+        "an upgraded group never adopts its members' lines, or does while they differ",
+        |stage| upgrade(stage, make_alike),
+    )
+    .needs(&[Need::Release(PREVIOUS)])
+    .full_only(),
+    Scenario::new(
+        "command_access_upgrade_applied",
+        "an upgraded group whose members' lines differ cannot be given one list",
+        |stage| upgrade(stage, apply_list),
+    )
+    .needs(&[Need::Release(PREVIOUS)])
+    .full_only(),
     Scenario::new(
         "command_rotate_lagging_standby",
         "a rotation ends the password that a lagging standby still has in its connection strings",
@@ -68,6 +90,20 @@ pub(super) fn block_rules(user: &Operator<'_>, name: &str) -> Result<PathBuf> {
     let path = file(user, name).with_extension("pg_ha_new");
     fs::create_dir(&path)?;
     Ok(path)
+}
+
+fn await_finding(user: &Operator<'_>, name: &str, wanted: &str) -> Result<()> {
+    let dsn = superuser(user, name)?;
+    wait::until(&format!("{name} reports {wanted}"), TIMEOUT, || {
+        let found = user.sql(&dsn, FINDINGS)?;
+        Ok(Probe::when(found.contains(wanted), found))
+    })
+}
+
+fn await_failure(user: &Operator<'_>, name: &str, cause: &str) -> Result<()> {
+    let sql =
+        format!("SELECT count(*) FROM ha.events WHERE kind = 'access_rules_failed' AND message ~ '{cause}'");
+    user.wait_for_value(&superuser(user, name)?, &sql, "1")
 }
 
 fn missed_change(stage: &Stage) -> Result<()> {
@@ -139,6 +175,164 @@ fn missed_change(stage: &Stage) -> Result<()> {
     perform(user.program("pg_ha").args(["start", "-D", "n1"]))?;
     await_same_lines(&user, "n1", "n3")?;
     user.wait_for_value(&superuser(&user, "n3")?, FINDINGS, "none")
+}
+
+fn refusals(user: &Operator<'_>) -> Result<()> {
+    let admin = superuser(user, "n1")?;
+    let before = read(user, "n1")?;
+    for (call, cause) in [
+        (
+            "add('all', role => 'ha_link', method => 'reject')",
+            "would cut the members off",
+        ),
+        (
+            "drop('127.0.0.0/8', role => 'ha_link')",
+            "would cut the members off",
+        ),
+        (
+            "add('all', role => current_user, method => 'reject')",
+            "would cut this session's client off",
+        ),
+        ("add('192.0.2.1', method => 'ldap')", "ldapbasedn"),
+        ("add('192.0.2.1', type => 'local')", "Unix socket"),
+        ("add('192.0.2.1', role => E'a\\nhost')", "one field"),
+        ("add('192.0.2')", "Invalid address"),
+    ] {
+        let statement = format!("SELECT ha.access_{call}");
+        refused(
+            user.program("psql").args(["-Xw", &admin, "-c", &statement]),
+            1,
+            cause,
+        )?;
+    }
+    ensure!(
+        read(user, "n1")? == before,
+        "a refused change has reached the file"
+    );
+
+    let options = "ldapserver=a ldapbasedn=b ldapbinddn=c ldapbindpasswd=hush";
+    user.sql(
+        &admin,
+        &format!("SELECT ha.access_add('192.0.2.1', method => 'ldap', options => '{options}')"),
+    )?;
+    ensure!(read(user, "n2")?.contains(options), "the standby lacks the rule");
+    let shown =
+        user.sql(&admin, "SET ROLE pg_monitor; TABLE ha.access")? + &user.run("n1", &["config", "show"])?;
+    ensure!(
+        shown.contains("ldapbinddn=c") && !shown.contains("hush"),
+        "{shown}"
+    );
+    user.run("n1", &["allow", "--remove", "192.0.2.1"]).map(drop)
+}
+
+fn damaged(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    init(&user, &[])?;
+    user.add("standby", "n2", "n1")?;
+    refusals(&user)?;
+
+    // A line of the owner's stays on its member, where the doctor finds it.
+    let own = "host all bob 198.51.100.1/32 trust\n";
+    fs::write(file(&user, "n2"), format!("{own}{}", read(&user, "n2")?))?;
+    user.run("n1", &["allow", "192.0.2.2"])?;
+    ensure!(read(&user, "n2")?.starts_with(own) && !read(&user, "n1")?.contains(own));
+    await_finding(&user, "n1", "198.51.100.1 255.255.255.255 trust\" is only there")?;
+    drop_lines(&user, "n2", own)?;
+
+    let obstacle = block_rules(&user, "n2")?;
+    refused(
+        &mut user.on("n1", &["allow", "192.0.2.3"])?,
+        1,
+        "running members do not: n2",
+    )?;
+    await_failure(&user, "n2", "could not be written")?;
+    await_finding(&user, "n1", "access rules: pg_hba.conf lacks")?;
+    fs::remove_dir(obstacle)?;
+    await_same_lines(&user, "n2", "n1")?;
+
+    for _ in 0..2 {
+        drop_lines(&user, "n2", "ha_link")?;
+        await_same_lines(&user, "n2", "n1")?;
+    }
+    drop_lines(&user, "n2", "ha_link")?;
+    await_failure(&user, "n2", "keeps changing")?;
+    ensure!(
+        !read(&user, "n2")?.contains("ha_link"),
+        "the member fights the tool"
+    );
+
+    // Without its primary, this member has no majority.
+    let whole = marked(&user, "n1")?;
+    perform(user.program("pg_ha").args(["stop", "-D", "n1"]))?;
+    user.run("n2", &["allow", "--members"])?;
+    ensure!(marked(&user, "n2")? == whole, "the file is not repaired");
+    perform(user.program("pg_ha").args(["start", "-D", "n1"]))?;
+    user.wait_for("n1", &["doctor"], "checks passed")
+}
+
+const NARROW: [&str; 2] = ["all  192.0.2.0/24", "all  192.0.2.0/25"];
+
+fn make_alike(user: &Operator<'_>) -> Result<()> {
+    let text = read(user, "n2")?.replace(NARROW[1], NARROW[0]);
+    fs::write(file(user, "n2"), &text)?;
+    let adopted = "SELECT count(*) FROM ha.doctor() WHERE check_name = 'access rules' AND ok";
+    user.wait_for_value(&superuser(user, "n1")?, adopted, "1")?;
+    ensure!(read(user, "n2")? == text, "the adoption has rewritten the file");
+    Ok(())
+}
+
+fn apply_list(user: &Operator<'_>) -> Result<()> {
+    let shown = user.run("n1", &["config", "show"])?;
+    let lines = shown.lines().filter(|line| !line.starts_with("# "));
+    let text = Vec::from_iter(lines.map(|line| line.trim_start_matches('#'))).join("\n");
+    fs::write(user.home.join("group.toml"), text)?;
+    user.run("n1", &["config", "apply", "group.toml"])?;
+    ensure!(
+        read(user, "n2")?.contains(NARROW[0]),
+        "the standby keeps its own line"
+    );
+    Ok(())
+}
+
+/// One standby of a group of the previous release has a narrowed line, until `unite`.
+fn upgrade(stage: &Stage, unite: fn(&Operator<'_>) -> Result<()>) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let old = released(stage, PREVIOUS)?;
+    for (verb, name, from) in [
+        ("init", "n1", None),
+        ("standby", "n2", Some("n1")),
+        ("witness", "w3", Some("n1")),
+    ] {
+        let mut command = pg_ha(&user, &old, &[]);
+        command.args(user.setup(verb, name, from)?.get_args());
+        trimmed_output(command.args(from.map_or(&["--dbname", "shop"][..], |_| &[])))?;
+    }
+    trimmed_output(
+        pg_ha(&user, &old, &["allow", "192.0.2.0/24", "-d", &user.dsn("n1")?]).current_dir(&user.home),
+    )?;
+    let narrowed = read(&user, "n2")?.replace(NARROW[0], NARROW[1]);
+    fs::write(file(&user, "n2"), &narrowed)?;
+
+    old.replace_extension(&stage.install.extension_files()?)?;
+    user.run("n1", &["restart"])?;
+    user.sql(&superuser(&user, "n1")?, "ALTER EXTENSION pg_ha UPDATE")?;
+    await_finding(&user, "n1", "differ from the primary's on \"n2\"")?;
+    refused(
+        &mut user.on("n1", &["allow", "--remove", "192.0.2.0/24"])?,
+        1,
+        "share one list",
+    )?;
+    ensure!(read(&user, "n2")? == narrowed, "the standby's file was rewritten");
+    user.run("n1", &["database", "add", "blog"])?;
+    user.add("standby", "n4", "n1")?;
+    ensure!(read(&user, "n2")?.contains(NARROW[1]) && read(&user, "n2")?.contains("blog"));
+
+    unite(&user)?;
+    user.run("n1", &["allow", "--remove", "192.0.2.0/24"])?;
+    for name in ["n1", "n2", "w3", "n4"] {
+        ensure!(!read(&user, name)?.contains("192.0.2."), "{name} keeps the rule");
+    }
+    Ok(())
 }
 
 fn lagging_standby(stage: &Stage) -> Result<()> {
