@@ -38,7 +38,11 @@ impl Script<'_> {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(match words[1..] {
                 [] => node.session()?,
-                ["in", database] => node.on(database).session()?,
+                ["in", database] => {
+                    let mut session = node.on(database).session()?;
+                    session.exec("SET ha.replicate_ddl = off")?;
+                    session
+                }
                 ["as", role] => {
                     let mut session = node.session()?;
                     session.exec(&format!("SET SESSION AUTHORIZATION {role}"))?;

@@ -30,7 +30,10 @@ fn counters(stage: &Stage) -> Result<()> {
     one.exec("INSERT INTO t VALUES (1, 10, 'a'), (2, 100, 'b')")?;
     cluster.sync(1, 2)?;
     let waits = "SELECT count(*) FROM ha.exceptions WHERE state = 'pending'";
-    for behaviour in ["quarantine_transaction", "quarantine_row"] {
+    for (behaviour, waiting, other) in [
+        ("quarantine_transaction", "3", "1100 b"),
+        ("quarantine_row", "2", "2100 d"),
+    ] {
         each(
             two,
             &[
@@ -45,12 +48,11 @@ fn counters(stage: &Stage) -> Result<()> {
         two.eventually(waits, "1")?;
         // The first row waits, the other one changes in the same transaction, and its counter does not.
         one.exec(
-            "BEGIN; UPDATE t SET v = v + 7, big = 'good' WHERE id = 1; UPDATE t SET big = 'c' WHERE id = 2; COMMIT",
+            "BEGIN; UPDATE t SET v = v + 7, big = 'good' WHERE id = 1; UPDATE t SET big = chr(ascii(big) + 1) WHERE id = 2; COMMIT",
         )?;
         cluster.sync(1, 2)?;
-        two.eventually(waits, "2")?;
-        let other = one.text("SELECT v || ' ' || big FROM t WHERE id = 2")?;
-        two.expect("SELECT v || ' ' || big FROM t WHERE id = 2", &other)?;
+        two.eventually(waits, waiting)?;
+        two.expect("SELECT v || ' ' || big FROM t WHERE id = 2", other)?;
         // Counted here while the others wait.
         two.exec("UPDATE t SET v = v + 30 WHERE id = 1")?;
         two.exec("ALTER TABLE t DROP CONSTRAINT calm")?;
