@@ -34,7 +34,7 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
     let mut checks = vec![groups(&cluster, &rows)?];
     if cluster.is_coordinator() && cluster.is_open() {
         checks.extend([placements()?, logins()?, prepared(&rows), moves()?]);
-        checks.extend([local_tables()?, poolers()?]);
+        checks.push(poolers()?);
         checks.extend(same_settings(&cluster));
         checks.extend(backups(&cluster));
         checks.extend(points()?);
@@ -104,18 +104,8 @@ fn placements() -> SqlResult<Check> {
         tables.is_empty(),
         found,
         "every shard in a group",
-        "Queries that need them fail, and COPY and pg_dump leave their rows out. Drop all of these tables \
+        "Queries that need them fail, and so do COPY and pg_dump. Drop all of these tables \
          before you create any again, or restore the whole cluster.",
-    ))
-}
-
-fn local_tables() -> SqlResult<Check> {
-    Ok(none_of(
-        "shard local tables",
-        &citus::unmanaged_tables()?,
-        "no table that Citus does not manage",
-        "A crash or a restore can keep one half of a transaction that writes such a table and a shard. Run SELECT \
-         citus_add_local_table_to_metadata('<table>'), which leaves it in the coordinator group.",
     ))
 }
 

@@ -16,10 +16,11 @@ use crate::logical::ddl::expressions;
 use crate::logical::join::gate;
 use crate::logical::large_object::wrappers;
 use crate::logical::residency::{drops, fills};
-use crate::pg::compat::executor::{AfterRun, set_run_hook};
+use crate::pg::compat::executor::{AroundRun, set_run_hook};
 use crate::pg::error::or_raise;
 use crate::pg::{own_snapshot, plan_tables, scope};
 use crate::router::session;
+use crate::shard;
 
 // Declared here to be called without the guard that pgrx puts around each call.
 unsafe extern "C-unwind" {
@@ -101,7 +102,14 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 
 struct RunHook;
 
-impl AfterRun for RunHook {
+impl AroundRun for RunHook {
+    #[inline]
+    fn before_run(query: &pg_sys::QueryDesc) -> bool {
+        // SAFETY: a query has a plan.
+        let plan = unsafe { &*query.plannedstmt };
+        shard::session::must_prepare(plan) && before_distributed(plan)
+    }
+
     #[inline]
     fn after_run(query: &pg_sys::QueryDesc) {
         use pg_sys::CommandDest::{DestRemote, DestRemoteExecute};
@@ -112,6 +120,11 @@ impl AfterRun for RunHook {
             after_select();
         }
     }
+}
+
+#[pg_guard]
+extern "C-unwind" fn before_distributed(plan: &pg_sys::PlannedStmt) -> bool {
+    or_raise(shard::session::before_run(plan))
 }
 
 #[pg_guard]

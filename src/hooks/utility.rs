@@ -26,6 +26,7 @@ use crate::migration::scripts;
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::pg::{access_changes, memory, scope, subxact};
 use crate::router::{password, session};
+use crate::shard;
 
 /// One feature's look at a statement before the server runs it. It may raise, change the statement, run it by
 /// itself, and ask for a step afterwards.
@@ -61,6 +62,7 @@ const FEATURES: &[Feature] = &[
     follow::before_utility,
     ddl::extension::before_utility,
     native::before_utility,
+    shard::session::before_utility,
     utility::track,
     own_triggers::before_utility,
     tablespace::before_utility,

@@ -20,6 +20,7 @@ use crate::logical::large_object::capture as large_objects;
 use crate::logical::{clock, ddl, lag_control, sequence};
 use crate::pg::{access_changes, xact};
 use crate::router::session::{self, second_attempt, tags};
+use crate::shard;
 
 /// Passes to `run` the part of each feature that has something to do at this event. The conditions are evaluated without a
 /// guard, and perhaps twice: they must not raise or panic.
@@ -35,7 +36,10 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && second_attempt::has_failed() {
         run(|_| second_attempt::fail());
     }
-    // It may wait, and the fence must be checked after that.
+    // These may wait, and the fence must be checked after that.
+    if shard::session::is_active() {
+        run(shard::session::on_transaction_event);
+    }
     if commit_check::awaits(event) {
         run(|_| commit_check::check());
     }
@@ -154,6 +158,9 @@ extern "C-unwind" fn on_subtransaction_event(
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         large_objects::on_subtransaction_abort(subtransaction);
         admission::stop_waiting();
+    }
+    if event != pg_sys::SubXactEvent::SUBXACT_EVENT_START_SUB {
+        shard::session::doubt_settings();
     }
     xact::on_subtransaction_event(event, subtransaction, parent);
 }

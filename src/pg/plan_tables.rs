@@ -55,6 +55,16 @@ impl PlanTables {
     }
 }
 
+/// Whether the plan's range table has an entry with this alias.
+pub(crate) fn has_alias(plan: &pg_sys::PlannedStmt, alias: &std::ffi::CStr) -> bool {
+    // SAFETY: the list holds range table entries, whose alias is null or has a terminated name.
+    unsafe {
+        super::utility::members(plan.rtable)
+            .filter_map(|entry| (*entry.cast::<pg_sys::RangeTblEntry>()).eref.as_ref())
+            .any(|names| !names.aliasname.is_null() && std::ffi::CStr::from_ptr(names.aliasname) == alias)
+    }
+}
+
 /// Passes to `visit` each partitioned table in which this query has moved a row to another partition.
 /// Raises nothing by itself.
 ///

@@ -196,6 +196,22 @@ pub(crate) fn custom_settings() -> Vec<(String, String)> {
     names.into_iter().filter_map(with_value).collect()
 }
 
+/// The names of the settings that the client has chosen, at its start or later, and that any user may make.
+pub(crate) fn chosen_settings() -> Vec<String> {
+    use pg_sys::GucSource::{PGC_S_CLIENT, PGC_S_SESSION};
+    // SAFETY: no setting is defined while the records are read, and each has a terminated name.
+    unsafe {
+        let records = super::compat::session::all_settings()
+            .iter()
+            .map(|record| &**record);
+        let chosen = records.filter(|record| {
+            matches!(record.source, PGC_S_CLIENT | PGC_S_SESSION)
+                && record.context == pg_sys::GucContext::PGC_USERSET
+        });
+        chosen.map(|record| datum::identifier(record.name)).collect()
+    }
+}
+
 /// Runs `work` under those of these settings that any user may make. Afterwards all settings are as before.
 pub(crate) fn with_user_settings<R>(settings: &[(&str, &str)], work: impl FnOnce() -> R) -> R {
     #[inline(never)]

@@ -55,6 +55,7 @@ parse_nodes! {
     AlterSubscriptionStmt: T_AlterSubscriptionStmt,
     AlterSystemStmt: T_AlterSystemStmt,
     AlterTableStmt: T_AlterTableStmt,
+    CallStmt: T_CallStmt,
     CommentStmt: T_CommentStmt,
     CopyStmt: T_CopyStmt,
     CreatedbStmt: T_CreatedbStmt,
@@ -158,6 +159,19 @@ impl Statement {
                     option(create.options, c"create_slot").is_none_or(|option| pg_sys::defGetBoolean(option))
                 }
             })
+    }
+
+    /// The table of a `COPY table TO`.
+    pub(crate) fn copied_table(&self) -> Option<pg_sys::Oid> {
+        let copy = self.node::<pg_sys::CopyStmt>().filter(|copy| !copy.is_from)?;
+        // SAFETY: the name is null, or a part of the parse tree.
+        unsafe { find_table(copy.relation) }
+    }
+
+    /// The procedure of a CALL.
+    pub(crate) fn called_procedure(&self) -> Option<pg_sys::Oid> {
+        // SAFETY: the expression is null, or a part of the analyzed tree.
+        unsafe { self.node::<pg_sys::CallStmt>()?.funcexpr.as_ref() }.map(|call| call.funcid)
     }
 
     /// Whether it is a SET or RESET of this setting.

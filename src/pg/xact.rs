@@ -124,6 +124,23 @@ pub(crate) fn is_in_block() -> bool {
     unsafe { pg_sys::IsTransactionBlock() || pg_sys::IsSubTransaction() }
 }
 
+/// Makes the transaction count as a block, like that of a request with several statements. False if it is one already.
+/// Otherwise call [`end_implicit_block`] before the statement ends, unless it fails.
+pub(crate) fn begin_implicit_block() -> bool {
+    require();
+    let begins = !is_in_block();
+    if begins {
+        // SAFETY: changes only the state of a transaction that is outside a block.
+        unsafe { pg_sys::BeginImplicitTransactionBlock() };
+    }
+    begins
+}
+
+pub(crate) fn end_implicit_block() {
+    // SAFETY: changes only the state of a transaction that is in an implicit block.
+    unsafe { pg_sys::EndImplicitTransactionBlock() };
+}
+
 /// Whether the open transaction has written WAL.
 pub(crate) fn wrote_wal() -> bool {
     // SAFETY: a variable of this process.

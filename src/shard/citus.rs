@@ -4,13 +4,14 @@ use pg_ha_model::sql::quote_identifier;
 use pg_ha_sharding::directory::{Address, TransferMode};
 use pg_ha_sharding::report::Facts;
 use pgrx::datum::DatumWithOid;
+use pgrx::pg_sys::{Oid, PlannedStmt};
 use serde::{Deserialize, Serialize};
 
 use super::rows::{one, rows};
 use crate::group::sharded;
 use crate::node::redaction;
 use crate::pg::error::SqlResult;
-use crate::pg::{server, session, spi};
+use crate::pg::{plan_tables, server, session, spi};
 
 /// The major versions of Citus whose tables and functions are as this file expects.
 pub(super) const SUPPORTED: [u32; 2] = [13, 14];
@@ -317,20 +318,63 @@ pub(super) fn unmanaged_among(names: &[String]) -> SqlResult<Vec<String>> {
     )
 }
 
-/// The user's logged tables that Citus does not manage, if it manages any. Citus does not see a write to one, and so
-/// commits a transaction that also writes in one shard group without two phases.
-pub(crate) fn unmanaged_tables() -> SqlResult<Vec<String>> {
+/// What a session needs to know of a table that Citus manages.
+#[derive(Deserialize)]
+pub(super) struct Managed {
+    /// Qualified and quoted.
+    pub(super) name: String,
+    pub(super) has_lost_shards: bool,
+}
+
+/// The first of these relations that Citus manages.
+pub(super) fn first_managed(relations: Vec<Oid>) -> SqlResult<Option<Managed>> {
+    let found = rows(
+        "SELECT logicalrelid::regclass::text AS name, \
+                EXISTS (SELECT FROM pg_dist_shard s WHERE s.logicalrelid = t.logicalrelid \
+                           AND NOT EXISTS (SELECT FROM pg_dist_placement p WHERE p.shardid = s.shardid)) AS has_lost_shards \
+           FROM pg_dist_partition t WHERE logicalrelid::oid = ANY ($1) AND partmethod <> 'a' LIMIT 1",
+        &[relations.into()],
+    )?;
+    Ok(found.into_iter().next())
+}
+
+/// Whether Citus passes a CALL of this procedure to a shard group, unless it is in a transaction block.
+pub(super) fn is_delegated(procedure: Oid) -> SqlResult<bool> {
     one(
-        "SELECT ARRAY(SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c \
-                       WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND NOT relispartition \
-                         AND relnamespace::regnamespace::text NOT IN ('pg_catalog', 'information_schema', 'ha') \
-                         AND c.oid NOT IN (SELECT logicalrelid FROM pg_dist_partition) \
-                         AND NOT EXISTS (SELECT FROM pg_depend \
-                                          WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) \
-                         AND NOT relation_is_a_known_shard(c.oid) AND EXISTS (SELECT FROM pg_dist_partition) \
-                       ORDER BY 1)",
-        &[],
+        "SELECT EXISTS (SELECT FROM pg_dist_object \
+                         WHERE (classid, objid) = ('pg_proc'::regclass, $1) AND colocationid IS NOT NULL)",
+        &[procedure.into()],
     )
+}
+
+/// Whether Citus will send a part of this plan to shards.
+pub(super) fn is_distributed(plan: &PlannedStmt) -> bool {
+    plan_tables::has_alias(plan, c"remote_scan")
+}
+
+/// Has Citus run these `SET LOCAL` statements in each of this transaction's blocks on other nodes, now or when it begins
+/// them. The session's own settings stay as they are. Needs a transaction block.
+pub(super) fn set_on_shards(statements: &[String]) -> SqlResult<()> {
+    session::with_user_settings(&[("citus.propagate_set_commands", "local")], || {
+        statements
+            .iter()
+            .try_for_each(|statement| session::run_sql(statement))
+    })
+}
+
+/// Makes Citus begin a block on each connection that the transaction uses from now on. Needs a transaction block.
+pub(super) fn begin_remote_blocks(table: &Managed) -> SqlResult<()> {
+    session::run_sql(&format!(
+        "SELECT pg_catalog.count(*) FROM {} WHERE false",
+        table.name
+    ))
+}
+
+/// Makes Citus commit the transaction in two phases. It has no function for that, but does it after any COPY, even of no
+/// rows. Needs a superuser.
+pub(super) fn use_two_phases(table: &Managed) -> SqlResult<()> {
+    spi::execute(&format!("COPY {} FROM '/dev/null'", table.name), &[])?;
+    Ok(())
 }
 
 /// The tables that have shards on no node, since a lost group was removed.

@@ -421,7 +421,9 @@ fn abandon(group: &Group) -> SqlResult<()> {
             Code::ERRCODE_WARNING,
             format!("the shards of group \"{name}\" are lost"),
         )
-        .detail(format!("Queries that need them fail, and COPY and pg_dump leave their rows out, in these tables: {tables}."))
+        .detail(format!(
+            "Queries that need them, COPY and pg_dump fail on these tables: {tables}."
+        ))
         .hint("Drop all of these tables before you create any again, or restore the whole cluster.")
         .warn();
     }

@@ -10,6 +10,7 @@ pub(crate) mod rebalance;
 pub(crate) mod request;
 pub(crate) mod restore_points;
 mod rows;
+pub(crate) mod session;
 pub(crate) mod settings;
 pub(crate) mod status;
 pub(crate) mod tasks;

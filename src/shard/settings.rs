@@ -1,4 +1,5 @@
-//! The settings that decide what a query returns. Citus sends none of them along, so all groups need the same.
+//! The settings that decide what a query returns. Only a session's own are sent along, so all groups need the same
+//! defaults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -121,8 +121,10 @@ pub(crate) unsafe fn equality_strategy(index: pg_sys::Relation, position: usize)
     (method == pg_sys::BTREE_AM_OID).then_some(pg_sys::BTEqualStrategyNumber as u16)
 }
 
-/// What follows each run of the executor.
-pub(crate) trait AfterRun {
+/// What precedes and follows each run of the executor.
+pub(crate) trait AroundRun {
+    /// Called without a guard. Returns whether it has begun an implicit transaction block for the run.
+    fn before_run(query: &pg_sys::QueryDesc) -> bool;
     /// Called without a guard, and only if the query has not failed.
     fn after_run(query: &pg_sys::QueryDesc);
 }
@@ -150,7 +152,7 @@ unsafe extern "C-unwind" {
 ///
 /// # Safety
 /// In `_PG_init`.
-pub(crate) unsafe fn set_run_hook<Hook: AfterRun>() {
+pub(crate) unsafe fn set_run_hook<Hook: AroundRun>() {
     // SAFETY: the process has one thread, and the hook is a function of a library that is never unloaded.
     unsafe {
         if PREVIOUS_RUN.set(pg_sys::ExecutorRun_hook).is_ok() {
@@ -160,7 +162,7 @@ pub(crate) unsafe fn set_run_hook<Hook: AfterRun>() {
 }
 
 /// Not guarded: an ERROR of the query jumps over this frame, which has nothing to drop.
-unsafe extern "C-unwind" fn on_run<Hook: AfterRun>(
+unsafe extern "C-unwind" fn on_run<Hook: AroundRun>(
     query: *mut pg_sys::QueryDesc,
     direction: pg_sys::ScanDirection::Type,
     count: u64,
@@ -173,10 +175,14 @@ unsafe extern "C-unwind" fn on_run<Hook: AfterRun>(
         .unwrap_or(standard_ExecutorRun);
     // SAFETY: the hook's own arguments, passed on to the previous hook or to the server. The query outlives its run.
     unsafe {
+        let has_block = Hook::before_run(&*query);
         #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         next(query, direction, count, is_once);
         #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
         next(query, direction, count);
+        if has_block {
+            crate::pg::xact::end_implicit_block();
+        }
         Hook::after_run(&*query);
     }
 }

@@ -44,6 +44,8 @@ const ALLOWED: &[(&str, &str)] = &[
         "ALTER FUNCTION",
     ),
     ("crates/cli/src/commands/import/rehearsal.rs", "ALTER FUNCTION"),
+    // It passes a user's own path to the shards, for that user's statements.
+    ("src/shard/session.rs", "SEARCH_PATH"),
     // During an import a function has the path of its owner's sessions, followed by `pg_temp`.
     ("crates/cli/src/commands/import/relax.sql", "= %s, pg_temp'"),
     ("crates/cli/src/commands/import/relax.sql", "RESET"),

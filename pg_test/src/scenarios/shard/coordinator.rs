@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "shard_local_tables",
-        "a coordinator's crash keeps half of a transaction on a shard and a local table, and the doctor has passed",
+        "a coordinator's crash keeps half of a transaction on a shard and a table that Citus does not manage",
         |stage| Site::run(stage, "c1 c2 c3 a1 b1", local_tables),
     )
     .needs(REAL_CITUS)
@@ -89,21 +89,9 @@ fn commit_unconfirmed(
 }
 
 fn local_tables(site: &Site<'_>) -> Result<()> {
-    const FINDING: &str = "SELECT ok, found FROM ha.doctor() WHERE check_name = 'shard local tables'";
     let [account, _] = prepare(site)?;
     let old = site.primary('c')?;
     let mut client = site.owner(old)?.session()?;
-    client.exec("CREATE TABLE \"By month\" (id int) PARTITION BY RANGE (id)")?;
-    client.exec("CREATE TABLE january PARTITION OF \"By month\" DEFAULT")?;
-    client.exec("CREATE UNLOGGED TABLE cache (id int)")?;
-    old.expect(FINDING, "f | public.\"By month\"; public.on_coordinator")?;
-    for table in ["on_coordinator", "\"By month\""] {
-        client.exec(&format!("SELECT citus_add_local_table_to_metadata('{table}')"))?;
-    }
-    client.exec("SET citus.use_citus_managed_tables = on")?;
-    client.exec("CREATE TABLE later (id int)")?;
-    old.expect(FINDING, "t | none")?;
-
     client.exec("BEGIN")?;
     client.exec(&format!("INSERT INTO legs VALUES ({account}, 1, 0)"))?;
     client.exec("INSERT INTO on_coordinator VALUES (1)")?;

@@ -10,6 +10,7 @@ mod following;
 mod moves;
 mod points;
 mod restore;
+mod results;
 mod setup;
 mod site;
 mod stand_in;
@@ -23,6 +24,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     restore::SCENARIOS,
     coordinator::SCENARIOS,
     setup::SCENARIOS,
+    results::SCENARIOS,
     following::SCENARIOS,
     points::SCENARIOS,
     callbacks::SCENARIOS,

@@ -173,6 +173,15 @@ fn lose_group(site: &Site<'_>) -> Result<()> {
     coordinator.run(&["shard", "remove", "d1", "--force", "--yes"])?;
     let finding = "SELECT ok, found LIKE '%damaged%' FROM ha.doctor() WHERE check_name = 'shard placements'";
     coordinator.expect(finding, "f | t")?;
+    for copy in [
+        "damaged TO STDOUT",
+        "damaged (id) TO STDOUT (FORMAT csv)",
+        "damaged TO '/dev/null'",
+    ] {
+        let outcome = coordinator.sql(&format!("COPY {copy}"));
+        let error = format!("{:#}", outcome.err().context("COPY has left rows out")?);
+        ensure!(error.contains("has lost shards"), "COPY {copy} gives {error}");
+    }
     coordinator.sql("DROP TABLE damaged")?;
     coordinator.expect(finding, "t | f")
 }
