@@ -16,6 +16,9 @@ use crate::pg::query::{self, Dependencies};
 use crate::pg::scope::{self, Author, Scope};
 use crate::pg::{self, sequence};
 
+/// From this offset on, walking a query costs less than finding its text.
+const FAR_INTO_TEXT: usize = 16 << 10;
+
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
 /// Sets the hook. Called once, in `_PG_init`.
@@ -103,6 +106,10 @@ unsafe fn may_call_setval(query: &pg_sys::Query, text: *const c_char) -> bool {
         usize::try_from(query.stmt_location),
         usize::try_from(query.stmt_len),
     );
+    // The text would be measured from its start for each of its statements.
+    if start.is_ok_and(|start| start > FAR_INTO_TEXT) {
+        return true;
+    }
     // SAFETY: only bytes before the zero byte are read. The location is not trusted: it may refer to another text.
     let statement = unsafe {
         let (start, end) = match (start, length) {
