@@ -13,7 +13,7 @@ pub(crate) const FILE: &str = "pg_ha.conf";
 const INCLUDE: &str = "include = 'pg_ha.conf'";
 const HEADING: &str = "# Written by the pg_ha command. These settings override postgresql.conf.\n";
 
-pub(crate) const WORKERS: (&str, u32) = ("max_worker_processes", 48);
+pub(crate) const WORKERS: (&str, u32) = ("max_worker_processes", 64);
 /// The least values of settings: room for a dozen members and subscriptions beside the server's other work. An idle
 /// slot or worker costs little.
 pub(crate) const MINIMUMS: [(&str, u32); 4] = [
