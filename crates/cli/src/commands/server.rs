@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use pg_ha_model::text::shell_word;
+
 use crate::host::server::Server;
-use crate::host::service;
 use crate::host::systemd::drop_in;
 use crate::host::systemd::split::{self, UserOption};
-use crate::terminal::error::Result;
+use crate::host::{machine, service};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 #[derive(Debug, clap::Args)]
@@ -36,8 +38,11 @@ pub(crate) fn start(options: &LocalServer, foreground: bool) -> Result<()> {
         output::unchanged("The server is running already.");
         return Ok(());
     }
-    match drop_in::of(&server.data_directory).filter(|_| split::has_root()) {
-        Some(unit) => service::start_unit(&server, &unit.name),
+    match drop_in::of(&server.data_directory).filter(|_| machine::runs_systemd()) {
+        Some(unit) if split::has_root() => service::start_unit(&server, &unit.name),
+        Some(unit) => Err(Error::new(format!("the server belongs to {}", unit.name))
+            .detail("Outside its unit, nothing would restart it or stop it as planned.")
+            .hint(format!("Run: sudo systemctl start {}", shell_word(&unit.name)))),
         None => server.start(),
     }
 }

@@ -42,6 +42,8 @@ pub(crate) struct ServiceOptions {
 /// The drop-ins on users' hosts name these, and their options.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Hook {
+    /// `ExecCondition` of the server's unit
+    Condition,
     /// `ExecStartPre` of Debian's and PGDG's units
     Start,
     /// `ExecStop` of the server's unit
@@ -122,7 +124,7 @@ fn hand_over(server: &Server, turn_timeout: Option<u32>) -> Result<Installed> {
     }
     if server.is_running() {
         output::step("- stop the server, which runs outside its unit");
-        let is_alone = drop_in::installed().len() == 1;
+        let is_alone = drop_in::members().len() == 1;
         let status = planned_stop(
             &server.data_directory,
             Some(&server.programs.bindir),
@@ -142,7 +144,7 @@ fn hand_over(server: &Server, turn_timeout: Option<u32>) -> Result<Installed> {
 
 fn report(installed: &Installed) {
     say!("{} starts the server at boot and after a crash.", installed.name);
-    let names = Vec::from_iter(drop_in::installed().into_iter().map(|found| found.name));
+    let names = drop_in::members();
     if names.len() > 1 {
         say!(
             "This host has several members, which could wait for each other: {}.\n\
@@ -183,10 +185,24 @@ pub(crate) fn remove(options: &ServiceOptions) -> Result<()> {
 /// apt's unit runs its hook as root, and so does the server's with a drop-in of an earlier release.
 pub(crate) fn hook(hook: Hook, options: &ServiceOptions) -> Result<()> {
     match hook {
+        Hook::Condition => condition_hook(options),
         Hook::Start => start_hook(options),
         Hook::Stop => stop_hook(options),
         Hook::Upgrade => upgrade_hook(options),
     }
+}
+
+fn condition_hook(options: &ServiceOptions) -> Result<()> {
+    options.user.drop_root()?;
+    let server = options.open()?;
+    if server.is_running() {
+        output::step(&format!(
+            "The server runs outside its unit. To hand it over: {}",
+            service::command_line(&server)
+        ));
+        std::process::exit(drop_in::REFUSE_START)
+    }
+    Ok(())
 }
 
 fn start_hook(options: &ServiceOptions) -> Result<()> {
@@ -204,7 +220,7 @@ fn stop_hook(options: &ServiceOptions) -> Result<()> {
         return Ok(());
     }
     let mut waits = false;
-    if drop_in::installed().len() > 1 {
+    if drop_in::members().len() > 1 {
         output::step("This host has several members, so this one waits for no turn.");
     } else if powers_off() {
         output::step("The host powers off, so this member waits for no turn.");

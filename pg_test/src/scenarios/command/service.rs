@@ -1,6 +1,7 @@
 //! Failure story: under systemd, a restart, a reboot or a package upgrade gives clients an error, or a server stays down.
 
 mod group;
+mod hosts;
 mod in_place;
 mod outages;
 mod restarts;
@@ -30,6 +31,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "debian_outages",
         "a dead member, a pause or a power-off delays a stop, or an unattended upgrade takes a second member",
         outages::run,
+    ),
+    guide(
+        "debian_hosts",
+        "a dropped cluster or a tunnel spoils a planned stop, a unit fails for ever or hangs, or a broken router keeps its ports",
+        hosts::run,
     ),
     guide(
         "debian_systemd",

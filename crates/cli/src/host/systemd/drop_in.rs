@@ -1,4 +1,4 @@
-//! pg_ha's drop-ins: one for the server's unit, and one for Debian's unattended upgrades.
+//! pg_ha's drop-ins: for the server's unit, for tunnels, and for Debian's unattended upgrades.
 //!
 //! They outlive the package and its releases. So a server also stops cleanly without the command, and upgrades go on.
 //!
@@ -23,7 +23,7 @@ const HEADING: &str =
 const RECORD: &str = "# pg_ha: ";
 /// The exit status by which the hook skips an unattended upgrade. No failure has it.
 pub(crate) const SKIP_UPGRADE: i32 = 75;
-/// The one by which it keeps the server from starting.
+/// The one by which it keeps the server from starting, and the unit from starting a second one.
 pub(crate) const REFUSE_START: i32 = 78;
 
 /// A server under its unit, as the drop-ins describe it.
@@ -58,6 +58,17 @@ pub(crate) fn installed() -> Vec<Installed> {
     all
 }
 
+/// The names of the units whose data directory is not known to be gone, as after `pg_dropcluster`.
+pub(crate) fn members() -> Vec<String> {
+    let mut all = installed();
+    all.retain(|found| {
+        Path::new(&found.drop_in.data_directory)
+            .try_exists()
+            .unwrap_or(true)
+    });
+    all.into_iter().map(|found| found.name).collect()
+}
+
 /// The drop-in of a data directory, which need not exist any more. Not for root, since it follows the user's links.
 pub(crate) fn of(data_directory: &Path) -> Option<Installed> {
     let mut all = installed().into_iter();
@@ -71,6 +82,17 @@ pub(super) fn unit_file(name: &str) -> PathBuf {
 /// The directory of a unit's drop-ins, if it is still there.
 pub(crate) fn remaining_directory(name: &str) -> Option<PathBuf> {
     Some(unit_file(name).parent()?.to_owned()).filter(|directory| directory.exists())
+}
+
+/// The drop-ins by which the tunnels outlast a server. Only a template's own drop-in reaches all its instances.
+pub(super) fn tunnel_files(name: &str) -> [PathBuf; 4] {
+    let stem = name.trim_end_matches(".service");
+    ["wg-quick", "openvpn", "openvpn-client", "openvpn-server"]
+        .map(|template| format!("{UNITS}/{template}@.service.d/50-pg_ha-{stem}.conf").into())
+}
+
+pub(super) fn tunnel_text(name: &str) -> String {
+    format!("{HEADING}\n[Unit]\n# The server's planned stop may need this tunnel.\nBefore={name}\n")
 }
 
 pub(super) fn apt_file(name: &str) -> PathBuf {
@@ -140,7 +162,10 @@ impl DropIn {
              ExecStartPre=/bin/sh -c '\"$$@\"; test $$? != {REFUSE_START}' sh {program} service-hook start --user {user} {server}\n"
         );
         let particular = match self.unit {
-            Unit::Debian { .. } => "# If the server still runs then, a fast shutdown.\n\
+            Unit::Debian { .. } => "# The unit ignores a failed start, and could then wait for ever. A server may still be recovering.\n\
+                 ExecStart=\n\
+                 ExecStart=/bin/sh -c 'pg_ctlcluster --skip-systemctl-redirect %i start || pg_ctlcluster %i status'\n\
+                 # If the server still runs then, a fast shutdown.\n\
                  ExecStop=-/bin/sh -c 'test -z \"$$MAINPID\" || pg_ctlcluster --skip-systemctl-redirect -m fast %i stop'\n\
                  # The unit ignores the server's exit status. This tells a crash from a shutdown.\n\
                  ExecStopPost=/bin/sh -c 'test \"$$EXIT_STATUS\" = 0'\n"
@@ -157,9 +182,12 @@ impl DropIn {
              [Unit]\n\
              StartLimitIntervalSec=0\n\
              # A planned stop talks to the other members, and asks systemd whether the host powers off.\n\
-             After=network.target nss-lookup.target dbus.service\n\n\
+             After=network.target nss-lookup.target dbus.service\n\
+             After=tailscaled.service zerotier-one.service nebula.service strongswan.service ipsec.service\n\n\
              [Service]\n\
              User={user}\n\
+             # Leaves alone a server that was started by hand, instead of failing until that is stopped.\n\
+             ExecCondition=/bin/sh -c '\"$$@\"; test $$? != {REFUSE_START}' sh {program} service-hook condition --user {user} {server}\n\
              Restart=on-failure\n\
              RestartSec=2\n\
              # PostgreSQL recovers from a killed backend by itself.\n\

@@ -72,6 +72,9 @@ impl Root {
             Request::Remove(name) => {
                 self.require_own(&name)?;
                 remove(&drop_in::apt_file(&name))?;
+                drop_in::tunnel_files(&name)
+                    .iter()
+                    .try_for_each(|file| remove(file))?;
                 remove(&drop_in::unit_file(&name))?;
                 systemctl::run(&["daemon-reload"]).map(drop)
             }
@@ -116,6 +119,9 @@ impl Root {
             write(&Path::new(UNITS).join("pg_ha@.service"), TEMPLATE)?;
         }
         write(&drop_in::unit_file(&name), &drop_in.unit_text(&self.program))?;
+        for file in drop_in::tunnel_files(&name) {
+            write(&file, &drop_in::tunnel_text(&name))?;
+        }
         if systemctl::exists(APT_UNIT)? {
             write(&drop_in::apt_file(&name), &drop_in.apt_text(&self.program))?;
         }
