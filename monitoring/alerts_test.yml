@@ -307,6 +307,18 @@ tests:
       - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
         eval_time: 12m
         exp_samples: [{ labels: '{alertname="PgHaCommitsWait"}', value: 1 }]
+  # A page is damaged, and later the primary's disk is full.
+  - interval: 1m
+    input_series:
+      - { series: 'pg_ha_member_damaged_pages{job="pg_ha",instance="db1",scope="g",name="n1",member="n2"}', values: 0x4 1x25 }
+      - { series: 'pg_ha_disk_full{job="pg_ha",instance="db1",scope="g",name="n1"}', values: 0x9 1x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 4m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{severity="critical", alertstate="firing"})'
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="PgHaDamagedPages"}', value: 1 }
+          - { labels: '{alertname="PgHaDiskFull"}', value: 1 }
   # A disk fills.
   - interval: 1m
     input_series:

@@ -41,6 +41,8 @@ extern "C-unwind" fn _PG_init() {
     if restart::is_starting_postmaster() && server::is_ordinary() {
         restart::register();
         crate::backup::program::publish_environment();
+        // A rejoin needs room too.
+        crate::group::wal_reserve::release_if_needed();
         error::or_raise(
             settings::reject_shared_state_directory()
                 .and_then(|()| rejoin::run_pending())

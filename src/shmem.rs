@@ -15,6 +15,7 @@ pub(crate) mod peer_group;
 pub(crate) mod roles;
 pub(crate) mod router;
 pub(crate) mod router_backends;
+pub(crate) mod scrub;
 pub(crate) mod seen_history;
 pub(crate) mod shard;
 pub(crate) mod shared_listeners;

@@ -59,6 +59,28 @@ pub extern "C-unwind" fn pg_ha_wal_fetch_main(_argument: pg_sys::Datum) {
 
 #[pg_guard]
 #[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_scrub_main(_argument: pg_sys::Datum) {
+    initialize();
+    crate::group::scrub::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_analyze_main(argument: pg_sys::Datum) {
+    initialize();
+    let promoted_at = pgrx::bgworkers::BackgroundWorker::get_extra().parse();
+    crate::group::analyze::run(argument.value() as u32, promoted_at.unwrap_or_default());
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_needs_check_main(argument: pg_sys::Datum) {
+    initialize();
+    separate_session::serve(argument.value() as u32, |()| crate::group::needs::of_database());
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_router_agent_main(_argument: pg_sys::Datum) {
     initialize();
     agent::run();

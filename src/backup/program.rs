@@ -96,18 +96,34 @@ pub(crate) struct Run {
 
 /// The repositories that this member's files give a location, or why they cannot be read. Needs a transaction.
 pub(crate) fn own_repos(location: &Repository) -> Result<Vec<u32>, String> {
-    let started = LocalNode::read().and_then(|node| Run::start(location, &node, Action::ListRepos));
-    let mut run = started.map_err(|report| report.message().to_owned())?;
-    let mut last = None;
-    latch::poll(LIST_TIMEOUT, || {
-        last = run.poll();
-        matches!(last, Some(Message::Done(_)))
-    });
-    match last {
-        Some(Message::Done(Outcome::Repos(repos))) => Ok(repos),
-        Some(Message::Done(Outcome::Failed { message, .. } | Outcome::Prevented(message))) => Err(message),
+    match ask(location, Action::ListRepos, LIST_TIMEOUT) {
+        Some(Outcome::Repos(repos)) => Ok(repos),
+        Some(Outcome::Failed { message, .. } | Outcome::Prevented(message)) => Err(message),
         _ => Err(format!("could not read it within {} s", LIST_TIMEOUT.as_secs())),
     }
+}
+
+/// Why this member could not archive to a location, if that shows within `limit`. Needs a transaction.
+pub(crate) fn reach(location: &Repository, limit: Duration) -> Option<String> {
+    match ask(location, Action::Reach, limit)? {
+        Outcome::Failed { message, .. } => Some(message),
+        _ => None,
+    }
+}
+
+fn ask(location: &Repository, action: Action, limit: Duration) -> Option<Outcome> {
+    let mut run = match LocalNode::read().and_then(|node| Run::start(location, &node, action)) {
+        Ok(run) => run,
+        Err(report) => return Some(Outcome::Prevented(report.message().to_owned())),
+    };
+    let mut outcome = None;
+    latch::poll(limit, || {
+        if let Some(Message::Done(done)) = run.poll() {
+            outcome = Some(done);
+        }
+        outcome.is_some()
+    });
+    outcome
 }
 
 fn shorten(text: &mut String) {

@@ -295,21 +295,23 @@ fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
     }
 }
 
-/// The standbys that can take a job, those that no commit waits for first; and those that can go on with one.
+/// The standbys that can take a job, sound ones and then those that no commit waits for first; and those that can go on with one.
 fn standbys() -> (Vec<String>, Vec<String>) {
     let Some(group) = shmem::area().map(|area| area.group.read(|group| *group)) else {
         return Default::default();
     };
     let members = group.members.iter().take(group.count as usize);
+    let is_primary_sound = (members.clone()).any(|member| member.is_local && member.damaged_pages == 0);
     let mut standbys: Vec<_> = members
         .filter(|member| member.role.as_str() == "standby")
         .collect();
-    standbys.sort_by_key(|member| member.sync_state.as_str() != "async");
+    standbys.sort_by_key(|member| (member.damaged_pages > 0, member.sync_state.as_str() != "async"));
     let (mut healthy, mut reachable) = (Vec::new(), Vec::new());
     for member in standbys {
         let (name, state) = (member.node_name.as_str().to_owned(), member.state.as_str());
         // A backup of a remote region would lag, and would end when the link is cut.
-        if member.votes && state == "streaming" && member.replay_lag < MAX_REPLAY_LAG.micros() {
+        let is_fit = member.votes && (member.damaged_pages == 0 || !is_primary_sound);
+        if is_fit && state == "streaming" && member.replay_lag < MAX_REPLAY_LAG.micros() {
             healthy.push(name.clone());
         }
         if matches!(state, "streaming" | "catching up") {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tables::TableChecks;
-use super::{Scope, catalog_update, progress, runtime, service, slots, takeover};
+use super::{Scope, as_primary, catalog_update, progress, runtime, service, slots, takeover};
 use crate::group::membership;
 use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
@@ -234,15 +234,20 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
         let further: Vec<String> = checks
             .iter()
             // Other members have rows of their own.
-            .filter(|check| !check.name.starts_with("member \""))
+            .filter(|check| !check.name.starts_with("member \"") && check.name != as_primary::NAME)
             .map(|check| format!("{} ({})", check.name, check.found))
             .collect();
-        let row = rows.iter_mut().find(|row| row.node_name == member.name);
+        let Some(row) = rows.iter_mut().find(|row| row.node_name == member.name) else {
+            continue;
+        };
         // Findings do not matter on a member that is ruled out for another reason.
-        let row = row.filter(|row| row.eligible || fault(checks).is_some());
-        if let Some(row) = row.filter(|_| !further.is_empty()) {
+        if (row.eligible || fault(checks).is_some()) && !further.is_empty() {
             row.reason
                 .push_str(&format!("; ha.doctor() finds there: {}", further.join(", ")));
+        }
+        let lacks = checks.iter().find(|check| check.name == as_primary::NAME);
+        if let Some(list) = lacks.and_then(|check| check.found.strip_prefix(as_primary::LACKS)) {
+            row.reason.extend([pg_ha_model::marker::WOULD_LACK, list]);
         }
     }
     Ok(rows)

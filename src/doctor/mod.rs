@@ -3,6 +3,7 @@
 
 mod access;
 mod archive;
+mod as_primary;
 mod backup;
 mod catalog_update;
 mod clock;
@@ -37,6 +38,7 @@ mod schema;
 mod service;
 mod shard;
 mod slots;
+mod storage;
 mod tables;
 pub(crate) mod takeover;
 mod tls;
@@ -152,6 +154,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     }
     checks.extend(archive::all()?);
     if !is_witness {
+        checks.extend(storage::checks());
         checks.extend(backup::all());
         checks.extend(crate::node::output_plugin::upcoming_list(
             subscribers > 0 || !subscriptions.is_empty(),
@@ -289,6 +292,9 @@ fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Ch
     checks.extend(runtime::member());
     checks.extend(progress::own());
     checks.extend(forced_promotion::own());
+    if pg_server::in_recovery() && scope >= Scope::Server {
+        checks.push(as_primary::check(scope >= Scope::Connections)?);
+    }
     // The primary would show them once for each member.
     if scope == Scope::Group {
         checks.extend(regions::checks());

@@ -120,10 +120,7 @@ fn profile() -> SqlResult<Profile> {
     }
     let pair = |row: &spi::Row<'_>| Ok((row.get::<String>(1)?, row.get::<String>(2)?));
     profile.values.extend(spi::read(
-        "SELECT format('extension \"%s\"', extname), CASE WHEN a.name IS NULL THEN 'missing' ELSE 'installed' END \
-           FROM pg_extension LEFT JOIN pg_available_extensions a ON a.name = extname \
-         UNION ALL \
-         SELECT 'the collation version', coalesce(pg_database_collation_actual_version(oid), '') \
+        "SELECT 'the collation version', coalesce(pg_database_collation_actual_version(oid), '') \
            FROM pg_database WHERE datname = current_database()",
         &[],
         pair,
@@ -200,7 +197,7 @@ pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
                     true => "equal".to_owned(),
                     false => differences.join("; "),
                 },
-                "the primary's client settings, access rules and extensions",
+                "the primary's client settings and access rules",
                 hint,
             ))
         })

@@ -170,6 +170,7 @@ struct Controller {
     restart: planned_restart::RestartTask,
     role: role_change::RoleWatch,
     renewal: certificate::RenewalTask,
+    upkeep: super::upkeep::Upkeep,
     /// This member's last proposal for each entry.
     proposed_entries: BTreeMap<String, (Command, Instant)>,
 }
@@ -240,6 +241,7 @@ impl Controller {
             restart: planned_restart::RestartTask::default(),
             role: role_change::RoleWatch::load(),
             renewal: certificate::RenewalTask::default(),
+            upkeep: super::upkeep::Upkeep::default(),
             proposed_entries: BTreeMap::new(),
         }
     }
@@ -587,6 +589,7 @@ impl Controller {
             wall: PgTimestamp(crate::pg::now()),
             server: self.view.status.clone(),
             impairment: self.observer.fault.clone().map(Into::into),
+            is_damaged: shmem::scrub::damaged_pages() > 0,
             port_probes,
             routers_drained,
             shortest_lease: guc::min_lease_duration(),

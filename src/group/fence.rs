@@ -173,7 +173,10 @@ pub(crate) fn has_later_callbacks() -> bool {
 /// Whether [`on_transaction_event`] has anything to do. Cannot raise or panic.
 pub(crate) fn is_active() -> bool {
     let fenced = shmem::area().is_some_and(|area| area.fence.writable_until.load(Acquire) != 0);
-    fenced || COMMITTING.load(Relaxed) || ASKED_SYNCHRONOUS_COMMIT.load(Relaxed) >= 0
+    fenced
+        || REPORTS.load(Relaxed) && super::wal_reserve::is_refusing()
+        || COMMITTING.load(Relaxed)
+        || ASKED_SYNCHRONOUS_COMMIT.load(Relaxed) >= 0
 }
 
 /// Checks the fence before and after a commit.
@@ -212,6 +215,10 @@ pub(crate) fn on_transaction_event(event: pg_sys::XactEvent::Type) {
 /// The first check, and the preparation for the commit.
 fn begin_commit() {
     require_open();
+    if REPORTS.load(Relaxed) {
+        // An applier runs no statements.
+        super::wal_reserve::require_room();
+    }
     arm();
 }
 

@@ -18,7 +18,6 @@ mod rewind;
 pub(crate) mod rewind_source;
 mod rewind_wal;
 mod staging;
-mod startup_status;
 mod subprocess;
 mod supervisor;
 pub(super) mod voter_process;

@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 mod signals;
+pub(crate) mod stand_in;
 pub(crate) mod systemd;
 
 use std::ffi::{CStr, CString};
@@ -96,6 +97,7 @@ unsafe extern "C-unwind" fn on_postmaster_exit(_code: i32, _argument: pg_sys::Da
         && journal::take_restart(this, server::started_at())
         && !signals::is_stop_requested()
     {
+        stand_in::start();
         super::recovery_settings::forget_raised_if_planned();
         exec_postmaster();
     }

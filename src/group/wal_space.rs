@@ -53,6 +53,16 @@ pub(super) fn guard(space: Space) -> Option<DiskGuard> {
     Some(DiskGuard::new(guc::min_free_space()?, space, wal::segment_size()))
 }
 
+/// The guard by which a standby gives up the WAL that it holds for the archive, whatever `ha.min_free_space` is.
+pub(super) fn guard_of_standby(space: Space) -> DiskGuard {
+    const DEFAULT: u64 = 1 << 30;
+    DiskGuard::new(
+        guc::min_free_space().unwrap_or(DEFAULT),
+        space,
+        wal::segment_size(),
+    )
+}
+
 /// See [`pg_ha_failover::wal_space::SlotHold::advances`].
 pub(super) fn advances(slot: &Holder) -> bool {
     slot.reader.is_some() || slot.name == REWIND_SLOT

@@ -20,6 +20,7 @@ static MIN_LEASE_DURATION: GucSetting<i32> = GucSetting::<i32>::new(0);
 static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static MIN_FREE_SPACE: GucSetting<i32> = GucSetting::<i32>::new(0);
+static SCRUB_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(7 * 86_400);
 static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
 /// The values of `ha.restart_method`.
@@ -33,6 +34,7 @@ enum RestartMethod {
 pub(super) fn define() {
     define_local_parameters();
     define_failover_only();
+    define_scrub_interval();
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
         c"Rejects reads of user tables on a primary that the other members may have replaced.",
@@ -145,6 +147,24 @@ fn define_failover_only() {
         GucContext::Sighup,
         GucFlags::default(),
     );
+}
+
+fn define_scrub_interval() {
+    GucRegistry::define_int_guc(
+        c"ha.scrub_interval",
+        c"Sets the time in which this member reads all its data pages once, and verifies their checksums.",
+        c"0 turns that off. A page on which a query fails is still checked.",
+        &SCRUB_INTERVAL,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_S,
+    );
+}
+
+/// `ha.scrub_interval`; None: there are no passes.
+pub(crate) fn scrub_interval() -> Option<Duration> {
+    Some(Duration::from_secs(SCRUB_INTERVAL.get().unsigned_abs().into())).filter(|time| !time.is_zero())
 }
 
 /// `ha.failover_only`.

@@ -1,4 +1,5 @@
-//! The log hook that masks passwords, and gives the true reason for an error that pg_ha has caused by a signal.
+//! The log hook that masks passwords, gives the true reason for an error that pg_ha has caused by a signal, and
+//! tells the scrub of damaged pages.
 //!
 //! PostgreSQL logs each failed statement by default, and every statement with `log_statement`. Statements that pass a
 //! connection string to pg_ha are logged without its secrets, as is a `primary_conninfo` changed by a reload.
@@ -56,6 +57,7 @@ pub(crate) fn register() {
 unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
     // SAFETY: the server passes the message that it is about to write.
     unsafe {
+        note_damage(&*data);
         explain_signal(&mut *data);
         hide_changed_conninfo(&mut *data);
         hide_secrets(&mut *data);
@@ -64,6 +66,23 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook that was there before, called as the server would.
         unsafe { previous(data) };
+    }
+}
+
+/// # Safety
+///
+/// As [`hide_secrets`].
+unsafe fn note_damage(data: &pg_sys::ErrorData) {
+    // The untranslated message of a base backup, which has no SQLSTATE of its own.
+    const IN_BACKUP: &[u8] = b"checksum verification failed in file";
+    // SAFETY: promised by the caller.
+    unsafe {
+        let is_damage = data.sqlerrcode == pgrx::PgSqlErrorCode::ERRCODE_DATA_CORRUPTED as i32
+            || !data.message_id.is_null()
+                && CStr::from_ptr(data.message_id).to_bytes().starts_with(IN_BACKUP);
+        if is_damage && let Some(message) = text(data.message) {
+            crate::group::scrub::suspect(&message);
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The hooks that reserve the shared memory area and attach every process to it.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use pg_ha_replication::conflict::tombstone_hash::TombstoneHash;
 use pgrx::{pg_guard, pg_sys};
 
@@ -78,6 +80,10 @@ unsafe extern "C-unwind" fn startup() {
             membership::fence_at_start(&(*area).fence);
             crate::shmem::fence::initialize(&(*area).fence);
             group::databases::publish_at_start();
+            (*area).scrub.publish(&group::scrub::load());
+            (*area)
+                .is_disk_full
+                .store(group::wal_reserve::release_if_needed(), Relaxed);
         }
         pg_sys::LWLockRelease(addin_lock);
     }

@@ -158,8 +158,9 @@ pub(crate) fn start_trial_worker(queue: u32) -> Option<WorkerGuard> {
 
 /// Starts a worker that reads users' tables for this session, also on a standby, and exits. It runs `function`, and is fed by
 /// the queue with this number.
-pub(crate) fn start_check_worker(function: &str, queue: u32) -> Option<WorkerGuard> {
+pub(crate) fn start_check_worker(database: u32, function: &str, queue: u32) -> Option<WorkerGuard> {
     prepared("pg_ha check", function, pg_sys::Datum::from(queue))
+        .set_extra(&database.to_string())
         .set_start_time(BgWorkerStartTime::ConsistentState)
         .load_dynamic()
         .ok()

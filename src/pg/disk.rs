@@ -4,6 +4,7 @@ use std::ffi::CString;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::mem::MaybeUninit;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -29,6 +30,23 @@ pub(crate) fn space(path: &Path) -> io::Result<Space> {
         free: bytes(found.f_bavail),
         total: bytes(found.f_blocks),
     })
+}
+
+/// Replaces a file by one that takes up so many bytes of the disk, or leaves it as it is.
+pub(crate) fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let mut options = OpenOptions::new();
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary)?;
+    // SAFETY: an open descriptor.
+    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, bytes.cast_signed()) } {
+        0 => fs::rename(temporary, path),
+        error => fs::remove_file(temporary).and(Err(io::Error::from_raw_os_error(error))),
+    }
 }
 
 /// Checks that the directories of the tables and of the WAL take a new file with content.

@@ -68,6 +68,35 @@ impl Drop for Helper {
     }
 }
 
+/// Runs `work` in a copy of this process that is no child of it, and so may outlive an `execv`. The copy has only the
+/// descriptors in `kept`, and must not call PostgreSQL. The caller must have a single thread, and no shared memory.
+pub(crate) fn start_orphan(kept: &[i32], work: impl FnOnce()) {
+    let listing = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let open: Vec<i32> = listing
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+    // SAFETY: the process has one thread, so its copies may go on running any code. Neither returns, so they never run the
+    // postmaster's code or its destructors.
+    unsafe {
+        match libc::fork() {
+            -1 => {}
+            0 => {
+                if libc::fork() == 0 {
+                    for descriptor in open.into_iter().filter(|it| !kept.contains(it)) {
+                        libc::close(descriptor);
+                    }
+                    let mut blocked: libc::sigset_t = std::mem::zeroed();
+                    libc::sigfillset(&raw mut blocked);
+                    libc::sigprocmask(libc::SIG_SETMASK, &raw const blocked, std::ptr::null_mut());
+                    let _ends_anyway = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+                }
+                libc::_exit(0)
+            }
+            child => super::subprocess::reap(child),
+        }
+    }
+}
+
 /// Gives up what belongs to the postmaster. False if that has exited already.
 fn detach_from(parent: i32) -> bool {
     // SAFETY: changes only this process's own state. Without the postmaster's exit callbacks, a fatal error here does not

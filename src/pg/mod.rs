@@ -40,6 +40,7 @@ pub(crate) mod message_encoding;
 pub(crate) mod notify;
 pub(crate) mod origin;
 pub(crate) mod own_snapshot;
+pub(crate) mod pages;
 pub(crate) mod parallel;
 pub(crate) mod parameter;
 pub(crate) mod peek;

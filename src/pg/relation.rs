@@ -381,3 +381,16 @@ pub(crate) fn rename(relation: Oid, name: &str) {
     unsafe { pg_sys::RenameRelationInternal(relation, name.as_ptr(), true, is_index) };
     super::session::next_command();
 }
+
+/// Makes a table due for autovacuum's ANALYZE, as if so many of its rows had changed. It may be gone. In a transaction.
+pub(crate) fn count_changes(table: pg_sys::Oid, rows: i64) {
+    super::xact::require();
+    // SAFETY: null, or an open relation, which is closed again. After an error the abort closes it.
+    unsafe {
+        let relation = pg_sys::try_relation_open(table, pg_sys::AccessShareLock as i32);
+        if !relation.is_null() {
+            super::compat::storage::count_changes(relation, rows);
+            pg_sys::relation_close(relation, pg_sys::AccessShareLock as i32);
+        }
+    }
+}

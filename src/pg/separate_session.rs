@@ -29,6 +29,15 @@ pub(crate) fn is_needed() -> bool {
 /// Starts a worker in this function of the library, and waits for its answer. A cancel request or a timeout of the session
 /// ends both.
 pub(crate) fn ask<A: DeserializeOwned>(function: &str, request: &impl Serialize) -> SqlResult<A> {
+    ask_in(super::server::database_oid(), function, request)
+}
+
+/// The same in any database.
+pub(crate) fn ask_in<A: DeserializeOwned>(
+    database: u32,
+    function: &str,
+    request: &impl Serialize,
+) -> SqlResult<A> {
     struct Stop;
     impl Drop for Stop {
         fn drop(&mut self) {
@@ -37,7 +46,7 @@ pub(crate) fn ask<A: DeserializeOwned>(function: &str, request: &impl Serialize)
     }
     let (mut answers, queue) = Receiver::create(QUEUE_BYTES);
     let _stop = Stop;
-    let launch = |queue| bgworker::start_check_worker(function, queue);
+    let launch = |queue| bgworker::start_check_worker(database, function, queue);
     if !lock_group::start(&serde_json::to_vec(&(queue, request)).map_err(invalid)?, launch) {
         return Err(Report::new(
             Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,

@@ -642,3 +642,11 @@ pub(crate) fn is_parallel_worker() -> bool {
     // SAFETY: a variable of this process.
     unsafe { pg_sys::ParallelWorkerNumber >= 0 }
 }
+
+/// What `$libdir` stands for.
+pub(crate) fn library_directory() -> String {
+    // SAFETY: a zero-terminated text that is set when the postmaster starts.
+    unsafe { CStr::from_ptr((&raw const pg_sys::pkglib_path).cast()) }
+        .to_string_lossy()
+        .into_owned()
+}

@@ -11,11 +11,22 @@ pub(crate) struct StandbyWorker(NonNull<pg_sys::BackgroundWorkerHandle>);
 impl StandbyWorker {
     /// Registers a worker that starts once the server accepts sessions. None: all worker slots are in use.
     pub(crate) fn start(kind: &str, function: &str, argument: usize) -> Option<StandbyWorker> {
+        StandbyWorker::start_with(kind, function, argument, "")
+    }
+
+    /// The same, with a text that the worker finds as its `extra`.
+    pub(crate) fn start_with(
+        kind: &str,
+        function: &str,
+        argument: usize,
+        extra: &str,
+    ) -> Option<StandbyWorker> {
         let builder = BackgroundWorkerBuilder::new(kind)
             .set_type(kind)
             .set_library("pg_ha")
             .set_function(function)
             .set_argument(Some(pg_sys::Datum::from(argument)))
+            .set_extra(extra)
             .enable_spi_access()
             // After enable_spi_access, which resets the start time.
             .set_start_time(BgWorkerStartTime::ConsistentState)

@@ -88,6 +88,12 @@ const VIEWS: &[Section] = &[
            FROM ha.status_write_sets ORDER BY write_set",
     ),
     ("lost_writes", pg_ha_replication::conflict::LOST_WRITES),
+    // Without the rows' keys and values.
+    (
+        "conflicts",
+        "SELECT extract(epoch FROM at) AS at, relation, conflict_type, resolution \
+           FROM ha.conflicts ORDER BY conflict_id DESC LIMIT 8",
+    ),
     (
         "regions",
         "SELECT region, relay, bytes_behind, extract(epoch FROM time_behind) AS seconds_behind, \
@@ -126,8 +132,9 @@ const VIEWS: &[Section] = &[
 ];
 
 /// The sections that each further database has rows in.
-const PER_DATABASE: [&str; 5] = [
+const PER_DATABASE: [&str; 6] = [
     "subscriptions",
+    "conflicts",
     "comparisons",
     "write_sets",
     "lost_writes",

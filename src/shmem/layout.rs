@@ -47,6 +47,7 @@ pub(crate) struct Area {
     pub(super) watched: Guarded<[super::lag::Watched; super::lag::MAX_WATCHED]>,
     pub(crate) router: super::router::RouterState,
     pub(crate) shard: super::shard::ShardState,
+    pub(crate) scrub: super::scrub::ScrubState,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,
@@ -61,6 +62,8 @@ pub(crate) struct Area {
     pub(crate) recorded_slot_requests: AtomicU64,
     /// The bytes of WAL written per second, recently. Written by the controller.
     pub(crate) wal_rate: AtomicU64,
+    /// Writes are refused for lack of room, see [`crate::group::wal_reserve`]. Written by the controller.
+    pub(crate) is_disk_full: AtomicBool,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
     pub(crate) startup_detached: AtomicU32,
     /// The end of a stale member's WAL, at which its startup process is to release its locks. Written by the controller.
@@ -285,6 +288,7 @@ pub(crate) struct MemberView {
     pub(crate) is_fenced: bool,
     /// It answers, but its stream or one of its processes does not advance.
     pub(crate) is_stalled: bool,
+    pub(crate) damaged_pages: u32,
     /// Why it cannot be reached, rejects requests, cannot serve or is stalled.
     pub(crate) last_error: Text<512>,
     /// During a rewind or re-clone: what it is doing, whether that stands still, and the bytes; a total of 0: not known.

@@ -237,6 +237,7 @@ fn local_row(view: &layout::NodeView) -> NodeRow {
         clock_skew: Some(0),
         version_num: Some(server::running_version()),
         extension_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        last_error: crate::group::concerns::current().error(None),
         ..catalog_row(view)
     }
 }

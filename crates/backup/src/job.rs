@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pg_ha_backup_policy::config::{DOCUMENT_FILE, MAX_REPOS, STATE_VARIABLE};
+use pg_ha_backup_policy::config::{DOCUMENT_FILE, Driver, MAX_REPOS, STATE_VARIABLE};
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::Inventory;
 
@@ -94,6 +94,21 @@ fn perform(request: &Request) -> Result<Outcome> {
     match &request.action {
         Action::Initialize => initialize(request),
         Action::ListRepos => Ok(Outcome::Repos(store.repos())),
+        Action::Reach => {
+            let location = &request.repository.location;
+            if let Some(owner) = store.owner()? {
+                owner.admit(location, member)?;
+            } else if !store.is_used()? {
+                return Err(Error::new(format!(
+                    "location \"{location}\" is empty on this host"
+                )));
+            }
+            if request.repository.driver == Driver::Directory {
+                nix::unistd::access(location.as_str(), nix::unistd::AccessFlags::W_OK)
+                    .context(|| format!("could not write to \"{location}\""))?;
+            }
+            Ok(Outcome::Repos(store.repos()))
+        }
         Action::Survey { archived } => {
             require_own()?;
             // That says nothing about the backups, and the next survey tries again.

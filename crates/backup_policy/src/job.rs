@@ -92,6 +92,8 @@ pub enum Action {
     Survey { archived: Option<u64> },
     /// Reads the location's repositories from this member's files, and contacts none.
     ListRepos,
+    /// Checks that this member finds the group's repository, and changes nothing.
+    Reach,
 }
 
 /// What a repository has.

@@ -24,6 +24,8 @@ pub const AFTER_ANY_CHANGE: &str = "; if it becomes primary, ";
 pub const AFTER_FAILOVER: &str = "; if it replaces a lost primary, ";
 /// The part of the reason of an eligible member that could not continue all logical slots.
 pub const WITHOUT_SLOTS: &str = ", but would lose logical slots of which it has no complete copy";
+/// The part of the reason of an eligible member that has damaged pages.
+pub const COMES_LAST: &str = "; it has damaged pages, and comes last";
 
 /// The last status received from a member.
 #[derive(Debug, Clone)]
@@ -91,6 +93,7 @@ pub(crate) struct FailoverView<'a> {
     /// How often a node was chosen and did not become primary.
     pub(crate) failures: &'a BTreeMap<NodeId, u32>,
     pub(crate) impairments: &'a Impairments,
+    pub(crate) damaged: &'a BTreeSet<NodeId>,
     pub(crate) progress: &'a BTreeMap<NodeId, Progress>,
     pub(crate) ports: &'a Ports,
 }
@@ -391,8 +394,9 @@ impl FailoverView<'_> {
     }
 
     /// The order among members that are equally fit: the least comes first.
-    pub(crate) fn preference(&self, member: &Member) -> (bool, std::cmp::Reverse<u32>, bool) {
+    pub(crate) fn preference(&self, member: &Member) -> (bool, bool, std::cmp::Reverse<u32>, bool) {
         (
+            self.damaged.contains(&member.id.node),
             // Subscriptions would have to be re-created.
             !self.has_slot_copies(member.id.node),
             std::cmp::Reverse(member.priority),
@@ -750,7 +754,12 @@ impl FailoverView<'_> {
         } else {
             WITHOUT_SLOTS
         };
-        Ok(format!("it could become primary{slots}"))
+        let damage = if self.damaged.contains(&node) {
+            COMES_LAST
+        } else {
+            ""
+        };
+        Ok(format!("it could become primary{slots}{damage}"))
     }
 }
 

@@ -138,6 +138,7 @@ impl Controller {
                 impair_blocked_members(view);
                 impair_leaving_members(view);
             }
+            Input::Damaged(damaged) => view.damaged = damaged,
             Input::PortProbes(probes) => note_port_probes(view, probes),
             Input::RoutersDrained(drained) => self.routers_drained = drained,
             Input::Wall(wall) => view.wall = wall,

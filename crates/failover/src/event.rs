@@ -1,6 +1,6 @@
 //! Inputs and actions of a member's policy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState, MemberId, SyncRule};
 use pg_ha_model::{Epoch, Millis, NodeId, PgTimestamp, Timeline};
@@ -54,6 +54,8 @@ pub enum Input {
     },
     /// The members that report an impairment, this one included.
     Impaired(Impairments),
+    /// The members that report damaged pages, this one included.
+    Damaged(BTreeSet<NodeId>),
     /// The members' last probes of each other's ports, this one's included.
     PortProbes(Vec<PortProbe>),
     /// Whether a switchover need not wait for routers. True until it is first passed.

@@ -223,7 +223,7 @@ impl Leader {
             outbox.propose(view, Command::CancelSwitchover { epoch: state.epoch });
             return;
         }
-        let reason = "planned change of primary".to_owned();
+        let reason = crate::switchover::PLANNED.to_owned();
         // The primary failed before it closed its fence, so there is nothing to wait for.
         let dead = !fenced && majority_suspects(view, state, primary);
         if drained || stopped || dead {

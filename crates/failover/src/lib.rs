@@ -14,7 +14,8 @@
 //! Beside these stand [`restart`] for planned restarts, [`retirement`] for an upgrade in place, [`restore`] for a
 //! restore of the whole group, [`rejoin`] and
 //! [`diverged_wal`] for a diverged server, [`slots`] and [`wal_space`] for replication slots, [`readiness`] for regions,
-//! [`recovery_commands`] for the archive, and [`profile`] for differences between members that clients would notice.
+//! [`recovery_commands`] for the archive, [`scrub`] and [`damage`] for damaged pages, and [`profile`] for differences
+//! between members that clients would notice.
 //!
 //! Time is a number that the caller takes from a clock that never stops and never jumps back (CLOCK_BOOTTIME).
 //! `docs/internals/failover.md` describes the design and its assumptions.
@@ -27,6 +28,7 @@ pub mod candidate;
 pub mod clone_detection;
 pub mod commits;
 mod controller;
+pub mod damage;
 pub mod diverged_wal;
 mod event;
 mod fence;
@@ -60,6 +62,7 @@ pub mod restart;
 pub mod restore;
 pub mod retirement;
 pub mod returning;
+pub mod scrub;
 pub mod slots;
 pub mod stale_data;
 pub mod start_delay;

@@ -92,6 +92,8 @@ pub struct Observation {
     pub server: ServerStatus,
     /// The fault that this member has found in itself.
     pub impairment: Option<Impairment>,
+    /// It has damaged pages.
+    pub is_damaged: bool,
     /// Whether it could connect to each other member's port.
     pub port_probes: BTreeMap<NodeId, bool>,
     /// Whether a switchover need not wait for routers.
@@ -610,6 +612,11 @@ impl MemberLoop {
                 has_connected,
             }));
         }
+        let damaged = self.peers.iter().filter_map(|(node, peer)| {
+            let (_, report) = peer.report.as_ref()?;
+            report.is_damaged.then_some(*node)
+        });
+        let damaged = damaged.chain(own.is_damaged.then_some(self.id.node)).collect();
         let is_rejoining = own.server.role == ServerRole::Rejoining;
         let learners = self.caught_up_learners();
         self.rules.set_shortest_lease(own.shortest_lease);
@@ -619,6 +626,7 @@ impl MemberLoop {
             self.stops(),
             Input::PortProbes(probes),
             Input::Impaired(impairments),
+            Input::Damaged(damaged),
             Input::RoutersDrained(own.routers_drained),
         ];
         for input in inputs.into_iter().chain(learners) {

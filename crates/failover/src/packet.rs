@@ -45,6 +45,8 @@ pub struct Packet {
 pub struct PeerReport {
     /// The fault that it has found in itself.
     pub impairment: Option<Impairment>,
+    /// It has damaged pages.
+    pub is_damaged: bool,
     /// Whether it could connect to each other member's port.
     pub port_probes: BTreeMap<NodeId, bool>,
     /// How far its planned stop has come.

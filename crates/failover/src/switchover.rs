@@ -13,6 +13,9 @@ use crate::state_table::Condition;
 use crate::sync_set::{desired, least_standbys};
 use crate::view::MemberView;
 
+/// The reason with which a switchover ends an epoch.
+pub const PLANNED: &str = "planned change of primary";
+
 /// How long a switchover waits for copies of logical slots. The target may have to fetch their WAL.
 pub(crate) const SLOT_COPIES_TIMEOUT: Millis = Millis(30_000);
 /// How long a switchover waits for copies of slots if its session is on a standby, where the session's snapshot may

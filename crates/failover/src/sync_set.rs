@@ -143,7 +143,7 @@ pub(crate) fn is_strict(state: &GroupState) -> bool {
 }
 
 /// With how few standbys this primary's commits go on.
-pub(crate) fn least_standbys(state: &GroupState, primary: NodeId) -> usize {
+pub fn least_standbys(state: &GroupState, primary: NodeId) -> usize {
     if is_strict(state) {
         state.settings.sync_count as usize
     } else {

@@ -3,7 +3,7 @@
 //! Only the controller writes it. Tasks read it, and keep their own state to themselves. Its methods are the questions
 //! that several of them ask; any other is a function of `&MemberView` in the file of its subject.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{
     FailoverScope, GroupState, MemberId, MemberKind, PrimaryState, RaftRole, Restored, StepState, Turn,
@@ -100,6 +100,8 @@ pub struct MemberView {
     pub(crate) peers: BTreeMap<NodeId, PeerStatus>,
     /// The faults that members have found in themselves, and the blocked ports that the others have found.
     pub(crate) impairments: Impairments,
+    /// The members that have damaged pages.
+    pub(crate) damaged: BTreeSet<NodeId>,
     /// The members that stop as planned, this one included. Another's stays until it reports again.
     pub(crate) stops: BTreeMap<NodeId, StopStage>,
     /// The members' probes of each other's ports, and what follows from them.
@@ -144,6 +146,7 @@ impl MemberView {
             fence: Fence::default(),
             peers: BTreeMap::new(),
             impairments: Impairments::new(),
+            damaged: BTreeSet::new(),
             progress: BTreeMap::new(),
             announcements: Announcements::default(),
 
@@ -284,6 +287,7 @@ impl MemberView {
             since: self.since,
             failures: &self.failures,
             impairments: &self.impairments,
+            damaged: &self.damaged,
             progress: &self.progress,
             ports: &self.ports,
         })

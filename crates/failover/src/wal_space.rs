@@ -114,6 +114,73 @@ impl DiskGuard {
     }
 }
 
+/// A busy server writes this much between a few looks at the disk.
+const LEAST_RESERVE: u64 = 64 << 20;
+
+/// The state of the file that keeps room for a start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReserveFile {
+    /// It was never made.
+    Absent,
+    /// A start has needed its room.
+    Released,
+    /// It has its size.
+    Whole,
+}
+
+/// The rule for a primary whose archiver fails. It refuses writes before the disk is full, and keeps a file whose room
+/// lets it start if one statement fills the disk all the same.
+#[derive(Debug, Clone, Copy)]
+pub struct Reserve {
+    /// The file's size. It is also the free space below which writes are refused.
+    pub size: u64,
+    free: u64,
+    segment: u64,
+}
+
+impl Reserve {
+    /// The rule for the disk of `pg_wal`.
+    pub fn new(space: Space, segment: u64) -> Reserve {
+        Reserve {
+            size: (4 * segment).max(LEAST_RESERVE).min(space.total / 6),
+            free: space.free,
+            segment,
+        }
+    }
+
+    /// Whether a server that starts needs the file's room.
+    pub fn is_needed(&self) -> bool {
+        self.free < self.size / 2
+    }
+
+    /// Whether the free space is so low that the archiver's queue matters.
+    pub fn is_low(&self) -> bool {
+        self.free < self.size
+    }
+
+    /// Whether the file can be made now.
+    pub fn should_build(&self, file: ReserveFile) -> bool {
+        file != ReserveFile::Whole && self.shortfall(ReserveFile::Released) == 0
+    }
+
+    /// The bytes that are missing before a refusal ends.
+    pub fn shortfall(&self, file: ReserveFile) -> u64 {
+        let for_file = if file == ReserveFile::Released {
+            self.size
+        } else {
+            0
+        };
+        (for_file + self.size + self.segment).saturating_sub(self.free)
+    }
+
+    /// Whether writes are refused. `waiting` is the number of segments in the archiver's queue.
+    pub fn refuses(&self, file: ReserveFile, waiting: usize, has_refused: bool) -> bool {
+        file == ReserveFile::Released
+            || has_refused && self.shortfall(file) > 0
+            || self.is_low() && waiting >= 2
+    }
+}
+
 /// The rate at which WAL has been written in the last five minutes.
 #[derive(Debug, Default)]
 pub struct WalRate {
@@ -228,5 +295,29 @@ mod tests {
             .map(|second: u64| rate.update(Millis(second * 1000), Lsn(second.min(100) * 500)))
             .collect();
         assert_eq!((rates[100], rates[400]), (500, 0));
+    }
+
+    #[test]
+    fn writes_are_refused_for_the_archiver_until_there_is_room_and_a_reserve() {
+        let with = |megabytes: u64| {
+            let space = Space {
+                free: megabytes << 20,
+                total: 1 << 40,
+            };
+            Reserve::new(space, 16 << 20)
+        };
+        assert!(
+            !with(10).refuses(ReserveFile::Whole, 1, false),
+            "it is not the archiver"
+        );
+        assert!(!with(70).refuses(ReserveFile::Whole, 9, false));
+        assert!(with(60).refuses(ReserveFile::Whole, 2, false));
+        assert!(with(70).refuses(ReserveFile::Whole, 0, true));
+        assert!(!with(80).refuses(ReserveFile::Whole, 9, true));
+        assert!(with(31).is_needed() && !with(32).is_needed());
+        assert!(with(140).refuses(ReserveFile::Released, 0, false));
+        assert!(
+            !with(140).should_build(ReserveFile::Released) && with(144).should_build(ReserveFile::Released)
+        );
     }
 }

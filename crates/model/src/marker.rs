@@ -38,3 +38,15 @@ pub const LOCAL_DATABASE: &str = "pg_ha.local_database";
 
 /// The setting by which the command marks its sessions, whatever `PGAPPNAME` is.
 pub const COMMAND: &str = "pg_ha.command";
+
+/// In the `last_error` of a member that has damaged pages.
+pub const DAMAGED: &str = "it has damaged pages";
+
+/// In the `last_error` of a primary that refuses writes for lack of room.
+pub const DISK_FULL: &str = "its disk is too full for WAL";
+
+/// In `ha.explain_failover()`, the rest of a reason after this is what the standby would lack.
+pub const WOULD_LACK: &str = "; as the primary it would lack ";
+
+/// What the doctor finds of the data pages of a server without checksums.
+pub const UNCHECKED: &str = "nothing is checked, since data checksums are off";

@@ -23,6 +23,10 @@ pub struct Member {
     pub is_awaited: bool,
     /// It is stalled, and flushes no WAL either.
     pub is_flush_stalled: bool,
+    /// It has damaged pages.
+    pub is_damaged: bool,
+    /// It refuses writes because its disk is full of WAL.
+    pub is_full: bool,
     /// The seconds since it was heard of.
     pub silent_for: Option<f64>,
 }
@@ -48,6 +52,27 @@ pub struct Concern {
     pub what: String,
     /// What to do.
     pub advice: String,
+}
+
+impl Concern {
+    /// The fault of the subscription of `node` to `provider`, by its `status` in `ha.status_subscriptions`.
+    pub fn of_subscription(
+        node: &str,
+        provider: &str,
+        status: &str,
+        has_quarantine: bool,
+    ) -> Option<Concern> {
+        let fault = match status {
+            "down" | "disabled" => format!("is {status}"),
+            "failed" => "has failed".to_owned(),
+            _ if has_quarantine => "has changes in quarantine".to_owned(),
+            _ => return None,
+        };
+        Some(Concern {
+            what: format!("the subscription of {node} from {provider} {fault}"),
+            advice: format!("Run pg_ha doctor on {node}."),
+        })
+    }
 }
 
 /// What a member knows.
@@ -104,6 +129,11 @@ pub struct Verdict {
 }
 
 impl Verdict {
+    /// The verdict of a member that cannot tell.
+    pub fn unknown(why: String, advice: &str) -> Verdict {
+        trouble(Writes::Unknown, None, why, advice)
+    }
+
     /// The sentence without the advice.
     pub fn summary(&self) -> String {
         let head = match (self.writes, self.lasted.map(duration)) {
@@ -221,6 +251,15 @@ fn with_primary(facts: &Facts, primary: &Member) -> Verdict {
             trouble(Writes::Refused, None, what, "Wait for the change of primary.")
         };
     }
+    if primary.is_full {
+        let what = format!("the disk of {} is full of WAL", primary.name);
+        return trouble(
+            Writes::Refused,
+            None,
+            what,
+            "Repair the archive of the backups, or free some space.",
+        );
+    }
     if lacks_standbys {
         let what = "too few standbys confirm commits".to_owned();
         return trouble(Writes::Wait, silence(&failed), what, repair());
@@ -234,8 +273,21 @@ fn with_primary(facts: &Facts, primary: &Member) -> Verdict {
         writes: Writes::Accepted,
         lasted: None,
         concern: (faulty.max_by_key(|member| member.votes).map(concern_of))
+            .or_else(|| facts.members.iter().find(|it| it.is_damaged).map(damage_of))
             .or_else(|| facts.other.clone())
             .or(paused),
+    }
+}
+
+fn damage_of(member: &Member) -> Concern {
+    let name = &member.name;
+    Concern {
+        what: format!("{name} has damaged pages"),
+        advice: if member.is_primary {
+            "Run pg_ha doctor.".to_owned()
+        } else {
+            format!("Run pg_ha reinit {name}.")
+        },
     }
 }
 
@@ -265,8 +317,8 @@ mod tests {
             is_local: index + 1 == local,
             votes: true,
             is_awaited: index > 0,
-            is_flush_stalled: false,
             silent_for: Some(50.0 - 10.0 * index as f64),
+            ..Member::default()
         };
         Facts {
             members: states.iter().enumerate().map(member).collect(),
@@ -327,6 +379,21 @@ mod tests {
         assert_eq!(judge(&facts).writes, Writes::Accepted);
         facts.least_standbys = 2;
         assert_eq!(judge(&facts).writes, Writes::Wait);
+    }
+
+    #[test]
+    fn damage_is_a_concern_and_a_full_disk_an_outage() {
+        let mut facts = group(2, &["running", "streaming", "streaming"]);
+        facts.members[2].is_damaged = true;
+        assert_eq!(
+            line(&facts),
+            "Writes are accepted, but n3 has damaged pages. Run pg_ha reinit n3."
+        );
+        facts.members[0].is_full = true;
+        assert_eq!(
+            judge(&facts).summary(),
+            "Writes are REFUSED: the disk of n1 is full of WAL."
+        );
     }
 
     #[test]

@@ -172,7 +172,9 @@ fn follow_agent(app: &Arc<App>, connection: &mut Connection) -> io::Result<()> {
                 let topology = status.group.topology.clone();
                 app.guest_state.learn(&status.group);
                 let is_news = app.contact.note_status(&status);
-                lock(&app.observed).update(*status);
+                if lock(&app.observed).update(*status) {
+                    app.http.demand.outdate_reports();
+                }
                 if is_news && app.watch.yields_to(&topology) {
                     app.route_by(topology);
                     app.guest_state.reconcile(app);

@@ -2,16 +2,16 @@
 //!
 //! systemd keeps them in the unit's file descriptor store. Without it, the process keeps them while it runs its program again.
 
-use std::ffi::OsString;
 use std::io::{self, IoSlice};
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use nix::libc;
-use socket2::{Domain, MsgHdr, SockAddr, SockRef, Socket, Type};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
+use socket2::SockRef;
 
 use crate::listeners::Listener;
 use crate::system;
@@ -56,30 +56,27 @@ pub(crate) fn is_of_systemd() -> bool {
     std::env::var_os(COUNT).is_some()
 }
 
-/// Gives the sockets to systemd for the next router. Returns whether there is a systemd that listens.
+/// Gives the sockets to systemd for the next router, and says that this one is ready. Returns whether there is a systemd
+/// that listens.
 pub(crate) fn store(listeners: &[Listener]) -> io::Result<bool> {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(false);
     };
-    let path = match path.as_bytes() {
-        [b'@', name @ ..] => OsString::from_vec([b"\0", name].concat()),
-        _ => path,
+    let address = match path.as_bytes() {
+        [b'@', name @ ..] => UnixAddr::new_abstract(name)?,
+        path => UnixAddr::new(path)?,
     };
-    // Linux's struct cmsghdr, and the descriptors behind it.
-    let length = size_of::<libc::cmsghdr>() + listeners.len() * size_of::<RawFd>();
-    let mut control = length.to_ne_bytes().to_vec();
-    control.extend(libc::SOL_SOCKET.to_ne_bytes());
-    control.extend(libc::SCM_RIGHTS.to_ne_bytes());
-    for listener in listeners {
-        control.extend(listener.socket().as_raw_fd().to_ne_bytes());
-    }
-    let address = SockAddr::unix(path)?;
-    let text = [IoSlice::new(b"FDSTORE=1")];
-    let message = MsgHdr::new()
-        .with_addr(&address)
-        .with_buffers(&text)
-        .with_control(&control);
-    Socket::new(Domain::UNIX, Type::DGRAM, None)?.sendmsg(&message, 0)?;
+    let sockets: Vec<RawFd> = listeners.iter().map(|it| it.socket().as_raw_fd()).collect();
+    let sender = UnixDatagram::unbound()?;
+    let text = [IoSlice::new(b"FDSTORE=1\nREADY=1")];
+    let rights = [ControlMessage::ScmRights(&sockets)];
+    sendmsg(
+        sender.as_raw_fd(),
+        &text,
+        &rights,
+        MsgFlags::empty(),
+        Some(&address),
+    )?;
     Ok(true)
 }
 

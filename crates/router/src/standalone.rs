@@ -1,7 +1,6 @@
 //! `pg_ha router`: the proxy as a process of its own, with no server beside it.
 
 use std::io;
-use std::mem::ManuallyDrop;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -223,8 +222,8 @@ fn signals() -> SigSet {
 
 /// Serves until SIGTERM or SIGINT. SIGHUP reads the certificate again, and SIGUSR2 runs the installed program in this process.
 pub fn run(options: &Options) -> Result<(), String> {
-    // Until they are in use, a failure leaves them with the process that passed them.
-    let inherited = ManuallyDrop::new(inheritance::take());
+    // A failure shuts them down. Clients would wait at them in vain, instead of trying their next host.
+    let inherited = inheritance::take();
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let seeds = seeds(&options.from, variable).map_err(|problem| format!("invalid --from: {problem}"))?;
     check_root_certificate(&seeds)?;
@@ -235,14 +234,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let (proxy, members) =
         start(&host, seeds).map_err(|error| format!("could not start the router: {error}"))?;
     let proxy = Arc::new(proxy);
-    let ports = listen(
-        options,
-        &host,
-        &proxy,
-        &members,
-        ManuallyDrop::into_inner(inherited),
-    )
-    .map_err(|error| error.to_string())?;
+    let ports = listen(options, &host, &proxy, &members, inherited).map_err(|error| error.to_string())?;
     let is_stored = inheritance::store(&ports).unwrap_or_else(|error| {
         host.log(format!(
             "a restart will refuse connections: could not give the sockets to systemd: {error}"

@@ -30,6 +30,8 @@ pub struct GroupView {
     pub connections: u32,
     /// Few of them are left, so routers should close their free backends.
     pub is_crowded: bool,
+    /// It subscribes to no other group, as after the end of an upgrade.
+    pub is_only_group: bool,
     /// The result of [`public`]. The members of a group that clients were moved to have only their addresses.
     pub topology: Topology,
 }
@@ -73,6 +75,7 @@ pub fn public(topology: &Topology) -> Topology {
             Box::new(Moved {
                 database: moved.database.clone(),
                 more: moved.more.clone(),
+                has_all: false,
                 to: public(&moved.to),
             })
         }),

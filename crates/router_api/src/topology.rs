@@ -59,6 +59,8 @@ pub struct Member {
     pub noloadbalance: bool,
     /// It is the router's own server and a reporting standby, so that read port leads to it despite `noloadbalance`.
     pub takes_own_reads: bool,
+    /// How many of its pages are known to be damaged.
+    pub damaged_pages: u32,
     /// It is not promoted automatically.
     pub nofailover: bool,
     /// Commits do not wait for it.
@@ -124,6 +126,9 @@ pub struct Moved {
     /// Those that were moved after it. Clients of all others stay.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub more: Vec<Vec<u8>>,
+    /// The clients of all others follow too, since their group is gone for good. Only a standalone router sets this.
+    #[serde(skip)]
+    pub has_all: bool,
     /// The other group. The controller gives only its name, and the router fills in the rest.
     pub to: Topology,
 }
@@ -135,7 +140,7 @@ impl Moved {
     }
 
     fn has(&self, database: &[u8]) -> bool {
-        self.databases().any(|moved| moved == database)
+        self.has_all || self.databases().any(|moved| moved == database)
     }
 }
 
@@ -232,6 +237,27 @@ impl Topology {
             let follows = member.state == "streaming" || awaits_primary && !has_primary;
             member.readable = follows && member.timeline >= self.restored;
         }
+        self.spare_damaged_standbys();
+    }
+
+    /// A damaged standby gets reads only if no sound member can.
+    fn spare_damaged_standbys(&mut self) {
+        let can_serve =
+            |it: &Member| Some(it.id) == self.primary || it.readable && !it.noloadbalance && it.weight > 0;
+        if self
+            .members
+            .iter()
+            .any(|it| it.damaged_pages == 0 && can_serve(it))
+        {
+            for member in self
+                .members
+                .iter_mut()
+                .filter(|it| it.damaged_pages > 0 && it.role == Role::Standby)
+            {
+                member.noloadbalance = true;
+                member.takes_own_reads = false;
+            }
+        }
     }
 }
 
@@ -261,6 +287,7 @@ mod tests {
             moved: Some(Box::new(Moved {
                 database,
                 more: vec![b"auth".to_vec()],
+                has_all: false,
                 to,
             })),
             ..group(from)
@@ -280,6 +307,17 @@ mod tests {
         assert_eq!(primary(b"auth"), "new1");
         assert_eq!(primary(b"postgres"), "old1");
         assert_eq!(topology.local_member().unwrap().name, "old1");
+    }
+
+    #[test]
+    fn a_damaged_standby_gets_reads_only_if_all_members_are_damaged() {
+        for (of_primary, is_spared) in [(0, true), (1, false)] {
+            let mut topology = group("a");
+            (topology.members[0].role, topology.members[0].damaged_pages) = (Role::Primary, of_primary);
+            topology.members[1].damaged_pages = 1;
+            topology.assess_standbys();
+            assert_eq!(topology.members[1].noloadbalance, is_spared);
+        }
     }
 
     #[test]

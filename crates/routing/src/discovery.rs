@@ -439,7 +439,16 @@ impl Discovery {
                 }),
             }
             to = to.into_foreign(&topology);
-            topology.moved.iter_mut().for_each(|moved| moved.to = to.clone());
+            let is_down = |member: &Member| {
+                let contact = Endpoint::of(member).and_then(|at| self.contacts.get(&at));
+                contact.is_none_or(|it| it.has(&[Fault::Down, Fault::Unresolved, Fault::Unfit]))
+            };
+            let has_all = topology.members.iter().all(is_down)
+                && self.destination.as_ref().is_some_and(|view| view.is_only_group);
+            if let Some(moved) = &mut topology.moved {
+                moved.to = to;
+                moved.has_all = has_all;
+            }
         }
         // The first given address is the nearest.
         let is_at = |at: &Endpoint| {

@@ -106,7 +106,7 @@ pub struct Routes {
     pub standbys: Vec<u32>,
     /// The servers that are about to stop.
     pub draining: Vec<u32>,
-    /// The databases whose clients were moved to another group, and the routes there.
+    /// The databases whose clients were moved to another group, and the routes there. No name stands for all.
     pub moved: Option<(Vec<Vec<u8>>, Box<Routes>)>,
 }
 
@@ -413,10 +413,11 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     pub fn may_begin(&self, key: SubpoolKey, is_pinned: bool) -> bool {
         let routes = match &self.routes.moved {
             Some((databases, routes))
-                if self
-                    .pools
-                    .get(&key.pool)
-                    .is_some_and(|pool| databases.contains(&pool.database)) =>
+                if databases.is_empty()
+                    || self
+                        .pools
+                        .get(&key.pool)
+                        .is_some_and(|pool| databases.contains(&pool.database)) =>
             {
                 routes
             }

@@ -179,6 +179,7 @@ fn moved_clients_follow_the_other_group_after_the_first_has_gone() {
     moved.topology.moved = Some(Box::new(Moved {
         database: b"shop".to_vec(),
         more: Vec::new(),
+        has_all: false,
         to: view("b", 0, (0, 0), None).topology,
     }));
     answer(&mut discovery, "a1", moved, 0);
@@ -191,6 +192,29 @@ fn moved_clients_follow_the_other_group_after_the_first_has_gone() {
 }
 
 #[test]
+fn a_later_database_is_looked_for_in_the_new_group_once_the_old_one_has_parted_and_stopped() {
+    let (mut discovery, mut moved) = (given("a1"), view("a", 1, (1, 1), Some(1)));
+    moved.topology.moved = Some(Box::new(Moved {
+        database: b"shop".to_vec(),
+        to: view("b", 0, (0, 0), None).topology,
+        ..Moved::default()
+    }));
+    let new = |is_only_group| GroupView {
+        is_only_group,
+        ..view("b", 1, (1, 1), Some(1))
+    };
+    answer(&mut discovery, "a1", moved, 0);
+    answer(&mut discovery, "b1", new(true), 0);
+    assert_eq!(discovery.next_check(b"later", 0, 0), Ok(Some(at("a1"))));
+    for old in ["a1", "a2", "a3"] {
+        fail(&mut discovery, old, Fault::Down, 0);
+    }
+    assert_eq!(discovery.next_check(b"later", 0, 0), Ok(Some(at("b1"))));
+    answer(&mut discovery, "b1", new(false), 0);
+    assert!(discovery.primary(b"later").is_none(), "the old group may be back");
+}
+
+#[test]
 fn a_group_of_one_is_reached_at_the_address_that_the_first_group_names() {
     let (mut discovery, mut moved) = (given("a1"), view("a", 1, (1, 1), Some(1)));
     let mut single = view("b", 1, (1, 1), Some(1));
@@ -198,6 +222,7 @@ fn a_group_of_one_is_reached_at_the_address_that_the_first_group_names() {
     moved.topology.moved = Some(Box::new(Moved {
         database: b"shop".to_vec(),
         more: Vec::new(),
+        has_all: false,
         to: single.topology.clone(),
     }));
     single.topology.members[0].host.clear();

@@ -3,6 +3,7 @@
 #[macro_use]
 pub(crate) mod wrong_rows;
 
+pub(crate) mod browser;
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod contents;

@@ -129,7 +129,16 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         }
         _ => return record_member_event(command, names),
     };
-    events::record(kind, Severity::Info, &message, serde_json::json!({}));
+    events::record(kind, severity(command), &message, serde_json::json!({}));
+}
+
+/// A failover, and commits that only one disk has, need the owner's attention.
+fn severity(command: &Command) -> Severity {
+    match command {
+        Command::Depose { reason, .. } if reason != pg_ha_failover::switchover::PLANNED => Severity::Warning,
+        Command::FinishSync { rule, .. } if rule.required == 0 => Severity::Warning,
+        _ => Severity::Info,
+    }
 }
 
 fn record_restore(step: RestoreCommand, names: &MemberNames) {

@@ -16,7 +16,7 @@ use super::observe::Observer;
 use super::session_probe::SessionProbe;
 use super::stalled_processes::StalledProcesses;
 use super::{View, now};
-use crate::group::recovery_settings;
+use crate::group::{recovery_settings, wal_reserve};
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::thread::Job;
@@ -28,6 +28,7 @@ const PAUSE_LIMIT: Millis = Millis(10_000);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A probe that takes this long means that the disk hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANGS: &str = "the disk does not respond";
 /// A query's temporary files can fill the disk for a moment, so one failed probe is no reason to hand over.
 const FAILED_PROBES: u32 = 3;
 /// Standbys restart this far apart, so that the primary keeps its majority.
@@ -73,7 +74,7 @@ impl DiskProbe {
         let age = self.started_at.map_or(Duration::MAX, |at| at.elapsed());
         if self.running.is_some() {
             if age >= PROBE_TIMEOUT {
-                (self.error, self.failures) = (Some("the disk does not respond".to_owned()), FAILED_PROBES);
+                (self.error, self.failures) = (Some(HANGS.to_owned()), FAILED_PROBES);
             }
         } else if age >= PROBE_INTERVAL {
             self.started_at = Some(Instant::now());
@@ -113,6 +114,11 @@ impl Monitor {
             let directory = server::data_directory();
             move || disk::probe(&directory)
         });
+        // A successor would fill its own disk, and may lack WAL that the archive needs.
+        let is_full_for_archiver = view.status.role == ServerRole::Primary && wal_reserve::is_refusing();
+        if is_full_for_archiver && data.error.as_ref().is_some_and(|error| error != HANGS) {
+            data.failures = 0;
+        }
         match data.error.as_ref().filter(|_| data.failures >= FAILED_PROBES) {
             Some(error) => Some(format!("its data directory is not writable: {error}")),
             None if view.rules()?.is_port_blocked() => Some(BLOCKED_PORT.to_owned()),

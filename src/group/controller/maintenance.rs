@@ -46,6 +46,7 @@ pub(super) struct Maintenance {
     member_slots: member_slots::MemberSlotTask,
     physical_slots: physical_slots::PhysicalSlotTask,
     position: position::PositionTask,
+    reserve: crate::group::wal_reserve::Keeper,
     torn_record: torn_record::TornRecordTask,
     upstream: upstream::UpstreamTask,
 }
@@ -122,6 +123,10 @@ impl Controller {
         self.maintain_stop();
         self.role.step(&self.view);
         self.renewal.step(&self.view);
+        if let Some(command) = self.view.rules().and_then(|rules| self.upkeep.step(rules)) {
+            self.with_core(|core| core.propose(command));
+        }
+        self.maintenance.reserve.step(&self.view.status);
         self.maintain_delayed_mark();
         self.maintain_strictness();
         super::restore::complete_last_segment(&self.view);

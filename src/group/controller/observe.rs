@@ -382,6 +382,7 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         rejoin: None,
         stop: observer.stop.clone(),
         awaited_segment: torn_record::awaited_segment().map(|start| start.0),
+        concerns: Some(crate::group::concerns::current()),
         abilities: Abilities::default(),
         limits: observer.limits,
         access: observer.access,

@@ -13,6 +13,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::sync_set::least_standbys;
 use pg_ha_failover::{PrimaryHealth, ServerRole};
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
 use pg_ha_model::{Conninfo, NodeId};
@@ -27,7 +28,7 @@ use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
 use super::{Controller, View, observe, standalone_routers};
 use crate::group::clients::{self, Clients};
-use crate::group::{address, sharded};
+use crate::group::{address, concerns, sharded};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
@@ -263,7 +264,12 @@ impl Routers {
         let count = view.state().map_or(0, |state| state.members.len());
         area.group.read(|group| {
             for member in group.members.iter().take(count) {
-                (member.state.as_str(), member.sync_state.as_str()).hash(&mut hasher);
+                (
+                    member.state.as_str(),
+                    member.sync_state.as_str(),
+                    member.damaged_pages,
+                )
+                    .hash(&mut hasher);
                 (member.lsn, member.replay_lsn).hash(&mut positions);
             }
         });
@@ -409,6 +415,7 @@ impl Controller {
                     .dsns
                     .insert(id, with_root_certificate(&conninfo.to_conninfo()));
             }
+            concerns::add_member(&mut group.facts, view, status.and_then(|it| it.concerns.as_ref()));
             group.topology.members.push(described);
         }
         group.topology = Topology {
@@ -431,7 +438,9 @@ impl Controller {
             ..group.topology
         };
         group.topology.assess_standbys();
-        if local.membership.left_behind.is_some() {
+        group.facts.least_standbys = state.primary().map_or(0, |node| least_standbys(state, node));
+        group.facts.is_left_behind = local.membership.left_behind.is_some();
+        if group.facts.is_left_behind {
             // Longer than any limit.
             group.cut_off_ms = u32::MAX.into();
         } else if primary.is_none() {
@@ -462,6 +471,7 @@ fn with_clients(mut group: GroupStatus, clients: Clients) -> GroupStatus {
         group.topology.moved = Some(Box::new(Moved {
             database: databases.next().unwrap_or_default(),
             more: databases.collect(),
+            has_all: false,
             to: Topology {
                 group: destination.group,
                 ..Topology::default()
@@ -498,6 +508,7 @@ fn describe(
         replay_lsn: view.replay_lsn,
         lag_ms: u64::try_from(view.replay_lag).ok().map(|lag| lag / 1000),
         noloadbalance: member.noloadbalance,
+        damaged_pages: view.damaged_pages,
         nofailover: member.nofailover,
         nosync: member.nosync,
         priority: member.priority,

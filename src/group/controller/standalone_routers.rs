@@ -60,6 +60,9 @@ pub(super) fn publish(mut status: GroupStatus, state: Option<&GroupState>) {
         server_version: text("server_version"),
         connections: limits.available_connections(),
         is_crowded: is_crowded(&limits),
+        is_only_group: !server::in_recovery()
+            && shmem::databases::first()
+                .is_some_and(|first| first.has_been_read.load(SeqCst) && first.subscription_count() == 0),
         topology: standalone::public(&status.topology),
     };
     if let Some((shared, json)) = shared().zip(serde_json::to_string(&view).ok()) {

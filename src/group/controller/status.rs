@@ -217,7 +217,11 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     let error = failure
         .or(stall.as_deref())
         .or(input.errors.get(&node).map(String::as_str));
-    view.last_error.set(error.unwrap_or_default());
+    let concerns = member_status
+        .and_then(|status| status.concerns.clone())
+        .unwrap_or_default();
+    view.last_error.set(&concerns.error(error).unwrap_or_default());
+    view.damaged_pages = concerns.damaged_pages;
     let stop = member_status.and_then(|status| status.stop.as_ref());
     if let Some(stop) = stop.filter(|_| is_reachable(input, member)) {
         view.stop_activity.set(&stop.activity);

@@ -151,6 +151,7 @@ impl Voter {
                 ..ServerStatus::unknown()
             },
             impairment: None,
+            is_damaged: false,
             port_probes: BTreeMap::new(),
             routers_drained: true,
             shortest_lease: None,

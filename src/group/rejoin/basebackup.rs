@@ -34,6 +34,10 @@ pub(super) fn take_backup(
             }
         }
     }
+    // The source knows of its damage by now, so it is the source again only if there is no sound one.
+    if supervisor.has_failed_with(name, "checksum error") {
+        command.arg("--no-verify-checksums");
+    }
     let source = subprocess::without_secrets(dsn, &mut command)?;
     command
         .arg("-D")

@@ -1,4 +1,4 @@
-//! The supervisor of a rejoin: what goes on while the rejoin waits. It answers clients, keeps the member's vote, reports
+//! The supervisor of a rejoin: what goes on while the rejoin waits. It keeps the member's vote, reports
 //! the progress, and follows the group's primary.
 
 use std::time::{Duration, Instant};
@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::rejoin::progress::{Phase, Progress};
 
 use super::journal::{self, Rejoin, RejoinStep};
-use super::startup_status::Listening;
 use super::voter_process::{Advice, Update, VoterProcess};
+use crate::group::restart::stand_in;
 use crate::pg::error::SqlResult;
-use crate::pg::server;
+use crate::pg::{postmaster, server};
 
 /// Between two rounds of waiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Half of the default timeout of `pg_ctl`.
+const REPORT_STARTED_AFTER: Duration = Duration::from_secs(30);
 /// The most characters of an error that the other members are sent.
 const MAX_ERROR_CHARS: usize = 400;
 
@@ -29,7 +31,8 @@ pub(super) enum SourceLoss {
 
 pub(super) struct Supervisor {
     voter: VoterProcess,
-    listening: Listening,
+    /// When `postmaster.pid` gets the status of a standby, which ends the wait of `pg_ctl`. None once it has.
+    report_started_at: Option<Instant>,
     update: Update,
     /// No attempt has been made yet. The first one does not wait until the voter has heard from the primary.
     is_new: bool,
@@ -39,9 +42,10 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     pub(super) fn start() -> Supervisor {
+        stand_in::start();
         Supervisor {
             voter: VoterProcess::new(),
-            listening: Listening::start(),
+            report_started_at: Some(Instant::now() + REPORT_STARTED_AFTER),
             update: Update {
                 has_failed_before: journal::failures() > 0,
                 ..Update::default()
@@ -100,10 +104,22 @@ impl Supervisor {
         std::mem::replace(&mut self.update.report.last_error, error.clone()) != error
     }
 
+    /// Whether a source has failed before, and the last error had these words.
+    pub(super) fn has_failed_with(&self, source: &str, words: &str) -> bool {
+        let error = self.update.report.last_error.as_deref().unwrap_or_default();
+        self.update.failed_sources.contains(source) && error.contains(words)
+    }
+
     /// Waits for a moment.
     pub(super) fn poll(&mut self) {
         std::thread::sleep(POLL_INTERVAL);
-        self.listening.serve();
+        if self
+            .report_started_at
+            .take_if(|at| *at <= Instant::now())
+            .is_some()
+        {
+            postmaster::report_started_as_standby();
+        }
         self.voter.step(&self.update, false);
     }
 

@@ -71,3 +71,53 @@ pub(crate) unsafe fn index_new_row(
         pg_sys::ExecInsertIndexTuples(result, estate, 0, row, arbiters, conflict);
     }
 }
+
+/// Whether the server would accept these bytes as a block of a relation. It logs and counts nothing.
+///
+/// # Safety
+/// `page` is an aligned page, which the call changes and restores.
+pub(crate) unsafe fn is_page_valid(page: *mut u8, block: u32) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    // SAFETY: the caller's promise.
+    unsafe {
+        pg_sys::PageIsVerifiedExtended(page.cast(), block, 0)
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    // SAFETY: the caller's promise; the last argument may be null.
+    unsafe {
+        pg_sys::PageIsVerified(page.cast(), block, 0, std::ptr::null_mut())
+    }
+}
+
+/// The flags and counts of a shared buffer.
+///
+/// # Safety
+/// `descriptor` is one of the server's.
+pub(crate) unsafe fn buffer_state(descriptor: *const pg_sys::BufferDesc) -> u64 {
+    // SAFETY: one word, which is read whole.
+    let state = unsafe { (&raw const (*descriptor).state.value).read_volatile() };
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let state = u64::from(state);
+    state
+}
+
+/// Tells the statistics that so many rows of a table have changed since its last ANALYZE.
+///
+/// # Safety
+/// The relation is open.
+pub(crate) unsafe fn count_changes(relation: pg_sys::Relation, rows: i64) {
+    // SAFETY: an open relation that is counted gets its entry of pending counts here, as at its first scan.
+    unsafe {
+        if !(*relation).pgstat_enabled {
+            return;
+        }
+        if (*relation).pgstat_info.is_null() {
+            pg_sys::pgstat_assoc_relation(relation);
+        }
+        #[cfg(feature = "pg15")]
+        let changed = &mut (*(*relation).pgstat_info).t_counts.t_changed_tuples;
+        #[cfg(not(feature = "pg15"))]
+        let changed = &mut (*(*relation).pgstat_info).counts.changed_tuples;
+        *changed += rows;
+    }
+}

@@ -351,6 +351,9 @@ impl Connection {
             error = binding::explain(error);
         } else if self.parameter("channel_binding") == Some("require") && binding::is_refusal(&error) {
             error = binding::explain(error);
+        // SAFETY: the connection is valid.
+        } else if unsafe { pq::PQconnectionUsedPassword(self.raw) } != 0 {
+            error.cause = Cause::Rejected;
         }
         error
     }

@@ -59,6 +59,7 @@ pub(crate) fn run(parameters: &Conninfo, all: bool, json: bool) -> Result<bool> 
 fn is_note(row: &Value) -> bool {
     row["check_name"] == "commit outcomes" && row["found"] != row["wanted"]
         || row["check_name"] == BINDING_CHECK
+        || row["found"] == pg_ha_model::marker::UNCHECKED
 }
 
 fn checks(connection: &Connection) -> Result<Vec<Value>> {

@@ -148,7 +148,8 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                 WHERE slot_name = $1 AND active_pid = pg_backend_pid()";
     source.connection().execute(sql, &[&slot.flatten()])?;
-    member::show_group(&source.session)
+    member::show_group(&source.session)?;
+    member::require_no_lack(source.connection(), &common.name)
 }
 
 /// Names the options that an existing member does not have.

@@ -35,9 +35,28 @@ pub(crate) fn resume(destination: &Destination, options: &MemberOptions) -> Resu
             server.parameters(&server.setting("ha.database").unwrap_or_default())?,
         )?;
         wait_for_member(&mut session, server, &options.server.name)?;
-        show_group(&session)
+        show_group(&session)?;
+        // Only the primary asks its standbys, and there may be none just now.
+        match session.into_primary() {
+            Ok(primary) => require_no_lack(&primary.connection, &options.server.name),
+            Err(_) => Ok(()),
+        }
     })?;
     Ok(())
+}
+
+/// Fails if a standby, which works by now, would lack something as the primary.
+pub(crate) fn require_no_lack(primary: &Connection, name: &str) -> Result<()> {
+    let sql = "SELECT reason FROM ha.explain_failover() WHERE node_name = $1 AND priority > 0";
+    let reason = primary.value(sql, &[&name]).ok().flatten().unwrap_or_default();
+    let Some((_, list)) = reason.split_once(pg_ha_model::marker::WOULD_LACK) else {
+        return Ok(());
+    };
+    Err(Error::new(format!(
+        "standby \"{name}\" streams, but could not do a primary's work"
+    ))
+    .detail(format!("It would lack {list}."))
+    .hint("Install or mount that on this host, and run this command again."))
 }
 
 /// Waits until a server that has been restarted does its job again, if it is a member.

@@ -9,6 +9,8 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub(crate) enum Cause {
     /// The server asked for a password, and libpq had none.
     PasswordNeeded,
+    /// The server has refused a login for which it had asked for a password.
+    Rejected,
     /// No line of the server's `pg_hba.conf` admits the login.
     NotAdmitted,
     /// The server is not verified, and has not offered SCRAM with channel binding.
@@ -72,10 +74,13 @@ impl Error {
         self
     }
 
-    /// For an error that says that a server is out of reach, and what to do without it. A server that asks for a password
+    /// For an error that says that a server is out of reach, and what to do without it. A server that refuses the login
     /// is there, so that error stays.
     pub(crate) fn unless_locked_out(self, cause: Error) -> Error {
-        if matches!(cause.cause, Cause::PasswordNeeded | Cause::Unbound) {
+        if matches!(
+            cause.cause,
+            Cause::PasswordNeeded | Cause::Rejected | Cause::NotAdmitted | Cause::Unbound
+        ) {
             return cause;
         }
         self.detail(cause.message)

@@ -197,6 +197,7 @@ pub(crate) fn with_view<T>(
         since: Millis(1000),
         failures: &BTreeMap::new(),
         impairments: &BTreeMap::new(),
+        damaged: &BTreeSet::new(),
         progress: &BTreeMap::new(),
         ports: &Ports::default(),
     };

@@ -1,4 +1,5 @@
-//! Clones in a remote region: a member copies from a neighbour, so that at most one base backup crosses the link.
+//! Clones in a remote region: a member copies from a neighbour, so that at most one base backup crosses the link. So
+//! does any member while the primary has damaged pages.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,20 @@ const PROGRESS_TIMEOUT: Millis = Millis(60_000);
 
 /// The other members of a remote region that a member could copy from.
 fn neighbours(state: &GroupState, node: NodeId) -> impl Iterator<Item = NodeId> {
-    let region = state.region_of(node).filter(|_| state.is_remote(node));
+    standbys_beside(state, node, state.is_remote(node))
+}
+
+/// The sound members that a member would rather copy from than from the primary.
+fn sources<'a>(view: &'a MemberView, state: &'a GroupState, node: NodeId) -> impl Iterator<Item = NodeId> {
+    let is_primary_damaged = state
+        .primary()
+        .is_some_and(|primary| view.damaged.contains(&primary));
+    standbys_beside(state, node, state.is_remote(node) || is_primary_damaged)
+        .filter(|other| !view.damaged.contains(other))
+}
+
+fn standbys_beside(state: &GroupState, node: NodeId, are_wanted: bool) -> impl Iterator<Item = NodeId> {
+    let region = state.region_of(node).filter(|_| are_wanted);
     let members = region.into_iter().flat_map(|region| data_members(state, region));
     let others = members
         .map(|member| member.id.node)
@@ -31,7 +45,7 @@ pub fn nearby_source(view: &MemberView, node: NodeId, may_use: impl Fn(NodeId) -
     let is_fit = |other: &NodeId| {
         sound_standby(view, *other).is_some() && !view.impairments.contains_key(other) && may_use(*other)
     };
-    neighbours(state, node)
+    sources(view, state, node)
         .filter(is_fit)
         .min_by_key(|other| Some(*other) != relay)
 }
@@ -47,7 +61,7 @@ pub fn nearby_source_after(
         view.peer_status(node)
             .is_some_and(|(_, status)| status.condition == Condition::Diverged)
     };
-    let kept = neighbours(view.state.as_ref()?, view.me)
+    let kept = sources(view, view.state.as_ref()?, view.me)
         .find(|node| Some(*node) == current && may_use(*node) && !has_diverged(*node));
     kept.or_else(|| nearby_source(view, view.me, may_use))
 }
@@ -112,6 +126,14 @@ mod tests {
             Some(node(5)),
             "the link is cut"
         );
+    }
+
+    #[test]
+    fn a_damaged_member_is_the_last_source() {
+        let mut view = cascading(2);
+        view.damaged = [node(1), node(4)].into();
+        let source = |of| nearby_source(&view, node(of), |_| true);
+        assert_eq!([2, 6].map(source), [Some(node(3)), Some(node(5))]);
     }
 
     #[test]

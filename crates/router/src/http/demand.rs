@@ -97,6 +97,13 @@ impl Demand {
         self.answers.notify_all();
     }
 
+    /// The next demand asks again at once.
+    pub(crate) fn outdate_reports(&self) {
+        for asked in &mut lock(&self.state).monitors {
+            asked.last = None;
+        }
+    }
+
     /// The reports are gone with the agent, and no answer will come.
     pub(crate) fn lose_server(&self) {
         lock(&self.state).monitors = Default::default();

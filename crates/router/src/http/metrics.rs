@@ -262,6 +262,7 @@ fn add_server(out: &mut Exposition, snapshot: &Snapshot) {
     let info = [("version", env!("CARGO_PKG_VERSION")), ("region", &snapshot.local.region)];
     out.add("pg_ha_info", "Always 1; the labels describe the node.", &info, 1.0);
     out.add("pg_ha_epoch", "The group's epoch. It grows with each change of primary.", &[], snapshot.topology.epoch.1 as f64);
+    out.add("pg_ha_disk_full", "1 while the primary refuses writes because its disk is full of WAL.", &[], flag(snapshot.facts.is_full));
     if let Some(lease) = snapshot.lease() {
         out.add("pg_ha_lease_remaining_seconds", "How long the primary may still commit.", &[], lease.as_secs_f64());
     }
@@ -288,6 +289,7 @@ fn add_member(out: &mut Exposition, member: &Member, snapshot: &Snapshot) {
     let is_primary = snapshot.topology.primary == Some(member.id);
     out.add("pg_ha_member_up", "1 if this node reaches the member.", &pairs, flag(member.reachable));
     out.add("pg_ha_member_primary", "1 if the member accepts commits.", &pairs, flag(is_primary));
+    out.add("pg_ha_member_damaged_pages", "Data pages of the member that fail their checksum.", &pairs, member.damaged_pages.into());
     if member.role == Role::Standby {
         let is_synchronous = matches!(member.sync_state.as_str(), "sync" | "quorum");
         out.add("pg_ha_member_streaming", "1 if the standby streams WAL.", &pairs, flag(member.state == "streaming"));

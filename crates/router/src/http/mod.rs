@@ -226,5 +226,10 @@ fn respond(app: &App, request: &Request, snapshot: &Snapshot, access: Result<(),
             };
         }
     };
-    access.map_or_else(|denial| denial, |()| render())
+    match access {
+        Ok(()) => render(),
+        // After a 401 the browser would ask for a password, and keep the page's script waiting.
+        Err(denial) if denial.status == 401 && request.parameter("refresh").is_some() => Response::empty(403),
+        Err(denial) => denial,
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pg_ha_router_api::status::{DATABASE_MARK, Sections, ServerStatus, Status};
+use pg_ha_router_api::status::{DATABASE_MARK, Sections, ServerStatus, Status, VerdictFacts};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
 
@@ -42,6 +42,8 @@ pub(crate) struct Observed {
     status: Status,
     /// When the status arrived; None while there is no agent.
     received: Option<Instant>,
+    /// When the group's state last changed. A report from before that may contradict it.
+    changed_at: Option<Instant>,
     sections: BTreeMap<String, (Arc<Value>, Instant)>,
     /// The counters of the last report, and their rates since the report before it.
     counters: Option<([f64; 3], Instant)>,
@@ -78,15 +80,38 @@ pub(super) struct Snapshot {
     /// How old that is; None while there is no agent.
     pub(super) age: Option<Duration>,
     pub(super) schedule: Option<(i64, Option<String>)>,
+    pub(super) facts: VerdictFacts,
     pub(super) sections: BTreeMap<String, Arc<Value>>,
+    /// The age of the doctor's report; None if there is none since the state last changed.
+    pub(super) findings_age: Option<Duration>,
     /// Microseconds since 1970.
     pub(super) now: i64,
 }
 
+/// What the doctor's findings depend on.
+fn state_of(Status { group, .. }: &Status) -> impl PartialEq {
+    let members = group.topology.members.iter();
+    let members: Vec<_> = members
+        .map(|it| (&it.state, &it.sync_state, it.damaged_pages))
+        .collect();
+    (
+        group.topology.primary,
+        group.topology.paused,
+        members,
+        &group.facts,
+    )
+}
+
 impl Observed {
-    pub(crate) fn update(&mut self, status: Status) {
+    /// Returns whether the reports are outdated now.
+    pub(crate) fn update(&mut self, status: Status) -> bool {
+        let has_changed = state_of(&status) != state_of(&self.status);
         self.status = status;
         self.received = Some(Instant::now());
+        if has_changed {
+            self.changed_at = self.received;
+        }
+        has_changed
     }
 
     /// Notes that the agent is gone. Returns the other members' connection strings.
@@ -211,6 +236,10 @@ impl Observed {
             server: self.status.server.clone(),
             age,
             schedule: self.status.group.schedule.clone(),
+            facts: self.status.group.facts.clone(),
+            findings_age: (self.sections.get("doctor"))
+                .filter(|(_, at)| Some(*at) >= self.changed_at && sections.contains_key("doctor"))
+                .map(|(_, at)| at.elapsed()),
             sections,
             now: wall_time(),
         }
@@ -311,6 +340,7 @@ pub(super) mod tests {
         };
         status.group.topology.assess_standbys();
         (status.server.writable, status.server.in_recovery) = (local == 1, local != 1);
+        status.server.controller_seen_at = wall_time();
         let mut observed = Observed::default();
         observed.update(status);
         let text = json!([{
@@ -380,6 +410,18 @@ pub(super) mod tests {
             let rate = observed.samples[0].rates.map(|rates| rates.transactions);
             assert_eq!((wants_report, rate), (!counts, counts.then_some(10.0)));
         }
+    }
+
+    #[test]
+    fn findings_from_before_a_change_of_state_are_outdated() {
+        let mut observed = observed(1);
+        let mut status = observed.status.clone();
+        status.group.topology.members[0].lsn += 1;
+        assert!(!observed.update(status.clone()));
+        assert!(observed.snapshot(&Topology::default()).findings_age.is_some());
+        status.group.topology.members[2].state = "unreachable".to_owned();
+        assert!(observed.update(status));
+        assert_eq!(observed.snapshot(&Topology::default()).findings_age, None);
     }
 
     #[test]

@@ -43,6 +43,7 @@ impl Response {
                 "Unauthorized",
                 "WWW-Authenticate: Basic realm=\"pg_ha\", charset=\"UTF-8\"\r\n",
             ),
+            403 => ("Forbidden", ""),
             404 => ("Not Found", ""),
             405 => ("Method Not Allowed", "Allow: GET, HEAD, OPTIONS\r\n"),
             431 => ("Request Header Fields Too Large", ""),

@@ -220,7 +220,14 @@ impl PoolState {
 
     /// A position means nothing in another group's WAL. Reads there wait for the commits from before the move instead.
     fn follow_move(&mut self, topology: &Topology) {
-        for database in topology.moved.iter().flat_map(|moved| moved.databases()) {
+        let pooled = self.data.values().map(|pool| &pool.database);
+        let pooled = pooled.filter(|database| topology.moved_to(database).is_some());
+        for database in topology
+            .moved
+            .iter()
+            .flat_map(|moved| moved.databases())
+            .chain(pooled)
+        {
             self.arrivals.entry(database.clone()).or_default();
         }
         for (database, (group, position)) in &mut self.arrivals {
@@ -252,7 +259,10 @@ fn routes(topology: &Topology) -> Routes {
         primary: topology.primary,
         standbys: ids(|member| balance::takes_reads(member) || balance::takes_own_reads(member)),
         draining: ids(|member| member.drain.is_some()),
-        moved: moved.map(|moved| (moved.databases().cloned().collect(), Box::new(routes(&moved.to)))),
+        moved: moved.map(|moved| {
+            let databases = moved.databases().filter(|_| !moved.has_all);
+            (databases.cloned().collect(), Box::new(routes(&moved.to)))
+        }),
     }
 }
 

@@ -494,6 +494,8 @@ impl Node {
         let is_voter = self.phase == Phase::Rejoining;
         PeerReport {
             impairment: self.impairment.clone().filter(|_| !is_voter),
+            // Damage changes only the order of the candidates, so any member may claim it.
+            is_damaged: self.clock(self.booted).is_multiple_of(5),
             port_probes: if is_voter {
                 BTreeMap::new()
             } else {
@@ -514,6 +516,7 @@ impl Node {
         }
         let PeerReport {
             impairment,
+            is_damaged,
             port_probes,
             ..
         } = self.peer_report();
@@ -521,6 +524,7 @@ impl Node {
             wall: PgTimestamp(env.now as i64 * 1000),
             server: self.server_status(env),
             impairment,
+            is_damaged,
             port_probes,
             routers_drained: true,
             // Members with and without an adaptive lease meet in one group.

@@ -40,6 +40,18 @@ groups:
         annotations:
           summary: "No synchronous standby of group {{ $labels.scope }} streams, so commits hang. Run pg_ha status."
           runbook: "docs/guides/alerts.md#pghacommitswait"
+      - alert: PgHaDiskFull
+        expr: max by (cluster, namespace, scope) (pg_ha_disk_full) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.scope }} refuses writes, since its primary's disk is full of WAL. Repair the archive."
+          runbook: "docs/guides/alerts.md#pghadiskfull"
+      - alert: PgHaDamagedPages
+        expr: max by (cluster, namespace, scope, member) (pg_ha_member_damaged_pages) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Member {{ $labels.member }} of group {{ $labels.scope }} has damaged pages. Run pg_ha doctor."
+          runbook: "docs/guides/alerts.md#pghadamagedpages"
       - alert: PgHaPrimaryChanged
         expr: max by (cluster, namespace, scope) (changes(pg_ha_epoch[10m])) > 0
         labels: { severity: info }

@@ -12,6 +12,7 @@ mod restore;
 mod several;
 mod sites;
 mod tools;
+mod worst_night;
 
 use crate::runner::scenario::Scenario;
 
@@ -20,6 +21,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
     several::SCENARIOS,
     remedies::SCENARIOS,
+    worst_night::SCENARIOS,
     sites::SCENARIOS,
     restore::SCENARIOS,
     repository::SCENARIOS,

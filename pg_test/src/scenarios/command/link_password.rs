@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use testkit::command::trimmed_output;
 
 use super::members::superuser;
-use super::operator::Operator;
+use super::operator::{Operator, refused};
 use super::setup::{application, init};
 use super::unfinished::{pg_ha, released};
 use crate::runner::scenario::{Need, Scenario, Stage};
@@ -73,6 +73,13 @@ fn lost_by_member(stage: &Stage) -> Result<()> {
         monitored.contains("user=ha_link") && !monitored.contains(&password),
         "pg_monitor reads {monitored}"
     );
+
+    let sockets = user.sql(&n1, "SHOW unix_socket_directories")?;
+    let local = format!("host={sockets} port={}", user.port("n1")?);
+    let mut mistyped = user.program("pg_ha");
+    mistyped.args(["rotate-password", "-d", &local]);
+    let refusal = refused(mistyped.env("PGPASSWORD", "wrong"), 1, "password authentication")?;
+    ensure!(!refusal.contains("pg_ha part"), "{refusal}");
 
     lose_state(&user, "n2", || Ok(()))?;
     user.wait_for_value(&n2, LINK_PASSWORD, &password)?;

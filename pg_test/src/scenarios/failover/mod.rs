@@ -3,7 +3,8 @@
 pub(crate) mod away;
 pub(crate) mod consumers;
 pub(crate) mod copies;
-pub(crate) mod delayed_standby;
+pub(crate) mod damage;
+mod delayed_standby;
 pub(crate) mod drain;
 pub(crate) mod edited_settings;
 pub(crate) mod failing_primary;
@@ -70,6 +71,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     sites::votes::SCENARIOS,
     other_region::SCENARIOS,
     failing_primary::SCENARIOS,
+    damage::SCENARIOS,
     frozen_store::SCENARIOS,
     fence::SCENARIOS,
     sequences::SCENARIOS,

@@ -42,6 +42,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::Debian])
     .full_only(),
     Scenario::new(
+        "group_restart_socket",
+        "the Unix socket is gone during a restart in place, which pg_ctlcluster takes for a failed start",
+        socket_stays,
+    )
+    .full_only(),
+    Scenario::new(
         "group_restart_relative",
         "a server that was started with a relative PGDATA does not find its data when it restarts itself",
         with_relative_path,
@@ -297,6 +303,30 @@ fn rewind_under_pg_ctlcluster(stage: &Stage) -> Result<()> {
         blocker.exec("COMMIT")?;
         Ok(daemon)
     })?;
+    group::wait_complete(&cluster)
+}
+
+fn socket_stays(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(2))?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let (postmaster, socket) = (
+        process_of(one)?,
+        one.directory.join(format!(".s.PGSQL.{}", one.port)),
+    );
+    let program = || fs::read(format!("/proc/{postmaster}/auxv")).ok();
+    let first_program = program();
+    std::thread::scope(|scope| {
+        scope.spawn(|| group::switch_over(one, two));
+        let deadline = std::time::Instant::now() + TIMEOUT;
+        // A program that is run again is mapped at other addresses. It is stopped before it can listen.
+        while program() == first_program && std::time::Instant::now() < deadline {
+            wait::pause(std::time::Duration::from_millis(1));
+        }
+        process::signal(postmaster, nix::sys::signal::Signal::SIGSTOP);
+    });
+    let answers = std::os::unix::net::UnixStream::connect(&socket);
+    process::signal(postmaster, nix::sys::signal::Signal::SIGCONT);
+    answers.context("nothing answers on the socket")?;
     group::wait_complete(&cluster)
 }
 

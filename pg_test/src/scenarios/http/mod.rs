@@ -2,9 +2,15 @@
 
 mod endpoints;
 mod idle;
+mod page;
 mod tools;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
-pub(super) const FAMILIES: &[&[Scenario]] = &[idle::SCENARIOS, endpoints::SCENARIOS, tools::SCENARIOS];
+pub(super) const FAMILIES: &[&[Scenario]] = &[
+    idle::SCENARIOS,
+    page::SCENARIOS,
+    endpoints::SCENARIOS,
+    tools::SCENARIOS,
+];

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use postgres::{Client, NoTls};
 use serde_json::{Value, json};
 
+use crate::harness::browser::Browser;
 use crate::harness::cluster::Cluster;
 use crate::harness::haproxy::Haproxy;
 use crate::harness::install::run;
@@ -47,7 +48,7 @@ fn shipped(name: &str) -> PathBuf {
 }
 
 /// A group of n1 and n2 that subscribes to n3, with one change in quarantine, a router and a backup.
-fn two_groups(stage: &Stage) -> Result<Arc<Cluster>> {
+pub(super) fn two_groups(stage: &Stage) -> Result<Arc<Cluster>> {
     let plan = group::plan(3)
         .with("ha.http", "on")
         .with("ha.router", "transaction")
@@ -183,28 +184,13 @@ fn metric_names(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The page's DOM in headless Chromium, after its script has refreshed it.
+/// The page's DOM in a browser, after its script has refreshed it.
 fn browse(directory: &Path, url: &str) -> Result<String> {
-    run(Command::new("chromium")
-        .args([
-            "--headless",
-            "--disable-gpu",
-            "--disable-quic",
-            "--no-first-run",
-            "--no-proxy-server",
-        ])
-        .args([
-            "--disable-background-networking",
-            "--disable-component-update",
-            "--disable-sync",
-        ])
-        // Chromium does not start as root with its sandbox.
-        .args(nix::unistd::geteuid().is_root().then_some("--no-sandbox"))
-        .arg(format!(
-            "--user-data-dir={}",
-            directory.join("chromium").display()
-        ))
-        .args(["--virtual-time-budget=4000", "--dump-dom", url]))
+    let mut browser = Browser::start(directory)?;
+    browser.open(url)?;
+    let loaded = browser.evaluate(super::page::SEEN)?;
+    browser.wait_for(&format!("{} != {loaded:?}", super::page::SEEN), "true")?;
+    browser.evaluate("document.documentElement.outerHTML")
 }
 
 fn haproxy(stage: &Stage) -> Result<()> {

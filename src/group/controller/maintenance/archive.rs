@@ -19,6 +19,7 @@ use crate::group::archive::partial::PartialSegment;
 use crate::group::archive::state::{ArchiveReport, ArchiveState};
 use crate::group::archive::{ARCHIVE_SLOT, CLONE_LABEL, fill, probe, rejected, retention_limit};
 use crate::group::controller::{LocalMember, View, now};
+use crate::group::wal_space;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::{Report, SqlResult};
@@ -202,9 +203,17 @@ impl ArchiveTask {
     }
 
     /// Moves the slot. Returns how many segments that wait for the archive it does not retain.
-    fn retain(&mut self, tracker: &Tracker, observation: &Observation<'_>) -> SqlResult<u64> {
+    fn retain(&mut self, view: &View, tracker: &Tracker, observation: &Observation<'_>) -> SqlResult<u64> {
         let size = observation.history.segment_size;
-        let (limit, setting) = retention_limit();
+        let (mut limit, mut setting) = retention_limit();
+        if !observation.primary {
+            let oldest = tracker.retain_from(observation, u64::MAX).unwrap_or(0);
+            if !primary_has(view, Lsn(oldest * size)) {
+                limit = u64::MAX;
+            } else if wal_space::space().is_some_and(|space| wal_space::guard_of_standby(space).is_low()) {
+                (limit, setting) = (0, "ha.min_free_space");
+            }
+        }
         let Some((needed, from)) = tracker
             .needed_from(observation)
             .zip(tracker.retain_from(observation, limit / size))
@@ -216,7 +225,8 @@ impl ArchiveTask {
         if observation.primary || observation.always {
             return Ok(0);
         }
-        let at_limit = observation.end - needed > limit / size;
+        // The segment that was just completed always waits for a moment.
+        let at_limit = observation.end - needed > (limit / size).max(1);
         if at_limit && !self.at_limit {
             let text = format!(
                 "more WAL waits for the primary's archiver than \"{setting}\" lets this standby retain; its promotion \
@@ -358,7 +368,7 @@ impl ArchiveTask {
         }
         // Also after a failed write: on a full disk the slot must not stay behind.
         let unretained = if has_others || !observation.primary {
-            self.retain(tracker, observation)?
+            self.retain(view, tracker, observation)?
         } else {
             wal::drop_slot(ARCHIVE_SLOT).map(|()| 0)?
         };
@@ -387,6 +397,15 @@ impl ArchiveTask {
             .map(|member| member.name.clone())
             .collect()
     }
+}
+
+/// Whether the primary is known to have the WAL from this position on, so that a standby's copy is not the last.
+fn primary_has(view: &View, position: Lsn) -> bool {
+    let primary = view.state().and_then(|state| state.confirmed());
+    let peer = primary
+        .filter(|node| view.is_responsive(*node))
+        .and_then(|node| view.peer_status.get(&node));
+    peer.is_some_and(|peer| (1..=position.0).contains(&peer.member_status.oldest_wal))
 }
 
 /// The timeline of the newest base backup that a user took on this server.

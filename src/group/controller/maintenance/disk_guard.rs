@@ -83,12 +83,18 @@ impl DiskGuardTask {
         observer: &mut Observer,
         advance_slots: impl FnOnce(&Observer),
     ) -> bool {
-        let Some(space) = crate::guc::min_free_space().and_then(|_| wal_space::space()) else {
+        let holds_for_archive = view.status.role == ServerRole::Standby && archiver::is_enabled();
+        let may_give_up = crate::guc::min_free_space().is_some();
+        let Some(space) = (may_give_up || holds_for_archive)
+            .then(wal_space::space)
+            .flatten()
+        else {
             return false;
         };
-        let Some(guard) = wal_space::guard(space).filter(|guard| guard.is_low()) else {
+        let guard = wal_space::guard(space).unwrap_or_else(|| wal_space::guard_of_standby(space));
+        if !guard.is_low() {
             return false;
-        };
+        }
         // The members' slots must not look older than they are.
         advance_slots(observer);
         let mut slots = holders::all();
@@ -103,6 +109,7 @@ impl DiskGuardTask {
             .and_then(|wal| guard.relief(wal, &holds))
         {
             None => false,
+            Some(Relief::GiveUp(_)) if !may_give_up => false,
             Some(Relief::Checkpoint) => true,
             Some(Relief::GiveUp(index)) => {
                 self.give_up(view, observer, &slots.swap_remove(index), space.free);

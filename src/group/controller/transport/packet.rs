@@ -13,6 +13,7 @@ use pg_ha_model::{Lsn, NodeId, Timeline, TooOld, require_node_release};
 use serde::{Deserialize, Serialize};
 
 use crate::group::archive::state::ArchiveReport;
+use crate::group::concerns::Concerns;
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::shmem::layout::MAX_MAIL_BYTES;
@@ -99,6 +100,9 @@ pub(crate) struct MemberStatus {
     /// The start of the segment that its replay waits for after a torn record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_segment: Option<u64>,
+    /// None from a member that does not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) concerns: Option<Concerns>,
 }
 
 /// Flags that are always true. A leader of [`pg_ha_model::Release::PREVIOUS`] sends no Raft log to a member without them.
@@ -327,6 +331,7 @@ impl MemberStatus {
         PeerReport {
             stop: self.stop.as_ref().map(StopReport::stage),
             impairment: self.fault.clone().map(Into::into),
+            is_damaged: self.concerns.as_ref().is_some_and(|it| it.damaged_pages > 0),
             port_probes: probes
                 .filter_map(|(node, result)| Some((NodeId::new(u32::from(*node)).ok()?, *result)))
                 .collect(),

@@ -32,21 +32,15 @@ fn member(node: &Value) -> Member {
         votes: node["votes"] != false,
         is_awaited: node["sync_state"] == "sync" || node["sync_state"] == "quorum",
         is_flush_stalled: has_marker(node, marker::NOT_FLUSHING),
+        is_damaged: has_marker(node, marker::DAMAGED),
+        is_full: has_marker(node, marker::DISK_FULL),
         silent_for: node["last_seen_ago"].as_f64(),
     }
 }
 
 fn of_subscription(row: &Value) -> Option<Concern> {
-    let link = format!("{} from {}", text(&row["node_name"]), text(&row["provider_node"]));
-    let what = match row["status"].as_str()? {
-        status @ ("down" | "failed" | "disabled") => format!("the subscription of {link} is {status}"),
-        _ if row["exceptions"].as_i64()? > 0 => {
-            format!("the subscription of {link} has changes in quarantine")
-        }
-        _ => return None,
-    };
-    let advice = format!("Run pg_ha doctor on {}.", text(&row["node_name"]));
-    Some(Concern { what, advice })
+    let [node, provider, status] = ["node_name", "provider_node", "status"].map(|key| text(&row[key]));
+    Concern::of_subscription(&node, &provider, &status, row["exceptions"].as_i64() > Some(0))
 }
 
 /// The verdict on the connected member's group.

@@ -63,7 +63,7 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
     Ok(plan)
 }
 
-/// The settings, access rules and extensions in which the doctor finds the target different.
+/// The settings and access rules in which the doctor finds the target different.
 fn differences_for_clients(primary: &Connection, target: &str) -> Result<Option<(&'static str, String)>> {
     if !primary.exists(
         "SELECT WHERE has_function_privilege('ha.doctor()', 'EXECUTE')",
@@ -98,6 +98,7 @@ impl Facts {
             let candidate = self.candidate(member);
             (
                 !member.streams() && !candidate.is_eligible,
+                member.last_error.contains(marker::DAMAGED),
                 self.missing_slots(member).is_some(),
                 -candidate.priority,
                 home != Some(&member.region),
@@ -128,6 +129,15 @@ impl Facts {
                 .push(format!("\"{name}\" is a witness, and has no data.")),
             Some(primary) => self.hand_over(primary, target, &mut plan),
             None => self.fail_over(target, &mut plan),
+        }
+        let reason = self.candidate(target).reason;
+        if let Some((_, list)) = reason.split_once(marker::WOULD_LACK) {
+            plan.obstacles
+                .push(format!("As the primary, \"{name}\" would lack {list}."));
+        }
+        if target.last_error.contains(marker::DAMAGED) {
+            plan.effects
+                .push(("Warning", format!("\"{name}\" has damaged pages.")));
         }
         plan
     }

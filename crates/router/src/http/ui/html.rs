@@ -123,5 +123,11 @@ pub(super) fn element(tag: &'static str, class: &'static str, content: impl Cont
 }
 
 pub(super) fn section(title: &str, content: impl Content) -> Html {
-    html!("<section><h2>{}</h2>{}</section>", title, content)
+    // The script finds a section by this key when others come and go.
+    html!(
+        "<section data-key=\"{}\"><h2>{}</h2>{}</section>",
+        title,
+        title,
+        content
+    )
 }

@@ -5,19 +5,20 @@ mod html;
 mod sharding;
 mod tables;
 mod topology;
+mod verdict;
 
 use pg_ha_router_api::statistics::Statistics;
+use pg_ha_router_api::topology::Role;
 
 use super::format;
 use super::observed::{Sample, Snapshot};
-use html::{Html, Tone, element, html, pill};
+use html::{Html, element, html};
 
 pub(super) const STYLE: &str = include_str!("style.css");
 pub(super) const SCRIPT: &str = include_str!("refresh.js");
 
 pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&Statistics>) -> String {
     let (group, name) = (&snapshot.topology.group, &snapshot.local.name);
-    let (tone, verdict) = verdict(snapshot);
     let time = format::time(snapshot.now, ' ');
     let content: Html = [
         tables::findings(snapshot),
@@ -25,6 +26,8 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
         sharding::render(snapshot),
         chart::all(samples),
         tables::subscriptions(snapshot),
+        tables::lost_writes(snapshot),
+        tables::conflicts(snapshot),
         tables::write_sets(snapshot),
         tables::slots(snapshot),
         tables::exceptions(snapshot),
@@ -41,51 +44,60 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>{} · pg_ha</title>\
          <link rel=\"icon\" href=\"data:,\"><link rel=\"stylesheet\" href=\"ui/style.css\">\
          <script src=\"ui/refresh.js\" defer></script></head><body>\
-         <p id=\"offline\" role=\"alert\" hidden>This node does not respond. The page shows its last state.</p>\
+         <p id=\"outdated\" role=\"alert\" hidden></p>\
          <main><header><span class=\"brand\">pg_ha</span><h1>{}</h1>{}\
-         <span class=\"seen\">member of group {}, at {} UTC</span></header>{}{}</main></body></html>",
+         <span class=\"seen\">member of group {}, at {} UTC</span></header>{}{}{}</main></body></html>",
         name,
         name,
-        pill(tone, &verdict),
+        other_pages(snapshot),
         group,
         time.get(11..19).unwrap_or_default(),
+        verdict::render(snapshot),
         summary(snapshot, router),
         content,
     );
     page.into_string()
 }
 
-/// The state of the whole, in a few words.
-fn verdict(snapshot: &Snapshot) -> (Tone, String) {
-    let members = &snapshot.topology.members;
-    let unwell = members
+/// Links to the other members' pages. They stay usable when this one is outdated.
+fn other_pages(snapshot: &Snapshot) -> Html {
+    let others = snapshot
+        .topology
+        .members
         .iter()
-        .filter(|member| html::tone(&member.state) != Tone::Good);
-    let stopped = |row: &serde_json::Value| row["status"] == "down" || row["status"] == "failed";
-    let sharding = sharding::fault(snapshot);
-    let (tone, text) = match (snapshot.findings().count(), unwell.count()) {
-        _ if !snapshot.is_up() => (Tone::Bad, "this server is down"),
-        _ if snapshot.topology.primary.is_none() => (Tone::Bad, "no primary"),
-        _ if snapshot.subscriptions().iter().any(stopped) => (Tone::Bad, "replication has stopped"),
-        _ if sharding.is_some() => (Tone::Bad, sharding.unwrap_or_default()),
-        (_, 1..) => (Tone::Warning, "degraded"),
-        (1, _) => (Tone::Warning, "1 finding"),
-        (findings @ 2.., _) => return (Tone::Warning, format!("{findings} findings")),
-        _ if snapshot.topology.paused => (Tone::Warning, "failover is paused"),
-        _ => (Tone::Good, "healthy"),
-    };
-    (tone, text.to_owned())
+        .filter(|it| it.id != snapshot.local.id);
+    let links = others.filter_map(|member| {
+        let port = member.http_port?.to_string();
+        let host = match member.host.as_str() {
+            "" | "/" => return None,
+            path if path.starts_with('/') => "localhost".to_owned(),
+            address if address.contains(':') => format!("[{address}]"),
+            name => name.to_owned(),
+        };
+        Some(html!("<a href=\"//{}:{}/ui\">{}</a>", host, port, member.name))
+    });
+    html!(
+        "<nav aria-label=\"Other members\">{}</nav>",
+        links.collect::<Html>()
+    )
 }
 
 fn summary(snapshot: &Snapshot, router: Option<&Statistics>) -> Html {
     let topology = &snapshot.topology;
     let primary = topology.primary.and_then(|id| topology.member(id));
     let reachable = topology.members.iter().filter(|member| member.reachable).count();
-    let lag = topology
+    // A silent standby is at least as far behind as it was last heard to be.
+    let end = topology
         .members
         .iter()
-        .filter_map(|member| member.lag_bytes)
-        .max();
+        .map(|member| member.lsn)
+        .max()
+        .unwrap_or(0);
+    let standbys = topology
+        .members
+        .iter()
+        .filter(|it| it.role == Role::Standby && it.replay_lsn != 0);
+    let lag = standbys.map(|member| end.saturating_sub(member.replay_lsn)).max();
     let tiles = [
         Some((
             "Primary",
@@ -133,6 +145,17 @@ mod tests {
         }
         assert!(!page.contains("<b>"), "{page}");
         assert!(!render(&snapshot(1), &[], None).contains("Sharded cluster"));
+    }
+
+    #[test]
+    fn the_lag_includes_a_standby_that_is_silent() {
+        let mut snapshot = snapshot(1);
+        snapshot.topology.members[0].lsn = 11 << 20;
+        snapshot.topology.members[2].replay_lsn = 11 << 20;
+        snapshot.topology.members[1].reachable = false;
+        snapshot.topology.assess_standbys();
+        let tiles = summary(&snapshot, None).into_string();
+        assert!(tiles.contains("<dt>Standby lag</dt><dd>11 MB"), "{tiles}");
     }
 
     #[test]

@@ -1,20 +1,76 @@
 // @ts-check
-// Replaces the page's content every few seconds, without the flicker of a reload.
+// Keeps the page current. It changes only what differs, so that the selection, the focus and scrolling stay.
 
 const INTERVAL_MS = 3000;
+const TIMEOUT_MS = 4000;
 
-async function refresh() {
-  const offline = /** @type {HTMLElement} */ (document.getElementById("offline"));
+/** @param {Node} node */
+function keyOf(node) {
+  return node instanceof Element ? `${node.nodeName} ${node.getAttribute("data-key") ?? ""}` : node.nodeName;
+}
+
+/**
+ * Makes `shown` equal to `fresh`, which has the same key.
+ * @param {Node} shown
+ * @param {Node} fresh
+ */
+function patch(shown, fresh) {
+  if (!(shown instanceof Element && fresh instanceof Element)) {
+    if (shown.nodeValue !== fresh.nodeValue) shown.nodeValue = fresh.nodeValue;
+    return;
+  }
+  for (const name of shown.getAttributeNames()) if (!fresh.hasAttribute(name)) shown.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
+  const wanted = [...fresh.childNodes];
+  const keys = new Set(wanted.map(keyOf));
+  for (const child of [...shown.childNodes]) if (!keys.has(keyOf(child))) child.remove();
+  wanted.forEach((node, index) => {
+    const present = shown.childNodes[index] ?? null;
+    if (present && keyOf(present) === keyOf(node)) patch(present, node);
+    else shown.insertBefore(node, present);
+  });
+  while (shown.childNodes.length > wanted.length) shown.lastChild?.remove();
+}
+
+/** @param {string | null} reason Why the page is not current. */
+function showOutdated(reason) {
+  const banner = /** @type {HTMLElement} */ (document.getElementById("outdated"));
+  document.body.classList.toggle("outdated", reason !== null);
+  banner.hidden = reason === null;
+  if (reason === null || banner.dataset.reason === reason) return;
+  const links = [...document.querySelectorAll("nav a")].map((link) => link.cloneNode(true));
+  banner.dataset.reason = reason;
+  banner.replaceChildren(`${reason} The page shows an old state.${links.length ? " Other members:" : ""}`, ...links);
+}
+
+/** @returns {Promise<string | null>} Why it has failed. */
+async function load() {
   try {
     // Without the credentials that the address may hold, which fetch rejects.
-    const response = await fetch(location.origin + location.pathname, { signal: AbortSignal.timeout(INTERVAL_MS) });
-    const main = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
-    offline.hidden = main !== null;
-    // Selected text is about to be copied.
-    if (main && getSelection()?.isCollapsed !== false) document.querySelector("main")?.replaceWith(main);
+    const address = `${location.origin}${location.pathname}?refresh=1`;
+    const response = await fetch(address, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (response.status === 401 || response.status === 403) return "This member refuses the password. Reload to log in.";
+    const fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
+    if (!fresh) return `This member answers with HTTP status ${response.status}.`;
+    patch(/** @type {HTMLElement} */ (document.querySelector("main")), fresh);
+    return null;
   } catch {
-    offline.hidden = false;
+    return "This member does not respond.";
   }
 }
 
-setInterval(() => document.hidden || refresh(), INTERVAL_MS);
+let isLoading = false;
+let loadedAt = Date.now();
+
+async function refresh() {
+  if (document.hidden || isLoading) return;
+  // The tab was hidden, or the device asleep.
+  if (Date.now() - loadedAt > 2 * INTERVAL_MS + TIMEOUT_MS) showOutdated("Asking the member again.");
+  isLoading = true;
+  showOutdated(await load());
+  isLoading = false;
+  loadedAt = Date.now();
+}
+
+setInterval(refresh, INTERVAL_MS);
+document.addEventListener("visibilitychange", refresh);

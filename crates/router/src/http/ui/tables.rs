@@ -1,4 +1,4 @@
-//! The page's lists: findings, subscriptions, write sets, retained WAL, exceptions, comparisons, pools, backups and events. An
+//! The page's lists: findings, subscriptions, conflicts, write sets, retained WAL, exceptions, comparisons, pools, backups and events. An
 //! empty one is left out.
 
 use pg_ha_router_api::statistics::Statistics;
@@ -8,12 +8,16 @@ use super::html::{Content, Html, html, pill, section, tone};
 use crate::http::format;
 use crate::http::observed::{Snapshot, name_in};
 
-/// On a narrow screen each cell shows its own heading.
 pub(super) fn table<const N: usize>(
     title: &str,
     headings: [&str; N],
     rows: impl Iterator<Item = [Html; N]>,
 ) -> Html {
+    cell(grid(headings, rows).map(|grid| section(title, grid)))
+}
+
+/// None without rows. On a narrow screen each cell shows its own heading.
+fn grid<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [Html; N]>) -> Option<Html> {
     let rows: Vec<Html> = rows
         .map(|cells| {
             let cells = cells.into_iter().zip(headings);
@@ -23,21 +27,18 @@ pub(super) fn table<const N: usize>(
         })
         .collect();
     if rows.is_empty() {
-        return Html::default();
+        return None;
     }
     let headings: Html = headings
         .iter()
         .map(|heading| html!("<th>{}</th>", heading))
         .collect();
     let rows: Html = rows.into_iter().collect();
-    section(
-        title,
-        html!(
-            "<div class=\"table\"><table><thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>",
-            headings,
-            rows
-        ),
-    )
+    Some(html!(
+        "<div class=\"table\" tabindex=\"0\"><table><thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>",
+        headings,
+        rows
+    ))
 }
 
 pub(super) fn cell(content: impl Content) -> Html {
@@ -73,11 +74,44 @@ pub(super) fn with_note(content: impl Content, note: &Value) -> Html {
 }
 
 pub(super) fn findings(snapshot: &Snapshot) -> Html {
+    const TITLE: &str = "Doctor's findings";
+    let note = |text: &str| html!("<p class=\"note\">{}</p>", text);
+    let Some(age) = snapshot.findings_age else {
+        let is_asked = snapshot.is_up() && snapshot.sections.contains_key("server");
+        return cell(is_asked.then(|| section(TITLE, note("Checking now."))));
+    };
     let rows = snapshot.findings().map(|check| {
         let name = html!("<strong class=\"finding\">{}</strong>", check["check_name"]);
         [name, with_note(&check["found"], &check["hint"])]
     });
-    table("Doctor's findings", ["Check", "Found"], rows)
+    let age = format::duration(age.as_secs_f64().max(1.0));
+    match grid(["Check", "Found"], rows) {
+        Some(grid) => section(TITLE, html!("{}{}", note(&format!("Checked {age} ago.")), grid)),
+        None => section(TITLE, note(&format!("None, checked {age} ago."))),
+    }
+}
+
+pub(super) fn lost_writes(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("lost_writes").iter().map(|row| {
+        [
+            cell(name_in(row, "table")),
+            quantity(&row["writes"], format::count),
+            cell(&row["cure"]),
+        ]
+    });
+    table("Writes lost in a day", ["Table", "Writes", "To lose none"], rows)
+}
+
+pub(super) fn conflicts(snapshot: &Snapshot) -> Html {
+    let rows = snapshot.rows("conflicts").iter().map(|row| {
+        [
+            ago(&row["at"], snapshot),
+            cell(name_in(row, "relation")),
+            cell(&row["conflict_type"]),
+            cell(&row["resolution"]),
+        ]
+    });
+    table("Recent conflicts", ["When", "Table", "Kind", "Resolution"], rows)
 }
 
 pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {

@@ -1,0 +1,133 @@
+//! Failure story: the backups' share is gone on one host or on all, and that is found out when it is too late.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::symlink;
+
+use anyhow::{Result, bail, ensure};
+
+use super::fixture::{Backed, DIRECTORY, plan};
+use crate::harness::node::{Node, Stop};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{group, http, sql};
+use crate::runner::scenario::{Need, Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "backup_full_disks",
+        "without the share all disks fill, and with the share back no member can start and archive",
+        full_disks,
+    )
+    .needs(&[Need::Root])
+    .full_only(),
+    Scenario::new(
+        "backup_standby_lacks",
+        "a standby lacks the backups' mount, or a library of another database, and the doctor passes",
+        standby_lacks,
+    )
+    .full_only(),
+];
+
+const WRITE: &str = "INSERT INTO t DEFAULT VALUES";
+
+/// Fills one segment after the other until a write is refused. Returns how many have succeeded.
+fn write_until_refused(primary: &Node) -> Result<usize> {
+    for count in 0..400 {
+        if let Err(error) = primary.exec(WRITE) {
+            let is_refusal = sql::server_error(&error)
+                .is_some_and(|it| it.sqlstate == "53100" && it.full_text().contains("DROP"));
+            return if is_refusal { Ok(count) } else { Err(error) };
+        }
+        primary.exec("SELECT pg_switch_wal()")?;
+        // About 30 MB a second.
+        wait::pause(std::time::Duration::from_millis(30));
+    }
+    bail!("the disk does not fill")
+}
+
+fn full_disks(stage: &Stage) -> Result<()> {
+    let mut plan = plan(3)
+        .with("ha.http", "on")
+        .with("wal_keep_size", "0")
+        .with("min_wal_size", "8MB");
+    for (number, megabytes) in [(1, 260), (2, 140), (3, 260)] {
+        plan = plan.node(number, |spec| spec.whole_disk_megabytes = Some(megabytes));
+    }
+    let test = Backed::with_backup(stage, DIRECTORY, plan)?;
+    let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
+    let away = test.work.join("away");
+    fs::rename(&test.repository, &away)?;
+    let written = write_until_refused(one)?;
+    group::wait_streaming(&test.cluster, testkit::group::SYNCHRONOUS)?;
+    two.eventually("SELECT count(*) FROM t", &written.to_string())?;
+    http::wait_for(two, "/ui", |page| {
+        page.body.contains("the disk of n1 is full of WAL")
+    })?;
+    one.exec("TRUNCATE acknowledged")?;
+
+    // One long statement could have done this.
+    let mut filler = File::create(one.data().join("filler"))?;
+    while filler.write_all(&[1; 4096]).is_ok() {}
+    let is_first = "SELECT max(epoch) FROM ha.status";
+    wait::holds("the primary stays", std::time::Duration::from_secs(10), || {
+        two.expect(is_first, "1")
+    })?;
+    two.exec("SELECT ha.pause()")?;
+    one.stop(Stop::Immediate)?;
+    one.start()?;
+    group::primary(&test.cluster)?.rejects(WRITE, &["53100"], &[])?;
+
+    fs::rename(&away, &test.repository)?;
+    wait::until("writes are accepted", 2 * TIMEOUT, || {
+        one.exec(WRITE).map(Probe::Ready)
+    })?;
+    ensure!(
+        fs::metadata(one.data().with_extension("ha").join("pg_ha.reserve"))?.len() > 0,
+        "there is no reserve"
+    );
+    one.expect(
+        "SELECT count(*), (SELECT gaps FROM ha.status_archive) FROM t",
+        &format!("{} | 0", written + 1),
+    )?;
+    test.verify("NULL")
+}
+
+fn standby_lacks(stage: &Stage) -> Result<()> {
+    let mut test = Backed::start(stage, DIRECTORY, plan(2).private_copies(None))?;
+    let cluster = std::sync::Arc::clone(&test.cluster);
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    // The members' processes work in their own data directories, so this is a mount of each.
+    "/proc/self/cwd/../share".clone_into(&mut test.location);
+    for node in [one, two] {
+        symlink(&test.repository, node.data().with_file_name("share"))?;
+    }
+    test.configure("NULL")?;
+    one.exec("CREATE DATABASE other")?;
+    one.on("other").exec("CREATE EXTENSION citext")?;
+    two.on("other").eventually("SELECT 'a'::citext = 'A'", "t")?;
+    let lacks = "SELECT coalesce(max(found), 'nothing') FROM ha.doctor() \
+                  WHERE NOT ok AND check_name = 'member \"n2\": as the primary'";
+    one.expect(lacks, "nothing")?;
+
+    let libdir = two.text("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?;
+    fs::remove_file(format!("{libdir}/citext.so"))?;
+    let library = "it would lack library \"$libdir/citext\" of database \"other\"";
+    one.expect(lacks, library)?;
+    fs::remove_file(two.data().with_file_name("share"))?;
+    let found = one.text(lacks)?;
+    ensure!(
+        found.starts_with(&format!("{library}; the backups' location")),
+        "{found}"
+    );
+
+    let mut dry_run = one.install.command("pg_ha", None);
+    let printed = dry_run
+        .args(["switchover", "n2", "--dry-run", "-d", &one.dsn()])
+        .output()?;
+    let text = String::from_utf8_lossy(&printed.stdout);
+    ensure!(
+        !printed.status.success() && text.contains("citext") && text.contains("share"),
+        "{printed:?}"
+    );
+    Ok(())
+}

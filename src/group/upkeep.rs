@@ -1,0 +1,147 @@
+//! Upkeep: the controller starts the short-lived workers that look after this server's data, one at a time, and lets a
+//! damaged primary give way.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use pg_ha_failover::scrub::Pace;
+use pg_ha_failover::{MemberView, ServerRole, damage};
+use pg_ha_model::Epoch;
+use pg_ha_model::group::{Command, GroupState};
+use serde_json::json;
+
+use super::scrub;
+use crate::node::events::{self, Severity};
+use crate::node::state_dir;
+use crate::pg::standby_worker::StandbyWorker;
+use crate::pg::{pages, server};
+use crate::{guc, shmem};
+
+/// Between two starts of a worker. Any session can name a suspect page.
+const START_INTERVAL: Duration = Duration::from_millis(100);
+/// Between two looks at the damaged pages, and two proposals of the switchover.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// A new primary's clients come first.
+const ANALYZE_DELAY: Duration = Duration::from_secs(5);
+/// The shared catalogs, `template1` and `template0`.
+const NOT_ANALYZED: [u32; 3] = [0, 1, 4];
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    worker: Option<StandbyWorker>,
+    started_at: Option<Instant>,
+    proposed_at: Option<Instant>,
+    /// Whether [`gave_way_path`] exists, once that is known.
+    has_given_way: Option<bool>,
+    promotion: Option<Promotion>,
+}
+
+/// This server as the primary of an epoch.
+struct Promotion {
+    epoch: Epoch,
+    seen_at: Instant,
+    /// The databases whose tables are not due for ANALYZE yet, once they are listed.
+    databases: Option<Vec<u32>>,
+}
+
+/// This file exists while the present damage has had its switchover.
+fn gave_way_path() -> PathBuf {
+    state_dir::directory().join("gave_way")
+}
+
+fn is_older(at: Option<Instant>, time: Duration) -> bool {
+    at.is_none_or(|at| at.elapsed() >= time)
+}
+
+impl Upkeep {
+    /// Returns a command to propose.
+    pub(super) fn step(&mut self, view: &MemberView) -> Option<Command> {
+        let state = view.state()?;
+        let role = view.server_role();
+        if !matches!(role, ServerRole::Primary | ServerRole::Standby) {
+            return None;
+        }
+        self.worker.take_if(|worker| !worker.is_alive());
+        if self.worker.is_none() && is_older(self.started_at, START_INTERVAL) {
+            if self.is_scrub_due() {
+                self.worker = StandbyWorker::start("pg_ha scrub", "pg_ha_scrub_main", 0);
+                self.started_at = Some(Instant::now());
+            } else if role == ServerRole::Primary {
+                self.analyze(state);
+            }
+        }
+        self.give_way(view, state)
+    }
+
+    fn is_scrub_due(&self) -> bool {
+        let Some(shared) = shmem::area().map(|area| &area.scrub) else {
+            return false;
+        };
+        let is_slice_due = |interval| {
+            let total_bytes = shared.total_bytes.load(Relaxed);
+            scrub::since(shared.sliced_at.load(Relaxed))
+                >= Pace {
+                    total_bytes,
+                    interval,
+                }
+                .pause()
+        };
+        shared.has_suspect()
+            || shmem::scrub::damaged_pages() > 0 && is_older(self.started_at, RETRY_INTERVAL)
+            || guc::scrub_interval().is_some_and(is_slice_due) && pages::have_checksums()
+    }
+
+    fn analyze(&mut self, state: &GroupState) {
+        let Some(own) = state
+            .history
+            .last()
+            .filter(|row| row.epoch == state.epoch && row.timeline.0 > 1)
+        else {
+            return;
+        };
+        self.promotion.take_if(|known| known.epoch != state.epoch);
+        let promotion = self.promotion.get_or_insert_with(|| Promotion {
+            epoch: state.epoch,
+            seen_at: Instant::now(),
+            databases: None,
+        });
+        if promotion.seen_at.elapsed() < ANALYZE_DELAY {
+            return;
+        }
+        let databases = promotion.databases.get_or_insert_with(|| {
+            let is_on = server::setting("autovacuum").is_some_and(|value| value == "on");
+            let mut all: Vec<u32> = scrub::directories().into_iter().map(|(_, oid)| oid).collect();
+            all.retain(|oid| is_on && !NOT_ANALYZED.contains(oid));
+            all.sort_unstable();
+            all.dedup();
+            all
+        });
+        if let Some(database) = databases.last() {
+            let (function, extra) = ("pg_ha_analyze_main", own.started_at.0.to_string());
+            self.worker = StandbyWorker::start_with("pg_ha analyze", function, *database as usize, &extra);
+            self.started_at = Some(Instant::now());
+            databases.truncate(databases.len() - usize::from(self.worker.is_some()));
+        }
+    }
+
+    /// An owner who makes this member the primary again has the last word.
+    fn give_way(&mut self, view: &MemberView, state: &GroupState) -> Option<Command> {
+        let has_given_way = self.has_given_way.get_or_insert_with(|| gave_way_path().exists());
+        if shmem::scrub::damaged_pages() == 0 {
+            *has_given_way = *has_given_way && state_dir::remove(&gave_way_path()).is_err();
+            self.proposed_at = None;
+            return None;
+        }
+        if !*has_given_way && self.proposed_at.is_some() && state.switchover.is_some() {
+            *has_given_way = true;
+            let _tried_again_after_a_restart = state_dir::write(&gave_way_path(), b"");
+            let message = "switching over because this primary has damaged pages";
+            events::record("switchover", Severity::Warning, message, json!({}));
+        }
+        if *has_given_way || !is_older(self.proposed_at, RETRY_INTERVAL) {
+            return None;
+        }
+        damage::switchover(view).inspect(|_| self.proposed_at = Some(Instant::now()))
+    }
+}
