@@ -4,9 +4,9 @@
 //! | Key | Value |
 //! |---|---|
 //! | `logical_slots` | The horizon. Without this entry the others do not count |
-//! | `logical_slots.NAME` | `DATABASE SINCE valid PLUGIN`, or `lost` for `valid` |
+//! | `logical_slots.NAME` | `DATABASE SINCE valid PLUGIN`, or `lost` for `valid`; for a while after a drop, `dropped TIME` |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::Lsn;
 use pg_ha_model::group::{Command, Entries};
@@ -17,6 +17,7 @@ use super::{LogicalSlot, precedes};
 /// The key of the horizon. A group has it while it has several members, none of which runs the previous release.
 pub const KEY: &str = "logical_slots";
 const PREFIX: &str = "logical_slots.";
+const DROPPED: &str = "dropped ";
 
 /// A slot in the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +63,8 @@ pub(crate) struct Registry {
     /// Every member retains the catalog rows from this transaction on; 0: none. None: the group keeps no registry.
     pub(crate) horizon: Option<u32>,
     pub(crate) slots: BTreeMap<String, Registration>,
+    /// The names that were just dropped, and when. A registration that is still on its way fails on this tombstone.
+    pub(crate) dropped: BTreeMap<String, i64>,
 }
 
 impl Registry {
@@ -70,7 +73,14 @@ impl Registry {
             let name = key.strip_prefix(PREFIX)?;
             Some((name.to_owned(), Registration::parse(name, value)?))
         });
+        let dropped = entries.iter().filter_map(|(key, value)| {
+            Some((
+                key.strip_prefix(PREFIX)?.to_owned(),
+                value.strip_prefix(DROPPED)?.parse().ok()?,
+            ))
+        });
         Registry {
+            dropped: dropped.collect(),
             horizon: entries.get(KEY).and_then(|value| value.parse().ok()),
             slots: slots.collect(),
         }
@@ -105,6 +115,16 @@ impl Registry {
         self.is_kept() && self.slots.get(&slot.name).is_some_and(|other| !other.is_of(slot))
     }
 
+    /// The names that have an entry.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.slots.keys().chain(self.dropped.keys())
+    }
+
+    fn value(&self, name: &str) -> Option<String> {
+        let tombstone = || self.dropped.get(name).map(|at| format!("{DROPPED}{at}"));
+        self.slots.get(name).map(Registration::value).or_else(tombstone)
+    }
+
     /// The commands that lead from here to `wanted`. The horizon is the last entry to come, and the first to go.
     pub(crate) fn changes(&self, wanted: &Registry) -> Vec<Command> {
         let text = |horizon: Option<u32>| horizon.map(|horizon| horizon.to_string());
@@ -112,12 +132,11 @@ impl Registry {
         if self.is_kept() && !wanted.is_kept() {
             return Vec::from_iter(horizon);
         }
-        let added = wanted.slots.keys().filter(|name| !self.slots.contains_key(*name));
-        let names = self.slots.keys().chain(added);
-        let mut commands = Vec::from_iter(names.filter_map(|name| {
-            let value = |registry: &Registry| registry.slots.get(name).map(Registration::value);
-            change(format!("{PREFIX}{name}"), value(self), value(wanted))
-        }));
+        let names = BTreeSet::from_iter(self.names().chain(wanted.names()));
+        let changes = names
+            .into_iter()
+            .filter_map(|name| change(format!("{PREFIX}{name}"), self.value(name), wanted.value(name)));
+        let mut commands = Vec::from_iter(changes);
         if self.is_kept() || commands.is_empty() {
             commands.extend(horizon);
         }
@@ -178,6 +197,10 @@ mod tests {
                 });
             Registry {
                 horizon,
+                dropped: horizon
+                    .map(|at| ("d".to_owned(), i64::from(at)))
+                    .into_iter()
+                    .collect(),
                 slots: slots.collect(),
             }
         })

@@ -1,6 +1,7 @@
 //! The primary's part in slot sync: it accounts for its predecessor's slots, retains catalog rows for the copies, and
 //! registers and offers its own slots.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState};
@@ -21,6 +22,8 @@ const RUNNING_XACTS_INTERVAL: Millis = Millis(5_000);
 const HORIZON_INTERVAL: Millis = Millis(10_000);
 /// Between two proposals of the same change.
 const PROPOSAL_INTERVAL: Millis = Millis(400);
+/// For how long a tombstone stays. No proposal is that long on its way.
+const TOMBSTONE_TIME: Millis = Millis(30_000);
 
 /// What is left to do for the former primary's slots. It is decided once: any slot that is missing later has been dropped.
 #[derive(Debug, Default)]
@@ -98,6 +101,8 @@ pub(super) struct Primary {
     guarded: BTreeMap<NodeId, u32>,
     /// The slots of the last step, with their first restart LSN if they are younger than the first step.
     births: Option<BTreeMap<String, Option<Lsn>>>,
+    /// The time in each tombstone, and since when it has been wanted.
+    tombstones: BTreeMap<String, (i64, Millis)>,
     /// The changes of the registry that are under way, and when they were proposed.
     proposed: Vec<(Command, Millis)>,
     /// The horizon, and since when it has been so.
@@ -128,7 +133,7 @@ impl Primary {
         self.offer = None;
         if has_others {
             let slots = self.own_slots(registry, seen);
-            self.note_births(&slots);
+            let gone = self.note_births(&slots);
             let horizon =
                 self.guard_copies(registry, peers.needs(state, view.me), &slots, seen, &mut commands);
             let offer = self.build_offer(&slots, seen);
@@ -136,6 +141,7 @@ impl Primary {
             {
                 wanted.horizon = Some(self.paced(view.now, registry, horizon));
                 wanted.slots = self.registrations(registry, &offer, seen);
+                wanted.dropped = self.tombstones(view, registry, &wanted, gone);
             }
             self.offer = Some(offer);
             // If this server becomes a standby, these slots follow the next primary's.
@@ -172,7 +178,8 @@ impl Primary {
         slots
     }
 
-    fn note_births(&mut self, slots: &[&LogicalSlot]) {
+    /// Returns the names that have gone since the last step.
+    fn note_births(&mut self, slots: &[&LogicalSlot]) -> Vec<String> {
         let before = self.births.take();
         let births = slots.iter().map(|slot| {
             let birth = before.as_ref().and_then(|before| {
@@ -183,7 +190,37 @@ impl Primary {
             });
             (slot.name.clone(), birth)
         });
-        self.births = Some(births.collect());
+        let births = self.births.insert(births.collect());
+        let names = before.unwrap_or_default().into_keys();
+        names.filter(|name| !births.contains_key(name)).collect()
+    }
+
+    /// The tombstones for the `wanted` registry. A slot that has `gone` needs one even if it is not registered yet.
+    fn tombstones(
+        &mut self,
+        view: &MemberView,
+        registry: &Registry,
+        wanted: &Registry,
+        gone: Vec<String>,
+    ) -> BTreeMap<String, i64> {
+        let new = (view.wall.0, view.now);
+        self.tombstones.extend(gone.into_iter().map(|name| (name, new)));
+        for name in registry.names() {
+            let found = registry.dropped.get(name).map_or(new, |at| (*at, view.now));
+            self.tombstones.entry(name.clone()).or_insert(found);
+        }
+        let is_fresh = |since: Millis| view.now.since(since) < TOMBSTONE_TIME;
+        self.tombstones.retain(|name, (_, since)| {
+            !wanted.slots.contains_key(name)
+                && (is_fresh(*since) || registry.names().any(|other| other == name))
+        });
+        let mut fresh = Vec::from_iter(self.tombstones.iter().filter(|(_, (_, since))| is_fresh(*since)));
+        fresh.sort_by_key(|(_, (_, since))| Reverse(*since));
+        fresh
+            .into_iter()
+            .take(MAX_SLOTS)
+            .map(|(name, (at, _))| (name.clone(), *at))
+            .collect()
     }
 
     /// Retains the catalog rows that the slots and their copies need. Returns the horizon that would cover them.

@@ -28,6 +28,8 @@ pub(super) struct Call {
     pub(super) request: u64,
     pub(super) since: u64,
     pub(super) outcome: Belief,
+    /// The server crashes this long after its answer.
+    pub(super) crash_after: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -142,6 +144,12 @@ impl Consumer {
         Ok(found)
     }
 
+    /// Whether a slot or a copy needs catalog rows before `removed`.
+    pub(super) fn lacks_rows(&self, slot: &LogicalSlot, removed: u32) -> bool {
+        let birth = self.births.get(&slot.two_phase_at);
+        birth.is_some_and(|birth| slot.position.catalog_xmin.max(*birth) < removed)
+    }
+
     /// Why decoding from a valid slot would fail or skip changes.
     fn defect(
         &self,
@@ -151,16 +159,10 @@ impl Consumer {
         removed: u32,
     ) -> Option<&'static str> {
         let SlotPosition {
-            restart,
-            confirmed,
-            catalog_xmin,
+            restart, confirmed, ..
         } = slot.position;
         let id = slot.two_phase_at;
-        if self
-            .births
-            .get(&id)
-            .is_some_and(|birth| catalog_xmin.max(*birth) < removed)
-        {
+        if self.lacks_rows(slot, removed) {
             Some("is valid, and lacks catalog rows")
         } else if restart.0 / SEGMENT < slots.oldest_segment {
             Some("is valid, and lacks WAL")

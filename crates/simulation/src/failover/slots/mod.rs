@@ -3,6 +3,7 @@
 //! checks of every history:
 //!
 //! - a slot that is reported as copied survives a promotion, and any other is reported as lost;
+//! - no primary removes the catalog rows of such a copy;
 //! - a slot that survives can be decoded, from a position that its consumer has confirmed;
 //! - a dropped slot stays dropped;
 //! - a switchover loses no slot, also while a member runs the previous release and the group keeps no registry;
@@ -371,7 +372,37 @@ impl History {
                 request: slots.requests,
                 since: *now,
                 outcome,
+                crash_after: None,
             });
+        }
+        if !self.is_calm && self.world.now >= self.upgrade_at + START {
+            self.strike_call(index);
+        }
+    }
+
+    /// Sometimes keeps a standby from hearing of a call, or of another standby's copy, until the primary has crashed.
+    fn strike_call(&mut self, index: usize) {
+        let Some(call) = &mut self.consumers[index].call else {
+            return;
+        };
+        let world = &mut self.world;
+        let standbys = Vec::from_iter(self.members.keys().copied().filter(|id| *id != call.node));
+        let Some(&victim) = world.random.choose(&standbys) else {
+            return;
+        };
+        let is_drop = call.outcome == Belief::Absent;
+        if world.random.percent(if is_drop { 50 } else { 10 }) {
+            world.end_controller(victim, u64::MAX);
+            call.crash_after = Some(0);
+        } else if let Some(&other) = standbys
+            .iter()
+            .find(|id| **id != victim)
+            .filter(|_| world.random.percent(15))
+        {
+            let until = world.now + 12_000;
+            world.partition(victim, other, until);
+            world.partition(other, victim, until);
+            call.crash_after = Some(1_000 + world.random.below(2_000) as u64);
         }
     }
 
@@ -397,7 +428,10 @@ impl History {
         if self.is_calm || node.and_then(|node| node.state()).is_some_and(has_registry) {
             consumer.belief = call.outcome;
         }
-        if is_stormy && !self.is_calm {
+        if let Some(delay) = call.crash_after.filter(|_| is_stormy) {
+            let at = self.world.now + delay;
+            self.world.crash_later(at, call.node, at + 5_000);
+        } else if is_stormy && !self.is_calm {
             self.maybe_crash(call.node, 400);
         } else if is_stormy && self.world.random.percent(60) {
             self.world.call(call.node, sessions::Call::Switchover(None));
@@ -446,6 +480,18 @@ impl History {
                 }
             }
             let found = consumer.check(node.id, server, slots, removed)?;
+            for (holder, _) in &consumer.promises {
+                let copy = world
+                    .nodes
+                    .get(holder)
+                    .and_then(|other| other.slots.as_ref()?.slots.get(consumer.name));
+                if copy.is_some_and(|copy| copy.valid && consumer.lacks_rows(copy, removed)) {
+                    return Err(format!(
+                        "{} has removed catalog rows of the copy of slot {} on {holder}",
+                        node.id, consumer.name
+                    ));
+                }
+            }
             // What is not recorded may still change with the primary.
             if consumer.call.is_none() && is_recorded {
                 consumer.belief = found;
