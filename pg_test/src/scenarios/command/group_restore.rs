@@ -5,6 +5,7 @@ use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -67,6 +68,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a group of one, a tablespace or a stuck archive defeats a restore",
         of_one,
     ),
+    scenario(
+        "group_restore_pause",
+        "the time without writes grows with the database",
+        pause,
+    )
+    .named_only(),
 ];
 
 const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
@@ -420,6 +427,47 @@ fn of_one(stage: &Stage) -> Result<()> {
     shop.await_items(&["n1"], "kettle mug")?;
     let former = fs::read_dir(shop.user.home.join("n1/pg_ha_restore"))?.count();
     ensure!(former == 2, "{former} directories with former data are kept");
+    Ok(())
+}
+
+/// Measures the longest time between two commits of a client during a restore, with 100 MB and with 2 GB.
+fn pause(stage: &Stage) -> Result<()> {
+    let shop = Shop::start(stage, &["n2", "n3"])?;
+    let points = Points::new(stage, "all")?;
+    shop.write("n1", "CREATE TABLE ballast (filler text); CREATE TABLE beats ()")?;
+    shop.sql("n1", "SELECT ha.parameter_set('fsync', 'on')")?;
+    shop.order("n1", "kettle")?;
+    let mut pauses = Vec::new();
+    for (member, rows) in [("n2", 82_000), ("n3", 1_750_000)] {
+        let primary = shop.await_whole()?;
+        let fill = format!("INSERT INTO ballast SELECT repeat('x', 1000) FROM generate_series(1, {rows})");
+        shop.sql(primary, &fill)?;
+        shop.backup(primary)?;
+        let before = shop.now(primary)?;
+        shop.write(primary, "DELETE FROM orders")?;
+        let login = application(&shop.user, member)?;
+        let started = Instant::now();
+        let mut command = spawn(&shop, member, &before, &points)?;
+        let mut last = Instant::now();
+        let mut longest = Duration::ZERO;
+        while command.try_wait()?.is_none() {
+            if shop.user.sql(&login, "INSERT INTO beats DEFAULT VALUES").is_ok() {
+                longest = longest.max(last.elapsed());
+                last = Instant::now();
+            }
+            wait::let_run(Duration::from_millis(100))?;
+        }
+        longest = longest.max(last.elapsed());
+        outcome(command)?;
+        let size = shop.sql(member, "SELECT pg_size_pretty(pg_database_size('shop'))")?;
+        stage.measured(format!(
+            "{size}: no writes for {longest:.1?} of {:.0?}",
+            started.elapsed()
+        ));
+        shop.await_items(&MEMBERS, "kettle")?;
+        pauses.push(longest);
+    }
+    ensure!(pauses[1] < 3 * pauses[0], "writes have stopped for {pauses:?}");
     Ok(())
 }
 

@@ -5,6 +5,7 @@ mod hosts;
 mod in_place;
 mod outages;
 mod restarts;
+mod restore;
 mod stand_in;
 mod units;
 
@@ -41,6 +42,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "debian_systemd",
         "a unit does not restart a crashed server, restarts a stopped one, or lets its user act as root",
         units::run,
+    ),
+    guide(
+        "debian_group_restore",
+        "going back in time, or the loss of all hosts, takes more than one command on a host, or a router's restart",
+        restore::run,
     ),
     guide(
         "debian_in_place",

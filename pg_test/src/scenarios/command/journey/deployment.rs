@@ -64,11 +64,19 @@ pub(super) fn outputs(probes: impl IntoIterator<Item = Result<Command>>) -> Resu
     })
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    /// It can be the primary.
+    Candidate,
+    Reporting,
+    Witness,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub(super) host: usize,
     pub(super) name: String,
-    pub(super) is_witness: bool,
+    pub(super) role: Role,
 }
 
 #[derive(Debug, Clone)]
@@ -91,7 +99,13 @@ impl Group {
     }
 
     pub(super) fn with_data(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| !member.is_witness)
+        self.members.iter().filter(|member| member.role != Role::Witness)
+    }
+
+    pub(super) fn candidates(&self) -> impl Iterator<Item = &Member> {
+        self.members
+            .iter()
+            .filter(|member| member.role == Role::Candidate)
     }
 
     /// The host names of the members with data, with commas.
@@ -247,14 +261,26 @@ impl Deployment<'_> {
         self.stage.pick(&hosts).copied().context("no member has data")
     }
 
+    /// One that can be the primary, of those after the first `skipped`.
+    pub(super) fn any_candidate(&self, skipped: usize) -> Result<Member> {
+        let candidates = Vec::from_iter(self.group.candidates().skip(skipped).cloned());
+        self.stage
+            .pick(&candidates)
+            .cloned()
+            .context("there is no candidate")
+    }
+
     pub(super) fn any_standby(&self) -> Result<Member> {
         let standbys = Vec::from_iter(self.group.with_data().skip(1).cloned());
         self.stage.pick(&standbys).cloned().context("there is no standby")
     }
 
-    /// The primary in half of all draws.
+    /// The primary twice as often as any other.
     pub(super) fn victim(&self) -> Member {
-        let index = self.stage.random(0..4).saturating_sub(1);
+        let index = self
+            .stage
+            .random(0..self.group.members.len() as u64 + 1)
+            .saturating_sub(1);
         self.group.members[index as usize].clone()
     }
 
@@ -300,7 +326,7 @@ impl Deployment<'_> {
             Ok(views[0].clone())
         })?;
         let members = &mut self.group.members;
-        members.sort_by_key(|member| (member.name != primary, member.is_witness));
+        members.sort_by_key(|member| (member.name != primary, member.role));
         Ok(())
     }
 
@@ -308,7 +334,11 @@ impl Deployment<'_> {
     pub(super) fn add_member(&self, member: &Member, major: u32, from: usize) -> Result<()> {
         let command = format!(
             "pg_ha {} -D {} --name {} --from db{from}.example.com",
-            if member.is_witness { "witness" } else { "standby" },
+            match member.role {
+                Role::Candidate => "standby",
+                Role::Reporting => "standby --reporting",
+                Role::Witness => "witness",
+            },
             data_directory(major),
             member.name
         );

@@ -58,14 +58,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn fixed_list(variant: Variant) -> &'static str {
     match variant {
         Variant::Plain => {
-            "import switchover upgrade_in_place crash back_in_place backup upgrade_in_place finish_in_place drill_restore"
+            "import reporting restore_group switchover reporting upgrade_in_place crash back_in_place backup upgrade_in_place finish_in_place \
+             restore_group drill_restore"
         }
         Variant::Witness => {
-            "power_loss reboot replace_host reinstall power_loss_all join part reinit consumer_leaves drill_failover \
+            "power_loss reboot replace_host reinstall power_loss_all join part restore_group reinit consumer_leaves drill_failover \
              consumer_returns drill_reboot"
         }
         Variant::Peer => {
-            "parameter renew_certificates rotate_password upgrade_pg_ha restore_table restore_group restart"
+            "parameter renew_certificates rotate_password upgrade_pg_ha restore_table restore_lost_group restart"
         }
         Variant::German => "upgrade_online back_online upgrade_online finish_online",
     }

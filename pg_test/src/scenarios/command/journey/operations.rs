@@ -4,11 +4,11 @@ use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
 
 use super::super::guides::kill_postmaster;
-use super::deployment::{Deployment, Group, Member, OLD, Peer, data_directory};
+use super::deployment::{Deployment, Group, Member, OLD, Peer, Role, data_directory};
 use super::{advice, consumer, manual, setup};
 
 pub(super) fn switchover(deployment: &mut Deployment<'_>) -> Result<()> {
-    let target = deployment.any_standby()?;
+    let target = deployment.any_candidate(1)?;
     let command = format!("pg_ha switchover {}", target.name);
     deployment.rehearsed(deployment.any_with_data()?, POSTGRES, &command)?;
     deployment.await_true(target.host, "SELECT NOT pg_is_in_recovery()")
@@ -90,6 +90,28 @@ pub(super) fn replace_host(deployment: &mut Deployment<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Adds a standby for reports, or removes the one that the group has.
+pub(super) fn toggle_reporting(deployment: &mut Deployment<'_>) -> Result<()> {
+    let members = &mut deployment.group.members;
+    if let Some(index) = members.iter().position(|it| it.role == Role::Reporting) {
+        let member = members.remove(index);
+        deployment.discard(&[member.host])?;
+        return deployment
+            .operate(&format!("pg_ha part {} --yes", member.name))
+            .map(drop);
+    }
+    let member = Member {
+        host: deployment.empty_hosts(1)?[0],
+        name: format!("reports{}", deployment.next_serial()),
+        role: Role::Reporting,
+    };
+    deployment.add_member(&member, deployment.group.major, deployment.any_with_data()?)?;
+    deployment.group.members.push(member);
+    let has_three_votes = "SELECT count(*) = 3 FROM ha.status \
+                            WHERE votes AND group_name = (SELECT group_name FROM ha.status WHERE is_local)";
+    deployment.await_true(deployment.group.primary(), has_three_votes)
+}
+
 /// Raises and lowers in turn a parameter that needs a restart, and of which a standby needs the primary's value.
 pub(super) fn change_parameter(deployment: &mut Deployment<'_>) -> Result<()> {
     let host = deployment.any_with_data()?;
@@ -155,7 +177,7 @@ pub(super) fn join(deployment: &mut Deployment<'_>) -> Result<()> {
     let member = Member {
         host,
         name,
-        is_witness: false,
+        role: Role::Candidate,
     };
     let router = format!("host={} port=6432", setup::address(host));
     let password = &deployment.databases["shop"].password;

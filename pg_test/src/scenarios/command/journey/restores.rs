@@ -84,8 +84,22 @@ pub(super) fn newest_rows(deployment: &mut Deployment<'_>) -> Result<()> {
     deployment.run(host, POSTGRES, REMOVE_RESTORED).map(drop)
 }
 
-/// "Restore a whole group" on the same hosts. A second group is stopped too, and joins again.
+/// "Restore a whole group" after a mistake, on the host of any member that can be the primary.
 pub(super) fn group(deployment: &mut Deployment<'_>) -> Result<()> {
+    deployment.point_of_return = deployment.application.writes();
+    let before = now(deployment)?;
+    deployment.sql(deployment.group.primary(), "shop", "DELETE FROM ledger")?;
+    let command = format!(
+        "pg_ha restore --group -D {} --target-time '{before}' --yes",
+        data_directory(deployment.group.major)
+    );
+    deployment
+        .rehearsed(deployment.any_candidate(0)?.host, "root", &command)
+        .map(drop)
+}
+
+/// "Restore a multi-master cluster" on the same hosts. A second group is stopped too, and joins again.
+pub(super) fn lost_group(deployment: &mut Deployment<'_>) -> Result<()> {
     deployment.point_of_return = deployment.application.writes();
     checks::rows(deployment)?;
     await_archived(deployment, &now(deployment)?)?;

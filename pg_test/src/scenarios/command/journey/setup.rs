@@ -15,7 +15,7 @@ use super::super::machines::Machines;
 use super::super::package_hosts::{DEBIAN, PackageHosts, share_17};
 use super::application::{self, Application};
 use super::consumer::{self, Consumer};
-use super::deployment::{APPLICATION, Database, Deployment, Group, Member, OLD, TIMEOUT};
+use super::deployment::{APPLICATION, Database, Deployment, Group, Member, OLD, Role, TIMEOUT};
 use super::step::Variant;
 use super::{checks, manual, operations};
 use crate::runner::scenario::Stage;
@@ -67,7 +67,10 @@ impl<'a> Deployment<'a> {
         let members = (1..=3).map(|host| Member {
             host,
             name: format!("n{host}"),
-            is_witness: host == 3 && variant == Variant::Witness,
+            role: match (host, variant) {
+                (3, Variant::Witness) => Role::Witness,
+                _ => Role::Candidate,
+            },
         });
         Ok(Self {
             stage,

@@ -34,6 +34,8 @@ pub(super) struct State {
     pub(super) has_imported: bool,
     pub(super) has_newer_packages: bool,
     pub(super) has_consumer: bool,
+    /// The guides to upgrades have blocks for three hosts.
+    pub(super) has_reporting: bool,
 }
 
 impl State {
@@ -45,6 +47,7 @@ impl State {
             has_imported: false,
             has_newer_packages: false,
             has_consumer: true,
+            has_reporting: false,
         }
     }
 

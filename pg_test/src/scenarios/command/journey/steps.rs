@@ -17,12 +17,20 @@ pub(super) static STEPS: &[Step] = &[
     Step::new("replace_host", Repeatable, operations::replace_host)
         .needs(State::is_settled)
         .announces(Errors::Failover),
+    Step::new("reporting", Repeatable, operations::toggle_reporting)
+        .needs(State::is_settled)
+        .changes(|state| state.has_reporting = !state.has_reporting),
     Step::new("parameter", Repeatable, operations::change_parameter),
     Step::new("renew_certificates", Repeatable, operations::renew_certificates),
     Step::new("rotate_password", Repeatable, operations::rotate_password),
     Step::new("backup", Repeatable, restores::backup),
     Step::new("restore_table", Repeatable, restores::table),
     Step::new("restore_group", Repeatable, restores::group)
+        .needs(|state| state.is_settled() && !state.has_peer)
+        .announces(Errors::Outage)
+        .loses_slot()
+        .loses_commits(),
+    Step::new("restore_lost_group", Repeatable, restores::lost_group)
         .needs(State::is_settled)
         .announces(Errors::Outage)
         .loses_slot()
@@ -37,11 +45,11 @@ pub(super) static STEPS: &[Step] = &[
         .needs(|state| state.is_settled() && !state.has_peer && !state.has_imported)
         .changes(|state| state.has_imported = true),
     Step::new("upgrade_pg_ha", Once, upgrades::of_pg_ha)
-        .needs(|state| state.version == Version::Old && !state.has_newer_packages)
+        .needs(|state| state.version == Version::Old && !state.has_newer_packages && !state.has_reporting)
         .changes(|state| state.has_newer_packages = true)
         .announces(Errors::Disconnect),
     Step::new("upgrade_in_place", Once, upgrades::in_place)
-        .needs(|state| state.version == Version::Old && !state.has_peer)
+        .needs(|state| state.version == Version::Old && !state.has_peer && !state.has_reporting)
         .changes(|state| state.version = Version::InPlace)
         .announces(Errors::Outage)
         .loses_slot(),
@@ -55,7 +63,7 @@ pub(super) static STEPS: &[Step] = &[
         .needs(|state| state.version == Version::InPlace)
         .changes(|state| state.version = Version::New),
     Step::new("upgrade_online", Once, upgrades::online)
-        .needs(|state| state.version == Version::Old)
+        .needs(|state| state.version == Version::Old && !state.has_reporting)
         .changes(|state| state.version = Version::Online)
         .loses_slot(),
     Step::new("back_online", Once, upgrades::back_online)
