@@ -1,13 +1,14 @@
-//! The finding of a member whose group accepts no writes because it is being restored.
+//! The finding of a primary whose group accepts no writes because it is being restored.
 
 use pg_ha_model::group::RestoreAttempt;
 
 use crate::node::entries;
 use crate::node::prerequisites::Check;
+use crate::pg::server;
 
 pub(super) fn check() -> Option<Check> {
     let attempt = RestoreAttempt::parse(&entries::get(RestoreAttempt::KEY)?)?;
-    attempt.stops_writes().then(|| {
+    (attempt.stops_writes() && !server::in_recovery()).then(|| {
         Check::new(
             "restore of the group",
             false,

@@ -161,6 +161,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) ->
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
     report.lost_writes.extend(known.lost_writes);
+    report.closed_gate = report.closed_gate.take().or(known.closed_gate);
     report.regions = known.regions;
     report.imports = known.imports;
     report.shards = known.shards;
@@ -373,7 +374,7 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
     {
         add(
             format!("it is being restored on {member}"),
-            "If \"pg_ha restore --group\" has been interrupted, run it again, or with --cancel.",
+            "If \"pg_ha restore --group\" has been interrupted, run it again, or with --cancel on any member's host.",
         );
     }
     // An older catalog lacks these views.
