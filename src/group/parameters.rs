@@ -24,7 +24,7 @@ use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
 use crate::shmem::mailbox::request;
 
 /// What the keys of their entries begin with.
-pub(super) const PREFIX: &str = "parameter.";
+pub(super) const PREFIX: &str = parameter::ENTRY_PREFIX;
 /// How long a session waits for the local controller to write a parameter.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 

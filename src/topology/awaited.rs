@@ -1,4 +1,4 @@
-//! The options of a lost group's members. They wait in the restored group for standbys of the same names.
+//! The options of a lost group's members. They wait in the restored group for members of the same names.
 
 use pg_ha_backup_policy::group_restore::{AWAITED_ENTRY, MemberOption};
 use serde_json::json;
@@ -8,8 +8,8 @@ use crate::node::entries;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::xact;
 
-/// Gives a new standby the options that wait for it, except those that its caller has `chosen`.
-pub(super) fn apply(name: &str, chosen: &[&str]) -> SqlResult<()> {
+/// Gives a new member those of the options that wait for it which its caller has left open.
+pub(super) fn apply(name: &str, is_open: impl Fn(&str) -> bool) -> SqlResult<()> {
     let stored = entries::get(AWAITED_ENTRY).and_then(|text| serde_json::from_str(&text).ok());
     let awaited: Vec<MemberOption> = stored.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) = awaited.into_iter().partition(|(member, ..)| member == name);
@@ -17,7 +17,7 @@ pub(super) fn apply(name: &str, chosen: &[&str]) -> SqlResult<()> {
         return Ok(());
     }
     for (member, option, value) in own {
-        if !chosen.contains(&option.as_str()) {
+        if is_open(&option) {
             node::node_set(member, option, Some(value))?;
         }
     }

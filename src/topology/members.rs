@@ -61,15 +61,6 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
         catalog::update_settings(&node)?;
         return register(&local, &node, "standby");
     }
-    let chosen = [
-        ("priority", priority != DEFAULT_PRIORITY),
-        ("region", region.is_some()),
-    ];
-    let chosen = Vec::from_iter(
-        chosen
-            .into_iter()
-            .filter_map(|(option, is_chosen)| is_chosen.then_some(option)),
-    );
     let node = Node {
         node_id: member_id::choose(&name, &elsewhere)?,
         node_name: name,
@@ -86,7 +77,12 @@ pub(crate) fn standby_create(new: NewStandby) -> SqlResult<i32> {
     };
     catalog::insert(&node)?;
     let id = register(&local, &node, "standby")?;
-    awaited::apply(&node.node_name, &chosen).map(|()| id)
+    let is_open = |option: &str| match option {
+        "priority" => priority == DEFAULT_PRIORITY,
+        "region" => node.region.is_none(),
+        _ => true,
+    };
+    awaited::apply(&node.node_name, is_open).map(|()| id)
 }
 
 /// Registers a witness of the local group. Its server must be running.
@@ -114,7 +110,11 @@ pub(crate) fn witness_create(name: String, dsn: String, region: Option<String>) 
         system_identifier,
     };
     catalog::insert(&node)?;
-    register(&local, &node, "witness")
+    let id = register(&local, &node, "witness")?;
+    awaited::apply(&node.node_name, |option| {
+        option == "region" && node.region.is_none()
+    })
+    .map(|()| id)
 }
 
 /// Adds a node of the catalog to the local group.

@@ -1,11 +1,12 @@
 //! The configuration files of a backup. Backup tools copy the data directory alone, so for the time of a backup it gets
 //! a copy of the files that are elsewhere, as on Debian. Every driver then stores them with the data.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 use pg_ha_model::include::{Include, MAX_DEPTH};
-use pg_ha_model::{auto_conf, raw_text};
+use pg_ha_model::{auto_conf, parameter, raw_text};
 
 use crate::error::Result;
 use crate::files::{self, Temporary};
@@ -21,6 +22,8 @@ pub(crate) const MAIN: [(&str, &str); 3] = [
 ];
 /// Debian's file with the environment of a server.
 pub(crate) const ENVIRONMENT: &str = "environment";
+/// The names of the group's parameters, one on each line. `postgresql.auto.conf` does not tell them from the member's own.
+pub(crate) const GROUP_PARAMETERS: &str = "group_parameters";
 /// Begins a line that a restore has turned off.
 pub(crate) const DISABLED: &str = "# pg_ha restore: ";
 
@@ -159,6 +162,18 @@ pub(crate) fn save(data: &Path, settings: &[(String, String)]) -> Result<Tempora
         }
     }
     Ok(saved)
+}
+
+/// Adds [`GROUP_PARAMETERS`] to the copies, without those that have a secret.
+pub(crate) fn save_parameters(saved: &Temporary, entries: &BTreeMap<String, String>) -> Result<()> {
+    let names = entries.iter().filter_map(|(key, value)| {
+        let name = key.strip_prefix(parameter::ENTRY_PREFIX)?;
+        (parameter::masked(name, value) == *value).then_some([name, "\n"])
+    });
+    files::write_durably(
+        &saved.path().join(GROUP_PARAMETERS),
+        String::from_iter(names.flatten()).as_bytes(),
+    )
 }
 
 /// Puts the copies of the main files into an unpacked backup, where PostgreSQL looks for them.

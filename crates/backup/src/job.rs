@@ -81,7 +81,10 @@ fn initialize(request: &Request) -> Result<Outcome> {
 fn store_document(store: &dyn Store, member: &Member) -> Result<()> {
     let path = std::env::var_os(STATE_VARIABLE).map(|state| Path::new(&state).join(DOCUMENT_FILE));
     match path.and_then(|path| std::fs::read_to_string(path).ok()) {
-        Some(text) if store.document()?.as_ref() != Some(&text) => store.store_document(&text, member),
+        Some(text) if store.document()?.as_ref() != Some(&text) => {
+            timeline::require_current(store, &store.list()?, &member.history)?;
+            store.store_document(&text, member)
+        }
         _ => Ok(()),
     }
 }
@@ -145,7 +148,8 @@ fn perform(request: &Request) -> Result<Outcome> {
                 .parent(process::now(), *retention),
                 wal_start: *wal_start,
             };
-            let _configuration = config_files::save(data, &member.files)?;
+            let configuration = config_files::save(data, &member.files)?;
+            config_files::save_parameters(&configuration, &owner::entries().unwrap_or_default())?;
             store.backup(&order, &progress)?;
             let mut added = store.list()?;
             added.retain(|backup| backups.iter().all(|known| known.label != backup.label));

@@ -115,12 +115,16 @@ fn parse_entries(file: &[u8]) -> Option<BTreeMap<String, String>> {
     serde_json::from_slice(record::unseal(file).ok()?).ok()
 }
 
+/// The entries of the server's group. None outside a server's commands.
+pub(crate) fn entries() -> Option<BTreeMap<String, String>> {
+    let state_directory = std::env::var_os(STATE_VARIABLE)?;
+    parse_entries(&fs::read(Path::new(&state_directory).join(ENTRIES_FILE)).ok()?)
+}
+
 /// The repositories that the server's group has at a location. Empty outside a server's commands.
 pub(crate) fn configured_repos(location: &str) -> Vec<u32> {
     let read = || {
-        let state_directory = std::env::var_os(STATE_VARIABLE)?;
-        let entries = parse_entries(&fs::read(Path::new(&state_directory).join(ENTRIES_FILE)).ok()?)?;
-        let config: Config = serde_json::from_str(entries.get(config::ENTRY)?).ok()?;
+        let config: Config = serde_json::from_str(entries()?.get(config::ENTRY)?).ok()?;
         (config.repository.location == location).then_some(config.repos)
     };
     read().unwrap_or_default()

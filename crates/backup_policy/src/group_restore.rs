@@ -189,6 +189,10 @@ pub struct Founding {
     pub is_schema_manual: bool,
     /// The lost member's settings for its router and for HTTP.
     pub settings: BTreeMap<String, String>,
+    /// The group's last configuration, if the repository has it.
+    pub document: Option<String>,
+    /// The group's parameters at the time of the base backup, except those with a secret, which no document has.
+    pub former_parameters: Vec<String>,
 }
 
 /// What a server must know to install a copy.

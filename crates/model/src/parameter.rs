@@ -5,6 +5,9 @@ pub mod needs;
 
 use crate::conninfo::MASK;
 
+/// What the keys of the parameters' entries begin with.
+pub const ENTRY_PREFIX: &str = "parameter.";
+
 /// Why a parameter cannot be set for a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Excluded {

@@ -64,6 +64,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         all_lost,
     ),
     scenario(
+        "group_restore_configuration",
+        "a group that is founded from the backups has the defaults, or the parameters and rules of the base backup",
+        configuration,
+    ),
+    scenario(
         "group_restore_of_one",
         "a group of one, a tablespace or a stuck archive defeats a restore",
         of_one,
@@ -82,10 +87,9 @@ const STEPS: [&str; 4] = ["prepared", "stopped", "ready", "finished"];
 const ITEMS: &str = "SELECT coalesce(string_agg(item, ' ' ORDER BY id), 'none') FROM orders";
 const FINDINGS: &str =
     "SELECT coalesce(string_agg(check_name || ': ' || found, '; '), 'none') FROM ha.doctor() WHERE NOT ok";
-/// All that must be the same after a restore.
-const CONFIGURATION: &str = "SELECT (SELECT string_agg(option || '=' || value, ' ' ORDER BY option) FROM ha.config), \
-    (SELECT string_agg(n::text, ' ' ORDER BY node_id) FROM ha.node_catalog n), current_setting('work_mem'), \
-    (SELECT (location, retention) FROM ha.status_archive), md5(pg_read_file(current_setting('ssl_cert_file')))";
+/// What must be the same after a restore, beside the group's document.
+const IDENTITY: &str = "SELECT (SELECT string_agg(n::text, ' ' ORDER BY node_id) FROM ha.node_catalog n), \
+    current_setting('work_mem'), md5(pg_read_file(current_setting('ssl_cert_file')))";
 
 /// A group with backups and the table `orders`.
 pub(super) struct Shop<'a> {
@@ -192,6 +196,24 @@ impl<'a> Shop<'a> {
         items
     }
 
+    fn document(&self, name: &str) -> Result<String> {
+        trimmed_output(&mut self.user.on(name, &["config", "show"])?)
+    }
+
+    fn stored_document(&self) -> Result<String> {
+        let text = fs::read_to_string(format!("{}/pg_ha_config.toml", self.repository))?;
+        Ok(text.trim().to_owned())
+    }
+
+    /// Returns the group's document, once the repository has it.
+    fn await_stored_document(&self, name: &str) -> Result<String> {
+        wait::until("the repository has the document", TIMEOUT, || {
+            let stored = self.stored_document()?;
+            Ok(Probe::when(stored == self.document(name)?, stored))
+        })?;
+        self.stored_document()
+    }
+
     fn has_copy(&self, name: &str) -> bool {
         let copy = self.user.home.join(name).join("pg_ha_restore/pgsql_tmp_copy");
         copy.exists()
@@ -230,7 +252,9 @@ fn and_undo(stage: &Stage) -> Result<()> {
         "1",
     )?;
     shop.await_whole()?;
-    let configuration = shop.sql("n2", CONFIGURATION)?;
+    user.run("n1", &["allow", "10.9.0.0/24"])?;
+    let describe = || anyhow::Ok(shop.document("n2")? + &shop.sql("n2", IDENTITY)?);
+    let configuration = describe()?;
     refusals(&shop, &before)?;
 
     let mut session = user.program("psql");
@@ -254,7 +278,7 @@ fn and_undo(stage: &Stage) -> Result<()> {
     ensure!(!output.contains("Not rebuilt"), "{output}");
     shop.order("n3", "mug")?;
     shop.await_items(&MEMBERS, "kettle mug")?;
-    let found = shop.sql("n2", CONFIGURATION)?;
+    let found = describe()?;
     ensure!(found == configuration, "{configuration}\nhas become\n{found}");
     shop.await_value(
         "n2",
@@ -479,7 +503,15 @@ fn all_lost(stage: &Stage) -> Result<()> {
     let before = shop.now("n1")?;
     shop.order("n1", "teapot")?;
     shop.backup("n1")?;
+    shop.await_stored_document("n1")?;
     user.crash("n1")?;
+    ensure!(!shop.stored_document()?.contains("[parameters]"));
+    // As if the new host lacked a locale.
+    let document = shop.stored_document()?.replace(
+        "[backup]",
+        "[parameters]\nlc_time = \"missing\"\nwork_mem = \"7MB\"\n[backup]",
+    );
+    fs::write(format!("{}/pg_ha_config.toml", shop.repository), &document)?;
 
     // The owner has kept the passwords.
     let passwords = fs::read_to_string(user.home.join(".pgpass"))?;
@@ -498,6 +530,8 @@ fn all_lost(stage: &Stage) -> Result<()> {
     let outcome = trimmed_output(shop.command("r1", &found).args(["--yes", "--json"]))?;
     let outcome: Value = serde_json::from_str(&outcome)?;
     ensure!(outcome == json!({"ok": true, "changed": true}), "{outcome}");
+    shop.await_value("r1", "SHOW work_mem", "7MB")?;
+    ensure!(fs::read_to_string(user.home.join("r1.ha/lost_group.toml"))? == document);
     refused(shop.command("r1", &found).arg("--yes"), 1, "holds a server")?;
     user.add("standby", "r2", "r1")?;
     user.add("standby", "r3", "r1")?;
@@ -507,10 +541,22 @@ fn all_lost(stage: &Stage) -> Result<()> {
     shop.backup("r1")?;
     shop.await_no_findings("r1")?;
 
+    let document = shop.await_stored_document("r1")?;
     shop.start_server("n1", &Points::new(stage, "n1")?)?;
     shop.order("n1", "stray")?;
     shop.sql("n1", "SELECT pg_switch_wal()")?;
     refused(&mut user.on("n1", &["backup"])?, 1, "has started timeline")?;
+    wait::until("the former member has surveyed the repository", TIMEOUT, || {
+        let log = fs::read_to_string(user.home.join("n1.log"))?;
+        Ok(Probe::when(
+            log.contains("could not store the group's"),
+            "not yet",
+        ))
+    })?;
+    ensure!(
+        shop.stored_document()? == document,
+        "the former member has stored its document"
+    );
     user.crash("n1")?;
     let between = shop.now("r1")?;
     shop.restore("r2", &before)?;
@@ -518,6 +564,60 @@ fn all_lost(stage: &Stage) -> Result<()> {
     let items = shop.items_at(&between)?;
     ensure_rows!(items == "kettle teapot mug", "the new group had {items:?}");
     shop.await_no_findings("r2")
+}
+
+fn configuration(stage: &Stage) -> Result<()> {
+    let shop = Shop::start(stage, &["n2", "n3"])?;
+    let user = &shop.user;
+    user.run("n1", &["config", "set", "temp_buffers", "9MB"])?;
+    user.run("n1", &["allow", "10.8.0.0/24"])?;
+    shop.await_value("n2", "SHOW temp_buffers", "9MB")?;
+    shop.await_value("n3", "SHOW temp_buffers", "9MB")?;
+    shop.order("n1", "kettle")?;
+    shop.backup("n1")?;
+    user.run("n1", &["allow", "--remove", "10.8.0.0/24"])?;
+    user.run("n1", &["allow", "10.9.0.0/24"])?;
+    for (name, value) in [
+        ("temp_buffers", "--reset"),
+        ("max_connections", "50"),
+        ("sync_strict", "on"),
+        ("retention", "40 days"),
+        ("n1.priority", "200"),
+        ("n2.priority", "50"),
+        ("n2.region", "west"),
+        ("n3.reporting", "on"),
+    ] {
+        user.run("n1", &["config", "set", name, value])?;
+    }
+    let document = shop.await_stored_document("n1")?;
+    for name in MEMBERS {
+        user.crash(name)?;
+        fs::remove_dir_all(user.home.join(name))?;
+        fs::remove_dir_all(user.home.join(format!("{name}.ha")))?;
+    }
+
+    let port = user.port("n1")?.to_string();
+    perform(&mut shop.command(
+        "n1",
+        &[
+            "--from",
+            &shop.repository,
+            "--name",
+            "n1",
+            "--port",
+            &port,
+            "--yes",
+        ],
+    ))?;
+    let in_effect = "SELECT current_setting('temp_buffers') || ' ' || current_setting('max_connections')";
+    shop.await_value("n1", in_effect, "8MB 50")?;
+    user.add("standby", "n2", "n1")?;
+    user.add("standby", "n3", "n1")?;
+    let found = shop.document("n3")?;
+    ensure!(found == document, "{document}\nhas become\n{found}");
+    shop.order("n2", "mug")?;
+    shop.await_items(&MEMBERS, "kettle mug")?;
+    shop.await_value("n1", "SELECT votes FROM ha.status WHERE node_name = 'n3'", "f")
 }
 
 fn spawn(shop: &Shop<'_>, name: &str, time: &str, points: &Points) -> Result<Child> {

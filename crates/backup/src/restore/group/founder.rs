@@ -10,6 +10,7 @@ use pg_ha_backup_policy::wal::{self, History};
 use pg_ha_model::auto_conf;
 
 use super::{fill_histories, last_archived_timeline, own_history, read_text};
+use crate::config_files::{GROUP_PARAMETERS, SAVED};
 use crate::driver::Store;
 use crate::error::{Error, Result};
 use crate::recovery::Recovery;
@@ -69,6 +70,8 @@ impl Founder {
             databases: Vec::new(),
             is_schema_manual: false,
             settings: BTreeMap::new(),
+            document: recovery.store.document()?,
+            former_parameters: Vec::new(),
         };
         for name in rows(&server.query("template1", DATABASES)?) {
             if server.query(&name, "SELECT count(*) FROM pg_extension WHERE extname = 'pg_ha'")? == "0" {
@@ -118,6 +121,12 @@ impl Founder {
             files::write_durably(&files::with_suffix(&status, ".ready"), b"")?;
         }
         founding.settings = service_settings(data)?;
+        let names = files::if_exists(fs::read_to_string(data.join(SAVED).join(GROUP_PARAMETERS)))?;
+        founding.former_parameters = names.unwrap_or_default().lines().map(str::to_owned).collect();
+        if founding.document.is_some() {
+            let is_groups = |name: &String| founding.former_parameters.contains(name);
+            founding.settings.retain(|name, _| !is_groups(name));
+        }
         files::write_durably(&data.join(FOUNDING_FILE), &serde_json::to_vec(&founding)?)
     }
 }

@@ -3,15 +3,17 @@
 //!
 //! The restore leaves a file in the data directory, by which a second run finds that it only has to go on.
 
+mod inheritance;
+
 use std::path::Path;
 use std::process::Command;
 
-use pg_ha_backup_policy::group_restore::{FOUNDING_FILE, Founding, Step};
-use serde_json::json;
+use pg_ha_backup_policy::group_restore::{FOUNDING_FILE, Founding};
 
+use self::inheritance::Inheritance;
 use super::{RestoreOptions, await_restore, holds_server, restore_command};
-use crate::cluster::connection::Connection;
 use crate::cluster::local_login::LocalLogin;
+use crate::cluster::operations;
 use crate::cluster::session::Session;
 use crate::host::server::Server;
 use crate::host::{directory, programs};
@@ -19,9 +21,6 @@ use crate::setup::destination;
 use crate::setup::options::ServerOptions;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::{outcome, output};
-
-/// If the repository does not say how long its backups were to be kept, none may expire.
-const UNKNOWN_RETENTION: &str = "3650 days";
 
 /// The other subcommands that make a restored server a member.
 pub(crate) struct Setup {
@@ -58,13 +57,18 @@ pub(crate) fn run(options: &RestoreOptions, mut server: ServerOptions, setup: &S
     // The WAL stays from the server's first start on, until the backups are configured.
     server.settings.push(("archive_mode".to_owned(), "on".to_owned()));
     server.settings.extend(founding.settings.clone());
+    let mut inheritance = Inheritance::of(&founding);
+    inheritance.prepare(&Server::open(&data, options.bindir.as_deref())?)?;
     (setup.init)(server, first, founding.is_schema_manual)?;
     let server = Server::open(&data, options.bindir.as_deref())?;
     let session = destination::local_session(&server, server.connect(first)?)?;
     for name in further {
         (setup.add_database)(&session, name)?;
     }
-    take_repository_over(&session.connection, &founding)?;
+    if inheritance.apply(&session)? {
+        operations::restart_own_group(session)?;
+    }
+    inheritance.take_repository_over(&server, &server.connect(first)?)?;
     let file = data.join(FOUNDING_FILE);
     std::fs::remove_file(&file).context(|| format!("could not remove \"{}\"", file.display()))?;
     outcome::set_changed(true);
@@ -102,21 +106,4 @@ fn restore(options: &RestoreOptions, data: &Path) -> Result<bool> {
     }
     output::confirm(&consequence, options.yes)?;
     await_restore(command.args(["--found-group", "--no-start"])).map(|()| true)
-}
-
-fn take_repository_over(connection: &Connection, founding: &Founding) -> Result<()> {
-    let repository = &founding.repository;
-    output::step(&format!("- go on with the backups in {}", repository.location));
-    if let Some(owner) = &founding.owner {
-        let step = json!(Step::Inherit(owner.clone())).to_string();
-        connection.execute("SELECT ha.restore_step($1::jsonb)", &[&step])?;
-    }
-    connection.execute(
-        "SELECT ha.backup_configure($1, $2, '@daily', $3::interval)",
-        &[
-            &repository.driver.name(),
-            &repository.location,
-            &UNKNOWN_RETENTION,
-        ],
-    )
 }

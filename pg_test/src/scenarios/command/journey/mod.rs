@@ -58,7 +58,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn fixed_list(variant: Variant) -> &'static str {
     match variant {
         Variant::Plain => {
-            "import reporting restore_group switchover reporting upgrade_in_place crash back_in_place backup upgrade_in_place finish_in_place \
+            "import reporting config_apply restore_group switchover reporting upgrade_in_place crash back_in_place backup upgrade_in_place finish_in_place \
              restore_group drill_restore"
         }
         Variant::Witness => {

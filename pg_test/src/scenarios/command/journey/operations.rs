@@ -128,6 +128,27 @@ pub(super) fn change_parameter(deployment: &mut Deployment<'_>) -> Result<()> {
     members.try_for_each(|member| deployment.await_true(member.host, &applies))
 }
 
+/// Changes the group's file, and applies it. The group then prints that file, and each member has its parameter and rule.
+pub(super) fn apply_config(deployment: &mut Deployment<'_>) -> Result<()> {
+    let host = deployment.any_with_data()?;
+    let serial = deployment.next_serial();
+    let size = format!("{}kB", 5000 + serial);
+    let network = format!("10.9.{serial}.0");
+    let script = format!(
+        r#"pg_ha config set work_mem 5MB
+           pg_ha config show | sed 's/^work_mem = .*/work_mem = "{size}"/' >group.toml
+           printf '\n[[access]]\ntype = "host"\ndatabase = "shop"\nrole = "shop"\naddress = "{network}/24"\nmethod = "scram-sha-256"\n' >>group.toml
+           pg_ha config apply group.toml
+           pg_ha config show | diff group.toml -"#
+    );
+    deployment.run(host, POSTGRES, &script)?;
+    let applies = format!(
+        "SELECT current_setting('work_mem') = '{size}' FROM pg_hba_file_rules WHERE address = '{network}'"
+    );
+    let mut members = deployment.group.with_data();
+    members.try_for_each(|member| deployment.await_true(member.host, &applies))
+}
+
 pub(super) fn renew_certificates(deployment: &mut Deployment<'_>) -> Result<()> {
     let script = format!(
         "md5sum {}/pg_ha_tls/server.pem",

@@ -93,9 +93,13 @@ pub(super) fn group(deployment: &mut Deployment<'_>) -> Result<()> {
         "pg_ha restore --group -D {} --target-time '{before}' --yes",
         data_directory(deployment.group.major)
     );
-    deployment
-        .rehearsed(deployment.any_candidate(0)?.host, "root", &command)
-        .map(drop)
+    let show = |host| deployment.ask(host, POSTGRES, "pg_ha config show");
+    let host = deployment.any_candidate(0)?.host;
+    let document = show(host)?;
+    deployment.rehearsed(host, "root", &command)?;
+    let found = show(host)?;
+    ensure!(found == document, "{document}\nhas become\n{found}");
+    Ok(())
 }
 
 /// "Restore a multi-master cluster" on the same hosts. A second group is stopped too, and joins again.

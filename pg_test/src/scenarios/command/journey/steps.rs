@@ -21,6 +21,7 @@ pub(super) static STEPS: &[Step] = &[
         .needs(State::is_settled)
         .changes(|state| state.has_reporting = !state.has_reporting),
     Step::new("parameter", Repeatable, operations::change_parameter),
+    Step::new("config_apply", Repeatable, operations::apply_config),
     Step::new("renew_certificates", Repeatable, operations::renew_certificates),
     Step::new("rotate_password", Repeatable, operations::rotate_password),
     Step::new("backup", Repeatable, restores::backup),

@@ -14,9 +14,7 @@ use crate::runner::scenario::Stage;
 const GUIDE: &str = include_str!("../../../../../docs/guides/restore.md");
 const TIME: &str = "2026-03-01 14:05:00+01";
 const BACKUPS: &str = "/mnt/backup";
-/// What must be the same after a restore.
-const SETTINGS: &str = "psql -XAt shop -c 'SELECT option, value FROM ha.config' -c 'SHOW work_mem' \
-                        -c 'SELECT location, schedule, retention FROM ha.status_archive'";
+const SHOW: &str = "pg_ha config show";
 /// Writes until the file `ended` exists, and notes the time of each success.
 const WRITER: &str =
     "until test -e ended; do psql -Xqc 'INSERT INTO beats DEFAULT VALUES' && date +%s.%N >>beats; done";
@@ -55,7 +53,7 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
         "ha.backup_configure('directory', '{BACKUPS}/shop', '@daily', '40 days', NULL)"
     ))?;
     hosts.run(1, POSTGRES, "pg_ha backup")?;
-    let settings = hosts.run(1, POSTGRES, SETTINGS)?;
+    let settings = hosts.run(1, POSTGRES, SHOW)?;
     let (rows, before) = (accounts()?, application("psql -XAtc 'SELECT now()'")?);
     application("psql -c 'DELETE FROM pgbench_accounts'")?;
 
@@ -74,7 +72,7 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
     stage.measured(format!("{size}: no writes for {} s", application(LONGEST_PAUSE)?));
     ensure_rows!(accounts()? == rows, "the rows are not back");
     ensure!(
-        hosts.run(2, POSTGRES, SETTINGS)? == settings,
+        hosts.run(2, POSTGRES, SHOW)? == settings,
         "the settings have changed"
     );
 
@@ -122,6 +120,8 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
         1,
         &holds("SELECT count(*) > 0 FROM ha.backups WHERE state = 'completed'"),
     )?;
+    let found = hosts.run(1, POSTGRES, SHOW)?;
+    ensure!(found == settings, "{settings}\nhas become\n{found}");
     hosts.until(1, "pg_ha doctor")?;
     guide.finish()
 }

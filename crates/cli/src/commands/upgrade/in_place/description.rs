@@ -13,7 +13,7 @@ use crate::host::raft_log;
 use crate::terminal::error::Result;
 
 /// The key of a parameter's entry is this and its name.
-pub(super) const PARAMETER: &str = "parameter.";
+pub(super) const PARAMETER: &str = pg_ha_model::parameter::ENTRY_PREFIX;
 
 /// It has no `Debug`, since the connection string has a password.
 #[derive(Clone, Serialize, Deserialize)]
