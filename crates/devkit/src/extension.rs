@@ -13,7 +13,7 @@ use crate::arguments::InstallArguments;
 use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
 use crate::toolchain::Toolchain;
-use crate::{layout, process, programs};
+use crate::{layout, prerequisites, process, programs};
 
 /// A kind of build: a cargo profile of the root manifest, and whether it has injection points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,6 +209,7 @@ static RUNNER_IS_BUILT: AtomicBool = AtomicBool::new(false);
 /// Builds the scenario runner. Returns its path.
 pub fn build_runner() -> Result<PathBuf> {
     if !RUNNER_IS_BUILT.load(Ordering::Relaxed) {
+        prerequisites::ensure_for_building()?;
         let command = plain_cargo(&["build", "--locked", "--workspace", "--bin", RUNNER]);
         compile(command, "the scenarios", "build-scenarios")?;
     }
