@@ -189,48 +189,48 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.scope }} cannot archive its WAL. See ha.status_archive."
-          runbook: "docs/guides/backup-alerts.md#pghaarchivefailing"
+          runbook: "docs/guides/alerts.md#pghaarchivefailing"
       - alert: PgHaArchiveGap
         expr: max by (cluster, namespace, scope) (pg_ha_archive_gaps) > 0
         labels: { severity: warning }
         annotations:
           summary: "The WAL archive of group {{ $labels.scope }} has a gap. Take a new backup."
-          runbook: "docs/guides/backup-alerts.md#pghaarchivegap"
+          runbook: "docs/guides/alerts.md#pghaarchivegap"
       - alert: PgHaBackupOverdue
         expr: max by (cluster, namespace, scope) (pg_ha_backup_overdue) == 1
         for: 1h
         labels: { severity: critical }
         annotations:
           summary: "The last backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
-          runbook: "docs/guides/backup-alerts.md#pghabackupoverdue"
+          runbook: "docs/guides/alerts.md#pghabackupoverdue"
       - alert: PgHaBackupNotVerified
         expr: max by (cluster, namespace, scope) (pg_ha_backup_verification_overdue) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "The last verification of a backup of group {{ $labels.scope }} has failed or is late. See ha.backups."
-          runbook: "docs/guides/backup-alerts.md#pghabackupnotverified"
+          runbook: "docs/guides/alerts.md#pghabackupnotverified"
       - alert: PgHaShardGroupDown
         expr: min by (cluster, namespace, scope, group) (pg_ha_shard_group_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.scope }} cannot use group {{ $labels.group }}. See ha.status_shard_groups."
-          runbook: "docs/guides/backup-alerts.md#pghashardgroupdown"
+          runbook: "docs/guides/alerts.md#pghashardgroupdown"
       - alert: PgHaShardPreparedTransaction
         expr: max by (cluster, namespace, group) (pg_ha_shard_group_oldest_prepared_seconds) > 60
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "A prepared transaction holds its locks in group {{ $labels.group }}. See pg_prepared_xacts there."
-          runbook: "docs/guides/backup-alerts.md#pghashardpreparedtransaction"
+          runbook: "docs/guides/alerts.md#pghashardpreparedtransaction"
       - alert: PgHaRebalanceFailed
         expr: max by (cluster, namespace, scope) (pg_ha_shard_rebalance_failed) == 1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The last rebalance of {{ $labels.scope }} has failed. See ha.status_rebalance."
-          runbook: "docs/guides/backup-alerts.md#pgharebalancefailed"
+          runbook: "docs/guides/alerts.md#pgharebalancefailed"
       # An idle cluster makes no restore points, so the age of the last one says nothing by itself.
       - alert: PgHaRestorePointNotArchived
         expr: time() - max by (cluster, namespace, scope) (pg_ha_shard_restore_point_waiting_timestamp_seconds) > 15 * 60
@@ -238,4 +238,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A group of {{ $labels.scope }} has not archived a restore point for 15 minutes. See ha.restore_points."
-          runbook: "docs/guides/backup-alerts.md#pgharestorepointnotarchived"
+          runbook: "docs/guides/alerts.md#pgharestorepointnotarchived"

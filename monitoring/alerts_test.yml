@@ -178,56 +178,56 @@ tests:
           - exp_labels: { severity: critical, scope: g }
             exp_annotations:
               summary: "Group g cannot archive its WAL. See ha.status_archive."
-              runbook: "docs/guides/backup-alerts.md#pghaarchivefailing"
+              runbook: "docs/guides/alerts.md#pghaarchivefailing"
       - alertname: PgHaArchiveGap
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
             exp_annotations:
               summary: "The WAL archive of group g has a gap. Take a new backup."
-              runbook: "docs/guides/backup-alerts.md#pghaarchivegap"
+              runbook: "docs/guides/alerts.md#pghaarchivegap"
       - alertname: PgHaBackupOverdue
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
             exp_annotations:
               summary: "The last backup of group g has failed or is late. See ha.backups."
-              runbook: "docs/guides/backup-alerts.md#pghabackupoverdue"
+              runbook: "docs/guides/alerts.md#pghabackupoverdue"
       - alertname: PgHaBackupNotVerified
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
             exp_annotations:
               summary: "The last verification of a backup of group g has failed or is late. See ha.backups."
-              runbook: "docs/guides/backup-alerts.md#pghabackupnotverified"
+              runbook: "docs/guides/alerts.md#pghabackupnotverified"
       - alertname: PgHaShardGroupDown
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g, group: a }
             exp_annotations:
               summary: "Group g cannot use group a. See ha.status_shard_groups."
-              runbook: "docs/guides/backup-alerts.md#pghashardgroupdown"
+              runbook: "docs/guides/alerts.md#pghashardgroupdown"
       - alertname: PgHaShardPreparedTransaction
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, group: a }
             exp_annotations:
               summary: "A prepared transaction holds its locks in group a. See pg_prepared_xacts there."
-              runbook: "docs/guides/backup-alerts.md#pghashardpreparedtransaction"
+              runbook: "docs/guides/alerts.md#pghashardpreparedtransaction"
       - alertname: PgHaRebalanceFailed
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: warning, scope: g }
             exp_annotations:
               summary: "The last rebalance of g has failed. See ha.status_rebalance."
-              runbook: "docs/guides/backup-alerts.md#pgharebalancefailed"
+              runbook: "docs/guides/alerts.md#pgharebalancefailed"
       - alertname: PgHaRestorePointNotArchived
         eval_time: 80m
         exp_alerts:
           - exp_labels: { severity: critical, scope: g }
             exp_annotations:
               summary: "A group of g has not archived a restore point for 15 minutes. See ha.restore_points."
-              runbook: "docs/guides/backup-alerts.md#pgharestorepointnotarchived"
+              runbook: "docs/guides/alerts.md#pgharestorepointnotarchived"
   # A healthy group of the same name hides nothing.
   - interval: 1m
     input_series:
@@ -251,7 +251,7 @@ tests:
               summary: "Standby db-1 does not stream. See ha.status."
               runbook: "docs/guides/alerts.md#pghastandbynotstreaming"
 
-  # The outages of docs/troubleshooting.md. Each begins after ten minutes, and raises one critical alert.
+  # The outages of docs/guides/alerts.md. Each begins after ten minutes, and raises one critical alert.
   # All members are down, beside another group that works.
   - interval: 1m
     input_series:

@@ -41,7 +41,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const GUIDE: &str = include_str!("../../../../docs/guides/backups.md");
-const ALERTS: &str = include_str!("../../../../docs/guides/backup-alerts.md");
+const ALERTS: &str = include_str!("../../../../docs/guides/alerts.md");
 const STATES: &str = "SELECT string_agg(state, ' ' ORDER BY backup_id) FROM ha.backups";
 
 /// The statements of a page's `sql` blocks, each of which is one line.
@@ -228,7 +228,10 @@ fn remedies(stage: &Stage) -> Result<()> {
         plan(2).with("ha.backup_check_interval", "100ms"),
     )?;
     let location = crate::harness::sql::literal(&test.location);
-    let about_backups = ALERTS.split("## Sharded clusters").next().unwrap_or_default();
+    let about_backups = ALERTS
+        .split("\n## ")
+        .find(|section| section.starts_with("The archive and backups"))
+        .context("the page has no section on backups")?;
     for statement in statements(GUIDE).chain(statements(about_backups)) {
         // archive_mode is on already.
         if !statement.contains("ha.restart()") {
