@@ -389,7 +389,7 @@ mod tests {
                 command.get_name()
             );
             let page = match command.get_name() {
-                "run" => include_str!("../../../docs/guides/containers.md"),
+                "run" => include_str!("../../../docs/reference/containers.md"),
                 _ => page,
             };
             for option in command.get_arguments().filter_map(clap::Arg::get_long) {
