@@ -12,7 +12,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::run;
 use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::harness::{group, http, template};
+use crate::harness::{group, http, sql, template};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -79,6 +79,19 @@ fn damage(node: &Node) -> Result<()> {
         .write_all_at(b"broken", 2 * 8192 + 8000)?)
 }
 
+fn reports_corruption(node: &Node, statement: &str) -> Result<()> {
+    let error = node.exec(statement).err();
+    let code = error
+        .as_ref()
+        .and_then(sql::server_error)
+        .map(|error| error.sqlstate);
+    ensure!(
+        code.as_deref() == Some("XX001"),
+        "{statement} has answered {error:?}"
+    );
+    Ok(())
+}
+
 fn finding(prefix: &str) -> String {
     format!("{prefix}data pages: damaged: 1 page of table public.orders in database demo")
 }
@@ -104,9 +117,9 @@ fn standby(stage: &Stage) -> Result<()> {
     let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
     let forged = "DO $$BEGIN RAISE data_corrupted USING MESSAGE = 'invalid page in block 1 of relation ' \
                   || pg_relation_filepath('orders'); END$$";
-    three.rejects(forged, &["XX001"], &[])?;
+    reports_corruption(three, forged)?;
     damage(two)?;
-    two.rejects(READ, &["XX001"], &[])?;
+    reports_corruption(two, READ)?;
     one.eventually(FINDINGS, &finding("member \"n2\": "))?;
     let metric = "pg_ha_member_damaged_pages{scope=\"n1\",name=\"n3\",member=\"n2\"} 1";
     http::wait_for(three, "/metrics", |response| response.body.contains(metric))?;

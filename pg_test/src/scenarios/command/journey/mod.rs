@@ -6,6 +6,7 @@ mod advice;
 mod application;
 mod checks;
 mod consumer;
+mod damage;
 mod deployment;
 mod generator;
 mod import;
@@ -58,8 +59,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 fn fixed_list(variant: Variant) -> &'static str {
     match variant {
         Variant::Plain => {
-            "import reporting config_apply restore_group switchover reporting upgrade_in_place crash back_in_place backup upgrade_in_place finish_in_place \
-             restore_group drill_restore"
+            "import reporting config_apply restore_group switchover reporting damage_pages upgrade_in_place crash \
+             back_in_place backup upgrade_in_place finish_in_place restore_group drill_restore"
         }
         Variant::Witness => {
             "power_loss reboot replace_host reinstall power_loss_all join part restore_group reinit consumer_leaves drill_failover \

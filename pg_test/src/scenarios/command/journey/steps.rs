@@ -2,7 +2,7 @@
 
 use super::step::Kind::{Background, Drill, Once, Repeatable};
 use super::step::{Errors, State, Step, Version};
-use super::{consumer, import, operations, restores, upgrades};
+use super::{consumer, damage, import, operations, restores, upgrades};
 
 pub(super) static STEPS: &[Step] = &[
     Step::new("switchover", Repeatable, operations::switchover),
@@ -14,6 +14,7 @@ pub(super) static STEPS: &[Step] = &[
     Step::new("reinstall", Repeatable, operations::reinstall).needs(|state| state.version == Version::Old),
     Step::new("restart", Repeatable, operations::restart),
     Step::new("reinit", Repeatable, operations::reinit),
+    Step::new("damage_pages", Repeatable, damage::each_member).needs(State::is_settled),
     Step::new("replace_host", Repeatable, operations::replace_host)
         .needs(State::is_settled)
         .announces(Errors::Failover),

@@ -156,11 +156,9 @@ pub(super) fn back_online(deployment: &mut Deployment<'_>) -> Result<()> {
     deployment.discard(&new.hosts())
 }
 
-/// The router would go on looking for all other databases in the old group.
 pub(super) fn finish_online(deployment: &mut Deployment<'_>) -> Result<()> {
     let upgrade = under_way(deployment)?;
     as_advised(deployment, &upgrade.output, "When you are satisfied:")?;
     deployment.point_clients()?;
-    deployment.run(APPLICATION, "root", "systemctl restart pg_ha-router")?;
     deployment.discard(&upgrade.old.hosts())
 }
