@@ -231,7 +231,8 @@ fn retry_or_give_up(
             ..
         }
     );
-    let is_worth_retrying = error.is_transient() && !has_no_primary && rejoin.attempts < MAX_CONNECT_ATTEMPTS;
+    let may_pass = error.is_transient() || error.to_string().contains(basebackup::CHECKSUM_ERROR);
+    let is_worth_retrying = may_pass && !has_no_primary && rejoin.attempts < MAX_CONNECT_ATTEMPTS;
     if !is_worth_retrying || server::shutdown_signal_pending() {
         return give_up(rejoin, what, &error.to_string(), error.is_transient());
     }

@@ -12,6 +12,9 @@ use super::{journal, pgdata};
 use crate::group::archive::CLONE_LABEL;
 use crate::pg::server;
 
+/// What `pg_basebackup` says of a damaged page. It has no code for that, and runs in the C locale.
+pub(super) const CHECKSUM_ERROR: &str = "checksum error";
+
 /// Takes the backup of the member `name`. Returns the program's output, or the reason for the failure.
 pub(super) fn take_backup(
     supervisor: &mut Supervisor,
@@ -35,7 +38,7 @@ pub(super) fn take_backup(
         }
     }
     // The source knows of its damage by now, so it is the source again only if there is no sound one.
-    if supervisor.has_failed_with(name, "checksum error") {
+    if supervisor.has_failed_with(name, CHECKSUM_ERROR) {
         command.arg("--no-verify-checksums");
     }
     let source = subprocess::without_secrets(dsn, &mut command)?;

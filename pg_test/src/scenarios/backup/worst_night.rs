@@ -49,6 +49,8 @@ fn full_disks(stage: &Stage) -> Result<()> {
     let mut plan = plan(3)
         .with("ha.http", "on")
         .with("wal_keep_size", "0")
+        // The members' disks have no room for a restore.
+        .with("ha.backup_verify_directory", "/tmp")
         .with("min_wal_size", "8MB");
     for (number, megabytes) in [(1, 260), (2, 140), (3, 260)] {
         plan = plan.node(number, |spec| spec.whole_disk_megabytes = Some(megabytes));
