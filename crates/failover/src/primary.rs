@@ -20,7 +20,7 @@ use crate::retirement::is_retired;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
 use crate::strictness::record_streams;
-use crate::sync_set::{SyncStep, desired, is_strict, is_well_placed, step, strict_enough};
+use crate::sync_set::{SyncStep, desired, governs_commits, is_strict, is_well_placed, step, strict_enough};
 use crate::turn::leaving_sync_set;
 use crate::view::MemberView;
 
@@ -139,6 +139,7 @@ impl Primary {
             };
         }
         if let Some((rule, _)) = &self.active_rule
+            && governs_commits(state)
             && !strict_enough(state, rule)
         {
             return Err(FenceReason::TooFewStandbys);
@@ -558,6 +559,20 @@ mod tests {
             );
             controller.step(Millis(6000 + lease.0), Input::Tick);
             assert_eq!(controller.view.fence_state(), Err(FenceReason::LeaseLapsed));
+        });
+    }
+
+    #[test]
+    fn under_sync_strict_a_server_that_never_had_a_standby_commits() {
+        alone(|mut controller, _| {
+            let mut state = Box::new(controller.view.state.clone().unwrap());
+            state.members.remove(&node(2));
+            state.settings.sync_strict = true;
+            let rule = SyncRule::alone(SyncPolicy::Quorum, node(1));
+            state.coverage = vec![rule.clone()];
+            controller.primary.active_rule = Some((rule, Lsn(500)));
+            controller.step(Millis(6000), Input::Group { state, leading: true });
+            assert_eq!(controller.view.fence_state().map(drop), Ok(()));
         });
     }
 

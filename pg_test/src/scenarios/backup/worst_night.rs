@@ -49,14 +49,17 @@ fn full_disks(stage: &Stage) -> Result<()> {
     let mut plan = plan(3)
         .with("ha.http", "on")
         .with("wal_keep_size", "0")
-        // The members' disks have no room for a restore.
-        .with("ha.backup_verify_directory", "/tmp")
         .with("min_wal_size", "8MB");
     for (number, megabytes) in [(1, 260), (2, 140), (3, 260)] {
         plan = plan.node(number, |spec| spec.whole_disk_megabytes = Some(megabytes));
     }
     let test = Backed::with_backup(stage, DIRECTORY, plan)?;
     let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
+    // The members' disks have no room for a restore.
+    one.exec(&format!(
+        "SELECT ha.parameter_set('ha.backup_verify_directory', '{}')",
+        test.work.display()
+    ))?;
     let away = test.work.join("away");
     fs::rename(&test.repository, &away)?;
     let written = write_until_refused(one)?;
