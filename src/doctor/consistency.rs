@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
 use pg_ha_join::checks::some_of;
+use pg_ha_model::marker::FIRST_CONTACT;
 
 use crate::guc;
 use crate::logical::catalog::{choices, schema_mode, strict_checks, write_sets};
@@ -54,14 +55,14 @@ fn prerequisites() -> SqlResult<Check> {
 
 fn first_contact() -> Option<Check> {
     let waits = |slot: &tokens::TokenSlot| {
-        slot.blocked_by.read(|text| text.to_option()).as_deref() == Some(tokens::FIRST_CONTACT)
+        slot.blocked_by.read(|text| text.to_option()).as_deref() == Some(FIRST_CONTACT)
     };
     let sets = write_sets::all();
     sets.iter()
         .filter_map(|set| tokens::slot(set.slot))
         .any(waits)
         .then(|| {
-            let found = format!("this group has a token, but waits for {}", tokens::FIRST_CONTACT);
+            let found = format!("this group has a token, but waits for {FIRST_CONTACT}");
             Check::new(
                 "tokens after a restart",
                 false,

@@ -29,6 +29,9 @@ pub(crate) struct Concerns {
     /// On a primary: its first database refuses writes.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_closed: bool,
+    /// On a primary: why a strict database cannot get its token.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) no_token: Option<Trouble>,
     /// On a primary: a fault of its replication with other groups.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) replication: Option<Trouble>,
@@ -63,8 +66,24 @@ pub(crate) fn current() -> Concerns {
         damaged_pages: shmem::scrub::damaged_pages(),
         is_full: is_primary && shmem::area().is_some_and(|area| area.is_disk_full.load(Relaxed)),
         is_closed: is_primary && databases::first().is_some_and(|first| first.is_closed.load(Acquire)),
+        no_token: databases::all()
+            .filter(|_| is_primary)
+            .find_map(of_token)
+            .map(Trouble::from),
         replication,
     }
+}
+
+fn of_token(database: &Database) -> Option<Concern> {
+    let holder = u32::try_from(database.tokens.database_holder.load(Acquire))
+        .ok()
+        .filter(|id| *id != 0)?;
+    if holder == database.local_node()?.origin_id {
+        return (!database.tokens.has_contact.load(Acquire)).then(Concern::of_first_contact);
+    }
+    let stream = database.subscription_from(holder)?;
+    let provider = stream.text.read(|text| text.provider);
+    Concern::of_token(provider.as_str(), stream.status().as_str())
 }
 
 /// Adds what the verdict needs to know of a member.
@@ -90,6 +109,7 @@ pub(super) fn add_member(facts: &mut VerdictFacts, member: &MemberView, concerns
     };
     facts.is_full = concerns.is_full;
     facts.is_closed = concerns.is_closed;
+    facts.no_token.clone_from(&concerns.no_token);
     facts.replication.clone_from(&concerns.replication);
 }
 

@@ -57,6 +57,14 @@ pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
         .find(|entry| entry.id.load(Acquire) == id)
 }
 
+impl super::layout::Database {
+    /// The entry of the subscription to a group.
+    pub(crate) fn subscription_from(&self, group: u32) -> Option<&Subscription> {
+        let mut entries = self.subscriptions.iter();
+        entries.find(|entry| entry.id.load(Acquire) != 0 && entry.provider_node.load(Acquire) == group)
+    }
+}
+
 /// Finds or claims an entry. None when all are taken.
 pub(crate) fn claim(
     id: i32,

@@ -30,6 +30,8 @@ pub(crate) struct Tokens {
     pub(crate) last_probe: AtomicU64,
     /// This group knows that it was not removed while it was down, or an administrator says so.
     pub(crate) has_contact: AtomicBool,
+    /// The group that has the token of a strict database; 0 if the database is not strict.
+    pub(crate) database_holder: AtomicI32,
     /// Wakes the sessions that wait for a token.
     pub(crate) opened: Condition,
     /// The sessions whose statements were canceled to end a deadlock, by their process id modulo the length.
@@ -145,9 +147,6 @@ impl TokenSlot {
         self.requesters.iter().any(|word| word.load(Acquire) != 0)
     }
 }
-
-/// What a group waits for while it lacks [`Tokens::has_contact`].
-pub(crate) const FIRST_CONTACT: &str = "its first contact with the other groups since it started";
 
 /// Lets every database use its tokens without [`Tokens::has_contact`]. Returns whether one was waiting.
 pub(crate) fn assume_contact() -> bool {

@@ -50,3 +50,6 @@ pub const WOULD_LACK: &str = "; as the primary it would lack ";
 
 /// What the doctor finds of the data pages of a server without checksums.
 pub const UNCHECKED: &str = "nothing is checked, since data checksums are off";
+
+/// The `blocked_by` of a write set whose token is here, while the group does not know that it is still a member.
+pub const FIRST_CONTACT: &str = "its first contact with the other groups since it started";

@@ -1,7 +1,7 @@
 //! The verdict on a group: whether writes work, since when not, and the one thing to do. It follows from what one member
 //! sees now, and what that cannot see is unknown.
 
-use crate::text::duration;
+use crate::text::{duration, shell_word};
 
 /// The advice for a group whose failover is paused.
 pub const RESUME: &str = "Turn automatic failover on again: pg_ha resume";
@@ -72,6 +72,29 @@ impl Concern {
             what: format!("the subscription of {node} from {provider} {fault}"),
             advice: format!("Run pg_ha doctor on {node}."),
         })
+    }
+
+    /// A strict database's token is with the group `holder`, whose subscription has this `status`.
+    pub fn of_token(holder: &str, status: &str) -> Option<Concern> {
+        let advice = match status {
+            "down" => format!(
+                "Bring that group or its link back; only if it is gone for good, run pg_ha part --group --force {}",
+                shell_word(holder)
+            ),
+            "disabled" | "failed" => "Run pg_ha doctor.".to_owned(),
+            _ => return None,
+        };
+        let what = format!("the token is with group {holder}, from which no changes arrive");
+        Some(Concern { what, advice })
+    }
+
+    /// A strict database's token is here, but the others may have removed this group while it was down.
+    pub fn of_first_contact() -> Concern {
+        Concern {
+            what: "the group has restarted, and has not heard from the others since".to_owned(),
+            advice: "Restore the link; only if they have not removed it, call ha.node_accept_writes()."
+                .to_owned(),
+        }
     }
 }
 
@@ -394,6 +417,14 @@ mod tests {
             judge(&facts).summary(),
             "Writes are REFUSED: the disk of n1 is full of WAL."
         );
+    }
+
+    #[test]
+    fn only_a_holder_that_cannot_be_reached_may_be_gone() {
+        let advice = |status| Concern::of_token("eu", status).map(|concern| concern.advice);
+        assert!(advice("down").is_some_and(|text| text.ends_with("pg_ha part --group --force eu")));
+        assert_eq!(advice("failed").as_deref(), Some("Run pg_ha doctor."));
+        assert_eq!(advice("replicating"), None);
     }
 
     #[test]

@@ -43,6 +43,8 @@ pub struct VerdictFacts {
     pub is_full: bool,
     /// Its first database refuses them.
     pub is_closed: bool,
+    /// Why a strict database of it cannot get its token.
+    pub no_token: Option<Trouble>,
     /// The fault of its replication with other groups.
     pub replication: Option<Trouble>,
 }

@@ -91,14 +91,16 @@ pub(crate) fn may_exist() -> bool {
 /// What to do about a group that has a token, or the last writes under one, and does not come back.
 pub(crate) fn part_hint(group: &str) -> String {
     let group = group.replace('\'', "''");
-    format!("Only if it is gone for good, run SELECT ha.node_part('{group}', force => true).")
+    format!(
+        "Only if it is gone for good, run SELECT ha.node_part('{group}', force => true) in each database, or pg_ha part."
+    )
 }
 
-/// What to do about a group that waits for [`tokens::FIRST_CONTACT`].
+/// What to do about a group that waits for [`pg_ha_model::marker::FIRST_CONTACT`].
 pub(crate) const CONTACT_HINT: &str = "Restore the link. Only if the other groups have not removed this one, release it \
                                        with SELECT ha.node_accept_writes().";
 
-/// The error of a statement that waits for [`tokens::FIRST_CONTACT`].
+/// The error of a statement that waits for [`pg_ha_model::marker::FIRST_CONTACT`].
 pub(crate) fn awaits_contact(message: String) -> Report {
     Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
         .detail("This group has restarted, and has not heard from the others since. They may have removed it, and given its token to another.")

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release, SeqCst};
 use std::time::{Duration, Instant};
 
+use pg_ha_model::marker::FIRST_CONTACT;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
@@ -26,8 +27,8 @@ use crate::pg::large_object::AccessChange;
 use crate::pg::plan_tables::PlanTables;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{self, compat, lock, origin, relation, server, session, snapshot, spi};
-use crate::shmem::leases;
 use crate::shmem::tokens::{self, TokenSlot, Tokens};
+use crate::shmem::{self, Status, leases};
 
 /// The longest time between two looks at the timeouts and for a deadlock.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -370,22 +371,30 @@ pub(crate) fn stop_waiting() {
     }
 }
 
+/// The provider of a subscription that has failed is there, and may have the only good copy.
+fn may_be_gone(group: i32) -> bool {
+    let stream = shmem::database().and_then(|database| database.subscription_from(group.cast_unsigned()));
+    stream.is_none_or(|stream| stream.status() != Status::Failed)
+}
+
 fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
     let blocked_by = match tokens::get().is_some_and(|tokens| tokens.worker_pid.load(Acquire) != 0) {
         true => slot.blocked_by.read(|text| text.to_option()),
         false => Some("the token worker, which is not running".to_owned()),
     };
-    if blocked_by.as_deref() == Some(tokens::FIRST_CONTACT) {
+    if blocked_by.as_deref() == Some(FIRST_CONTACT) {
         return write_sets::awaits_contact(format!(
             "could not obtain the token of write set \"{}\"",
             set.name
         ));
     }
-    let part = catalog::holder_name(set.id).map(|holder| write_sets::part_hint(&holder));
-    let advice = match blocked_by
+    let names_link = blocked_by
         .as_ref()
-        .is_some_and(|text| text.contains(tokens::NAMES_LINK))
-    {
+        .is_some_and(|text| text.contains(tokens::NAMES_LINK));
+    let part = catalog::holder_name(set.id)
+        .filter(|_| names_link && catalog::current(set.id).is_some_and(|token| may_be_gone(token.holder)))
+        .map(|holder| write_sets::part_hint(&holder));
+    let advice = match names_link {
         true => {
             "Check that both are up, the network between them, and ha.status_subscriptions at the end of that link."
         }

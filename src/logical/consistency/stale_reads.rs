@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::marker::FIRST_CONTACT;
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
@@ -147,7 +148,7 @@ pub(super) fn verify(sets: &[Rc<WriteSet>], tables: &[Oid], lacks: impl Fn(u32) 
 fn no_lease(set: &WriteSet) -> Report {
     let message = format!("could not obtain a read lease for write set \"{}\"", set.name);
     let blocked_by = tokens::slot(set.slot).and_then(|slot| slot.blocked_by.read(|text| text.to_option()));
-    if blocked_by.as_deref() == Some(tokens::FIRST_CONTACT) {
+    if blocked_by.as_deref() == Some(FIRST_CONTACT) {
         return write_sets::awaits_contact(message);
     }
     let holder = catalog::holder_name(set.id)

@@ -107,6 +107,7 @@ fn at_exit(_: usize) {
         .slots
         .iter()
         .for_each(|slot| slot.open_for.store(0, SeqCst));
+    shared.database_holder.store(0, Release);
     shared.worker_pid.store(0, Release);
     shmem::wake_supervisor();
 }
@@ -135,6 +136,9 @@ impl Worker {
         }
         self.contact.step(self.shared, &catalog)?;
         catalog.set_contact(self.shared.has_contact.load(Acquire), self.here);
+        let whole = catalog.rows.iter().find(|row| row.covers_database);
+        let holder = whole.map_or(0, |row| row.token.holder);
+        self.shared.database_holder.store(holder, Release);
         self.kept
             .retain(|id, _| catalog.rows.iter().any(|row| row.id == *id));
         let mut next = interval(&catalog).saturating_sub(read_at.elapsed());

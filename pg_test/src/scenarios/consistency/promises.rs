@@ -5,6 +5,7 @@ use testkit::command::trimmed_output;
 
 use super::support::{CURRENT, HOLDER, app, groups, strict_with_standbys, synchronous};
 use crate::harness::cluster::{Cluster, Plan};
+use crate::harness::http;
 use crate::harness::node::Node;
 use crate::harness::sql::server_error;
 use crate::runner::scenario::{Scenario, Stage};
@@ -54,8 +55,16 @@ fn stream(node: &Node, from: usize, verb: &str) -> Result<()> {
     )
 }
 
+/// Waits until the page and `pg_ha status` begin with these words.
+fn await_verdict(node: &Node, words: &str) -> Result<()> {
+    http::wait_for(node, "/ui", |page| page.body.contains(words))?;
+    let shown = trimmed_output(node.client("pg_ha").args(["status", "-d", &node.dsn()]))?;
+    ensure!(shown.starts_with(words), "{shown}");
+    Ok(())
+}
+
 fn restarted_holder(stage: &Stage) -> Result<()> {
-    let cluster = synchronous(stage, Plan::nodes(2), USERS)?;
+    let cluster = synchronous(stage, Plan::nodes(2).with("ha.http", "on"), USERS)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let password = "SELECT password FROM users WHERE id = 1";
     stream(two, 1, "disable")?;
@@ -73,12 +82,14 @@ fn restarted_holder(stage: &Stage) -> Result<()> {
         "f",
     )?;
     one.rejects(WRITE, &["55P03"], &["ha.node_accept_writes()"])?;
+    await_verdict(one, "Writes are REFUSED: the group has restarted")?;
     one.expect("SELECT ha.node_accept_writes()", "t")?;
     one.exec(WRITE)?;
 
     // The survivor removes the holder, which then returns without its link.
     one.kill_server()?;
     two.start()?;
+    await_verdict(two, "Writes are REFUSED: the token is with group n1")?;
     two.exec("SELECT ha.node_part('n1', force => true)")?;
     two.eventually(HOLDER, "n2")?;
     two.exec(WRITE)?;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::Millis;
+use pg_ha_model::marker::FIRST_CONTACT;
 use pg_ha_replication::consistency::followers::Followers;
 use pg_ha_replication::consistency::lease::HONOURED_FOR;
 use pg_ha_replication::consistency::policy::{Facts, REQUEST_INTERVAL};
@@ -31,6 +32,7 @@ pub(super) struct Row {
     pub(super) token: Token,
     /// See [`TokenSlot::arrival`].
     pub(super) arrival: u32,
+    pub(super) covers_database: bool,
     /// Why this group lacks writes that it has received.
     obstacle: Option<String>,
     /// The token is here, but the group lacks [`tokens::Tokens::has_contact`].
@@ -136,12 +138,14 @@ impl Catalog {
                 giver: row.get(5)?,
             };
             let arrival = row.get::<i64>(6)? as u32;
+            let covers_database = row.get(8)?;
             Ok(tokens::slot(slot).map(|shared| Row {
                 id,
                 slot,
                 shared,
                 token,
                 arrival,
+                covers_database,
                 obstacle,
                 is_in_doubt: false,
             }))
@@ -284,7 +288,7 @@ impl Catalog {
             return obstacle.clone();
         }
         if row.is_in_doubt {
-            return tokens::FIRST_CONTACT.to_owned();
+            return FIRST_CONTACT.to_owned();
         }
         if row.token.holder == facts.here {
             let writers = long_writers.iter().map(|pid| match pid {

@@ -14,5 +14,6 @@ SELECT write_set_id, slot, token_number, holder, giver,
        CASE WHEN n.node_id IS NOT NULL THEN format('the part of group "%s" to end', n.group_name)
             WHEN EXISTS (SELECT FROM quarantined q WHERE concerns_all OR q.write_set = s.write_set)
                 THEN 'the quarantined changes in ha.exceptions'
-            WHEN s.write_set IN (SELECT write_set FROM copied) THEN 'the copy of a table' END
+            WHEN s.write_set IN (SELECT write_set FROM copied) THEN 'the copy of a table' END,
+       covers_database
   FROM ha.write_sets s LEFT JOIN ha.node_catalog n ON n.node_id = s.lacks

@@ -265,6 +265,7 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         report.subscriptions = subscriptions(connection, &name)?;
         report.findings.extend(index_jobs::findings(connection, &name));
         report.lost_writes = lost_writes(connection, &name);
+        report.closed_gate = verdict::of_token(connection);
         // Only a superuser may ask, and an older catalog lacks the function.
         report.imports = connection
             .objects("SELECT * FROM ha.import_subscriptions()", &[])
@@ -300,10 +301,11 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         .filter_map(|row| stopped::on_ddl(&name, row));
     report.findings.extend(stopped);
     let gates = closed_gate(connection, &local, &format!("group {}", local["group_name"]));
-    report.closed_gate = gates.first().map(|gate| Concern {
+    let gate = gates.first().map(|gate| Concern {
         what: format!("the group {}", text(&gate["found"])),
         advice: text(&gate["hint"]),
     });
+    report.closed_gate = gate.or(report.closed_gate.take());
     report.findings.extend(gates);
     report.is_paused = candidates
         .iter()
@@ -339,6 +341,10 @@ fn add_database(first: &Connection, database: &str, local: &Value, report: &mut 
     let node = local["node_name"].as_str().unwrap_or_default();
     report.findings.extend(index_jobs::findings(&connection, node));
     report.lost_writes.extend(lost_writes(&connection, node));
+    report.closed_gate = report
+        .closed_gate
+        .take()
+        .or_else(|| verdict::of_token(&connection));
     let mut further = subscriptions(&connection, node)?;
     further
         .iter_mut()

@@ -5,6 +5,7 @@ use pg_ha_model::verdict::{self, Concern, Facts, Member, Verdict};
 use serde_json::Value;
 
 use super::rows::ClusterStatus;
+use crate::cluster::connection::Connection;
 use crate::terminal::output::text;
 
 pub(super) const LEAST_STANDBYS: &str = "SELECT value FROM ha.config WHERE option = 'sync_count' \
@@ -41,6 +42,19 @@ fn member(node: &Value) -> Member {
 fn of_subscription(row: &Value) -> Option<Concern> {
     let [node, provider, status] = ["node_name", "provider_node", "status"].map(|key| text(&row[key]));
     Concern::of_subscription(&node, &provider, &status, row["exceptions"].as_i64() > Some(0))
+}
+
+/// Why the connected database of a primary cannot get its token, if it is strict.
+pub(super) fn of_token(connection: &Connection) -> Option<Concern> {
+    let sql = "SELECT w.holder, w.blocked_by, \
+                      (SELECT min(status) FROM ha.status_subscriptions JOIN ha.nodes ON provider_node = node_name \
+                        WHERE node_id = s.holder) AS status \
+                 FROM ha.status_write_sets w JOIN ha.write_sets s USING (write_set) WHERE s.covers_database";
+    let token = connection.objects(sql, &[]).ok()?.pop()?;
+    if token["blocked_by"] == marker::FIRST_CONTACT {
+        return Some(Concern::of_first_contact());
+    }
+    Concern::of_token(token["holder"].as_str()?, token["status"].as_str()?)
 }
 
 /// The verdict on the connected member's group.

@@ -77,7 +77,7 @@ fn judge(snapshot: &Snapshot) -> Verdict {
         least_standbys: snapshot.facts.least_standbys,
         is_paused: snapshot.topology.paused,
         is_left_behind: snapshot.facts.is_left_behind,
-        closed_gate: closed_gate(snapshot),
+        closed_gate: closed_gate(snapshot).or_else(|| snapshot.facts.no_token.clone().map(Concern::from)),
         other: snapshot
             .facts
             .replication
