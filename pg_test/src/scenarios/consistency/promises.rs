@@ -148,8 +148,20 @@ fn killed_commit(stage: &Stage) -> Result<()> {
 fn lost_writes(stage: &Stage) -> Result<()> {
     let cluster = groups(stage, Plan::nodes(2), USERS)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(
+        "CREATE TABLE keyless (n int); CREATE TABLE counter (id int PRIMARY KEY, n int, big text); \
+         ALTER TABLE counter ALTER n SET (log_old_value = true), ALTER big SET STORAGE EXTERNAL",
+    )?;
+    one.exec("INSERT INTO keyless VALUES (0); INSERT INTO counter VALUES (1, 0, repeat('x', 20000))")?;
+    cluster.sync_all()?;
     stream(one, 2, "disable")?;
     stream(two, 1, "disable")?;
+    for node in [one, two] {
+        node.exec(&format!(
+            "UPDATE keyless SET n = {}; UPDATE counter SET n = n + 1",
+            node.number
+        ))?;
+    }
     // Two updates lose, then a delete, and then an update against a delete. Two deletes agree.
     one.exec(
         "UPDATE users SET password = 'new' WHERE id IN (1, 2, 4); DELETE FROM users WHERE id IN (3, 5)",
@@ -176,6 +188,11 @@ fn lost_writes(stage: &Stage) -> Result<()> {
         );
         ensure!(shown.contains(&row), "{shown}");
     }
+    ensure!(
+        shown.contains("public.keyless 1 SELECT") && !shown.contains("public.counter 1"),
+        "{shown}"
+    );
+    one.exec("DROP TABLE keyless")?;
     one.exec("SELECT ha.table_set_consistency('users', 'strict')")?;
     cluster.sync_all()?;
     ensure!(
