@@ -22,6 +22,7 @@ use crate::logical::catalog::residency::{self, Change, Part, Share};
 use crate::logical::catalog::{residency_labels, row_filter, schema_mode, strict_checks};
 use crate::logical::ddl::{self, capture, private, privileged};
 use crate::logical::repset::tables;
+use crate::logical::subscription::native;
 use crate::node::local::require_updated_primary;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::relation::{self, Relation};
@@ -225,6 +226,7 @@ fn change(
             .iter()
             .map(|part| private::is_new_with_rows(part.oid.into()))
             .collect();
+        let subscribed = native::replicated_tables()?;
         // A table that is restored into this group alone must not join a replication set.
         match groups {
             None if purpose != Purpose::Declare => change.store()?,
@@ -238,6 +240,9 @@ fn change(
                 checks::require_valid(*table)?;
             }
             require_eventual_if_partial(systable::partition_root(*table))?;
+        }
+        if purpose != Purpose::Restore {
+            native::require_no_more(&subscribed)?;
         }
         warn_of_shared_referrers(tables)?;
         match groups.as_deref() {

@@ -99,7 +99,7 @@ fn reject_shared_cycle(new: &Sequence) -> SqlResult<()> {
     )
     .detail("All groups would draw the same values from it.")
     .hint(format!(
-        "Create it without CYCLE. If the same values do no harm, then run {}, and set CYCLE.",
+        "Create it without CYCLE. If the same values do no harm, have a superuser run {}, and set CYCLE.",
         convert::keep_local(new)
     )))
 }

@@ -37,17 +37,32 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             // A rollback would leave the slot on the publisher.
             utility::run_at_top_level(&format!("DROP SUBSCRIPTION {}", quote_identifier(&name)));
         }
-        Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot subscribe to a replicated table",
-        )
+        refusal("cannot subscribe to a replicated table", &name, &added).raise();
+    }))
+}
+
+/// Refuses a change of residency after which there are more [`replicated_tables`] than `before`.
+pub(crate) fn require_no_more(before: &[(String, String)]) -> SqlResult<()> {
+    match replicated_tables()?
+        .into_iter()
+        .find(|found| !before.contains(found))
+    {
+        Some((name, table)) if !reaches_all_subscribers().unwrap_or(false) => Err(refusal(
+            "cannot share a table of a native subscription",
+            &name,
+            &[table],
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn refusal(message: &str, subscription: &str, tables: &[String]) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail(format!(
-            "The rows that subscription \"{name}\" writes to {} would stay on this group.",
-            some_of(&added)
+            "The rows that subscription \"{subscription}\" writes to {} would stay on this group.",
+            some_of(tables)
         ))
         .hint(ADVICE)
-        .raise();
-    }))
 }
 
 fn tables_of(name: &str) -> SqlResult<Vec<String>> {

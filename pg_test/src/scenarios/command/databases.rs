@@ -180,7 +180,7 @@ fn what_stays_local_is_reported(user: &Operator<'_>) -> Result<()> {
     )?;
     for statement in [
         "ALTER DATABASE wiki RESET work_mem",
-        "GRANT CONNECT ON DATABASE shop, wiki TO PUBLIC",
+        "GRANT CONNECT ON DATABASE postgres, wiki TO PUBLIC",
     ] {
         fails(
             user,

@@ -110,6 +110,8 @@ fn before_join(stage: &Stage) -> Result<()> {
     two.exec(&join)?;
     wait_ready(two)?;
     two.exec(&format!("{subscribe} WITH (slot_name = second)"))?;
+    let share = "SELECT ha.table_set_residency('fed', 'shared')";
+    one.rejects(share, &["55000"], &["native subscription", "feed"])?;
     outside.exec("INSERT INTO fed VALUES (1)")?;
     [one, two]
         .iter()
