@@ -31,7 +31,9 @@ pub(crate) struct PartOptions {
 
 pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
     let name = options.node.as_str();
-    if options.group && session.nodes.iter().any(|node| node.group == name) {
+    // A call in SQL may have removed it from the first database alone.
+    let has_group = |database: &Session| database.groups().contains(&name);
+    if options.group && (has_group(&session) || session.in_further_databases()?.iter().any(has_group)) {
         return remove_group(session, name, options);
     }
     // A witness knows no nodes.
@@ -97,13 +99,17 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
             "no other group has the private data of group \"{group}\"; keep its files or backups"
         ));
     }
-    output::confirm(
-        &format!("The whole group \"{group}\" will leave the cluster. {lost}"),
-        options.yes,
-    )?;
     // The first database goes last, so that the command can be repeated.
     let mut further = session.in_further_databases()?;
     further.retain(|database| database.groups().len() > 1 && database.groups().contains(&group));
+    for database in further.iter().chain([&session]) {
+        require_no_quarantine(database, group)?;
+    }
+    let mut consequence = format!("The whole group \"{group}\" will leave the cluster. {lost}");
+    if options.force && session.group != group && session.move_to_group(group).is_ok() {
+        consequence += " It is still running: if this group is the one that has fallen behind, remove this one from there.";
+    }
+    output::confirm(&consequence, options.yes)?;
     let mut left = Vec::new();
     for database in further.iter().chain([&session]) {
         let (sql, force) = ("SELECT ha.node_part($1, $2)", options.force.to_string());
@@ -133,6 +139,21 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
         );
     }
     Ok(())
+}
+
+/// `ha.node_part()` refuses that too, but only when the group has left the databases before this one.
+fn require_no_quarantine(database: &Session, group: &str) -> Result<()> {
+    let sql = "SELECT FROM ha.status_subscriptions JOIN ha.nodes ON node_name = provider_node \
+                WHERE group_name = $1 AND exceptions > 0";
+    if !database.connection.exists(sql, &[&group])? {
+        return Ok(());
+    }
+    let name = database.connection.database();
+    Err(Error::new(format!(
+        "database \"{name}\" has changes of group \"{group}\" in quarantine"
+    ))
+    .detail("They could no longer be applied after the part.")
+    .hint("Resolve them with ha.exception_retry() or ha.exception_discard(), and run this command again."))
 }
 
 fn remove_member(primary: &Session, options: &PartOptions) -> Result<()> {
