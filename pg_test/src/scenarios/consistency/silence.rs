@@ -61,6 +61,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 const LOCK_TIME: Duration = Duration::from_secs(5);
 const RELEASE_TIME: Duration = Duration::from_secs(6);
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
+/// DDL waits out the read lease of a group that it cannot reach.
+const LEASE_TIME: Duration = Duration::from_millis(2100);
 const SLACK: Duration = Duration::from_secs(2);
 
 const EVENTUAL_TABLE: &str = "CREATE TABLE done (id int PRIMARY KEY, filler text); SELECT ha.table_set_consistency('done', 'eventual')";
@@ -164,7 +166,7 @@ fn cut_links(stage: &Stage) -> Result<()> {
         if let Some(node) = cluster.nodes.iter().find(|node| lost_by(node).len() == 1) {
             let started = Instant::now();
             node.exec(&ddl)?;
-            require_within(stage, "DDL done", started, Duration::ZERO)?;
+            require_within(stage, "DDL done", started, LEASE_TIME)?;
             // The group at the other end of the cut lacks that statement, and must wait for it.
             if let [other] = lost_by(node)[..]
                 && lost_by(other).len() == 1

@@ -104,6 +104,7 @@ fn leases(stage: &Stage) -> Result<()> {
         stage,
         Plan::nodes(3)
             .with("ha.http", "on")
+            .with("ha.stale_reads", "allow")
             .with("max_prepared_transactions", "1"),
         SCHEMA,
     )?;

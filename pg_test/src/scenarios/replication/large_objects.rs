@@ -252,7 +252,10 @@ fn membership(stage: &Stage) -> Result<()> {
     // An object that is not replicated is never replaced.
     let sets = |verb: &str| format!("SELECT ha.repset_{verb}_table('default', 'ha.large_object_chunks')");
     two.exec(&sets("remove"))?;
+    let declare = |is_local: bool| format!("UPDATE ha.schema_state SET has_local_large_objects = {is_local}");
+    two.exec(&declare(true))?;
     two.exec("SELECT lo_from_bytea(204, 'two')")?;
+    two.exec(&declare(false))?;
     two.exec(&sets("add"))?;
     two.expect(finding, "f | 1 not replicated, such as 204")?;
     one.exec("SELECT lo_from_bytea(204, 'one')")?;
