@@ -7,6 +7,7 @@ use pgrx::{name, pg_extern};
 
 use super::arguments::{names, nonempty, optional, required, text};
 use crate::logical::catalog::repsets::Actions;
+use crate::logical::catalog::strict_checks;
 use crate::logical::ddl::{sets, transaction};
 use crate::logical::repset::tables::{self, NewSetTable};
 use crate::logical::repset::{self, sequences};
@@ -55,10 +56,14 @@ fn repset_alter(
 
 #[pg_extern(sql = false)]
 fn repset_drop(set_name: Option<Name>, if_exists: Option<bool>) -> bool {
-    or_raise(repset::repset_drop(
-        &nonempty("set_name", set_name),
-        required("if_exists", if_exists),
-    ))
+    let name = nonempty("set_name", set_name);
+    let if_exists = required("if_exists", if_exists);
+    // A canceled join drops its sets whatever they hold.
+    or_raise(strict_checks::require_eventual_set(
+        &name,
+        "drop a replication set of",
+    ));
+    or_raise(repset::repset_drop(&name, if_exists))
 }
 
 #[pg_extern(sql = false)]

@@ -89,6 +89,16 @@ pub(crate) fn require_eventual(table: Oid, change: &str) -> SqlResult<()> {
     .hint("Make the table eventual first, with ha.table_set_consistency()."))
 }
 
+/// The same for each table of a replication set.
+pub(crate) fn require_eventual_set(set: &str, change: &str) -> SqlResult<()> {
+    let sql = "SELECT relation::oid FROM ha.replication_set_tables JOIN ha.replication_sets USING (set_id) \
+                WHERE set_name = $1::name";
+    let tables: Vec<Oid> = read(sql, &[set.into()], |row| row.get(1))?;
+    tables
+        .into_iter()
+        .try_for_each(|table| require_eventual(table, change))
+}
+
 /// Checks the foreign keys of these tables at the commit, so that one transaction can move both ends of a key. With
 /// `only_new`, just those that the transaction has created.
 pub(crate) fn check_foreign_keys_at_commit(tables: Vec<Oid>, only_new: bool) {

@@ -8,7 +8,9 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::tables::require_replicable;
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
-use crate::logical::catalog::{dormancy, repset_tables, schema_mode, sequences as catalog_sequences};
+use crate::logical::catalog::{
+    dormancy, repset_tables, schema_mode, sequences as catalog_sequences, strict_checks,
+};
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list};
 use crate::pg::relation;
@@ -65,6 +67,9 @@ pub(crate) fn repset_alter(name: &str, actions: [Option<bool>; 4]) -> SqlResult<
     };
     if actions == set.actions {
         return Ok(set.id);
+    }
+    if [insert, update, delete, truncate].contains(&Some(false)) {
+        strict_checks::require_eventual_set(name, "send fewer changes of")?;
     }
     if actions.need_key() && !set.actions.need_key() {
         require_keys(&set)?;

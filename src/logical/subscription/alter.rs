@@ -10,7 +10,9 @@ use serde_json::json;
 use super::{slots, tablesync};
 use crate::logical::apply::two_phase::commit;
 use crate::logical::catalog::subscriptions::{self, Subscription};
-use crate::logical::catalog::{exceptions, pending_cleanup, prepared, subscription_names, worker_config};
+use crate::logical::catalog::{
+    exceptions, pending_cleanup, prepared, strict_checks, subscription_names, worker_config,
+};
 use crate::logical::repset::sequences;
 use crate::logical::subscription as creation;
 use crate::logical::supervisor::remote_cleanup;
@@ -310,6 +312,7 @@ pub(crate) fn sub_remove_repset(name: &str, set: &str) -> SqlResult<bool> {
         .detail("A subscription without replication sets receives nothing.")
         .hint("Drop or disable the subscription instead."));
     }
+    strict_checks::require_eventual_set(set, "stop receiving")?;
     set_sets(&subscription, sets)?;
     Ok(true)
 }

@@ -525,11 +525,13 @@ fn refusals(stage: &Stage) -> Result<()> {
         &["0A000"],
         &["strict table"],
     )?;
-    one.rejects(
-        "SELECT ha.repset_remove_table('default', 'users')",
-        &["0A000"],
-        &["strict table"],
-    )?;
+    for call in [
+        "repset_remove_table('default', 'users')",
+        "repset_alter('default', replicate_update => false)",
+        "sub_remove_repset('from_n2', 'default')",
+    ] {
+        one.rejects(&format!("SELECT ha.{call}"), &["0A000"], &["strict table"])?;
+    }
     one.rejects(
         "SELECT ha.set_schema_mode('manual')",
         &["55000"],
