@@ -9,9 +9,6 @@ SELECT ha.backup_configure('directory', '/mnt/backup/shop', schedule => '0 2 * *
 -- Take a backup now, and wait for it
 SELECT ha.backup_wait(ha.backup_start());
 
--- Restore the newest backup as a test
-SELECT ha.backup_verify();
-
 -- What needs attention
 SELECT check_name, found, hint FROM ha.doctor() WHERE NOT ok;
 
@@ -26,12 +23,6 @@ SELECT ha.config_set('sync_count', '2');
 
 -- On all members of the group
 SELECT ha.parameter_set('work_mem', '32MB');
-
--- One member
-SELECT ha.restart('n3');
-
--- Replace a standby's data with a new base backup
-SELECT ha.reinit('n3');
 
 -- Never promote this member automatically
 SELECT ha.node_set('n3', 'priority', '0');
@@ -48,14 +39,8 @@ SELECT ha.node_create('n1', 'host=db1 dbname=shop user=ha_link');
 -- On the new node
 SELECT ha.node_join('host=db1 dbname=shop user=ha_link', 'us1', 'host=us1 dbname=shop user=ha_link', consistency => 'synchronous');
 
--- On the new node
-SELECT ha.wait_for_join('1 hour');
-
 -- A group that is lost for good
 SELECT ha.node_part('us1', force => true);
-
--- For software that was written for one server
-SELECT ha.set_consistency('synchronous');
 
 -- Its unique keys and row locks hold across groups
 SELECT ha.table_set_consistency('orders', 'strict');
@@ -65,12 +50,6 @@ SELECT ha.column_set_merge('products', 'stock', 'delta');
 
 -- Of two inserts with one key, keep the earlier
 SELECT ha.table_set_conflict('orders', 'insert_exists', 'first_update_wins');
-
--- After the cause is fixed
-SELECT * FROM ha.exception_retry();
-
--- Against one other node
-SELECT * FROM ha.table_diff('orders', 'us1');
 
 -- Show what a repair would change
 SELECT * FROM ha.table_repair('orders', source => 'us1', dry_run => true);
@@ -92,9 +71,6 @@ SELECT ha.sub_create('from_n1', 'host=db1 dbname=shop user=ha_link', ARRAY['arch
 
 -- Stay an hour behind
 SELECT ha.sub_alter_options('from_n1', '{"apply_delay": "1 hour"}');
-
--- Copy one table again
-SELECT ha.sub_resync_table('from_n1', 'orders');
 
 -- Until all subscribers have what is committed here
 SELECT ha.wait_slot_confirm_lsn(timeout => '30 s');
