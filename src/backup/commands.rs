@@ -404,9 +404,10 @@ fn require_success(config: &Config, records: &[&Record]) -> SqlResult<()> {
             };
             sentence(&format!("{} {result}", name(record)))
         });
-    let hint = match failed.is_untested {
-        true => "Remove the cause, and run ha.backup_verify() again.",
-        false => "Remove the cause, and take a new backup with ha.backup_start().",
+    let hint = if failed.is_untested {
+        "Remove the cause, and run ha.backup_verify() again."
+    } else {
+        "Remove the cause, and take a new backup with ha.backup_start()."
     };
     Err(not_ready(format!("{} {what}", name(failed)))
         .detail(Vec::from_iter([sentence(error)].into_iter().chain(others)).join(" "))

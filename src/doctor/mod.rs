@@ -184,9 +184,10 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
     let is_witness = status::nodes()
         .iter()
         .any(|row| row.is_local && row.role == "witness");
-    let mut checks = match is_further {
-        true => Vec::new(),
-        false => server_checks(&subscriptions, is_witness)?,
+    let mut checks = if is_further {
+        Vec::new()
+    } else {
+        server_checks(&subscriptions, is_witness)?
     };
     checks.extend(catalog_update::warnings()?);
     if subscriptions.iter().any(|known| known.options.two_phase()) {
@@ -364,9 +365,10 @@ fn member(node: &Node) -> Check {
         return check;
     }
     // For a primary that command removes the whole group.
-    let if_lost = match state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
-        true => " If it is gone for good, remove it with \"pg_ha part\" and add another.",
-        false => "",
+    let if_lost = if state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
+        " If it is gone for good, remove it with \"pg_ha part\" and add another."
+    } else {
+        ""
     };
     let readmission = forced_promotion::hint(node, row.as_ref());
     let mut found = match row.and_then(|row| row.last_error) {

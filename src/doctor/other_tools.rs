@@ -47,12 +47,13 @@ fn native_subscriptions(others: &[Node]) -> SqlResult<Option<Check>> {
         let mut own = slots.iter().filter(|(slot, _)| slot.starts_with(&prefix));
         own.any(|(slot, _)| !ask(group, native::FORWARDING).contains(slot))
     };
-    let found: Vec<String> = match others.iter().any(misses_rows) {
-        true => tables
+    let found: Vec<String> = if others.iter().any(misses_rows) {
+        tables
             .iter()
             .map(|(name, table)| format!("\"{name}\" writes to {table}"))
-            .collect(),
-        false => Vec::new(),
+            .collect()
+    } else {
+        Vec::new()
     };
     Ok(Some(none_of(
         "native subscriptions",
@@ -74,9 +75,10 @@ fn extension_tables() -> SqlResult<Option<Check>> {
          WHERE NOT ha.extension_is_local(extname) AND relkind IN ('r', 'p') AND relpersistence = 'p' \
            AND NOT relispartition AND relnamespace <> 'pg_catalog'::regnamespace \
            AND NOT EXISTS (SELECT FROM ha.set_members WHERE relation = c.oid) ORDER BY 1";
-    let found: Vec<String> = match schema_mode::is_automatic() {
-        true => subxact::run_and_unlock(|| spi::read(UNSENT, &[], |row| row.get(1)))?,
-        false => Vec::new(),
+    let found: Vec<String> = if schema_mode::is_automatic() {
+        subxact::run_and_unlock(|| spi::read(UNSENT, &[], |row| row.get(1)))?
+    } else {
+        Vec::new()
     };
     Ok((!found.is_empty()).then(|| {
         none_of(

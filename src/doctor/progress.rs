@@ -20,15 +20,15 @@ pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
     let reason = row.last_error.as_deref()?;
     let is_primary = row.role == "primary";
     let (state, wanted, hint) = if row.state == "failing" {
-        let advice = match reason == BLOCKED_PORT {
-            true => "Check the firewalls on the way to its port, and that its address has not changed.",
-            false => {
-                "Its server log has the details. Check its disk, its memory and its limits on files and processes."
-            }
+        let advice = if reason == BLOCKED_PORT {
+            "Check the firewalls on the way to its port, and that its address has not changed."
+        } else {
+            "Its server log has the details. Check its disk, its memory and its limits on files and processes."
         };
-        let effect = match is_primary {
-            true => "It hands over by itself as soon as another member can take over.",
-            false => "Meanwhile it gets no reads from the routers, and is promoted last.",
+        let effect = if is_primary {
+            "It hands over by itself as soon as another member can take over."
+        } else {
+            "Meanwhile it gets no reads from the routers, and is promoted last."
         };
         ("failing", "a member that can serve", format!("{advice} {effect}"))
     } else if row.is_stalled && reason.starts_with(HELD_BY_QUERY) {
@@ -36,14 +36,11 @@ pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
                       or lower max_standby_streaming_delay. pg_ha cancels it if commits or a change of primary depend on that.";
         ("stalled", "a member that advances", advice.to_owned())
     } else if row.is_stalled {
-        let advice = match is_primary {
-            true => {
-                "It cannot be restarted cleanly; \"pg_ha switchover\" moves the writes to another member. Check its disk."
-            }
-            false => {
-                "Check its disk, its link to the primary, and its walsender there. If all standbys are stalled, begin with \
-                 the primary."
-            }
+        let advice = if is_primary {
+            "It cannot be restarted cleanly; \"pg_ha switchover\" moves the writes to another member. Check its disk."
+        } else {
+            "Check its disk, its link to the primary, and its walsender there. If all standbys are stalled, begin with \
+             the primary."
         };
         let processes =
             "ps shows the state D for a process that waits for the disk, and T for one that is stopped.";

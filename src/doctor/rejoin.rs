@@ -49,14 +49,11 @@ pub(super) fn under_way(member: &NodeRow) -> Option<Check> {
     if let Some(error) = &member.last_error {
         found.push_str(&format!(". An earlier attempt failed: {error}"));
     }
-    let hint = match progress.is_stalled {
-        true => {
-            "The copy does not advance. Check that member's disk and processes, and those of its source. pg_ha starts \
-             the copy again if it stands still for too long, unless it waits for the member's own disk."
-        }
-        false => {
-            "Wait until the copy is complete. Until then the member votes, but confirms no commits and cannot take over."
-        }
+    let hint = if progress.is_stalled {
+        "The copy does not advance. Check that member's disk and processes, and those of its source. pg_ha starts \
+         the copy again if it stands still for too long, unless it waits for the member's own disk."
+    } else {
+        "Wait until the copy is complete. Until then the member votes, but confirms no commits and cannot take over."
     };
     let name = format!("member \"{}\"", member.node_name);
     Some(Check::new(name, false, found, "a streaming standby", hint))

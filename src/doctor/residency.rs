@@ -16,9 +16,10 @@ pub(super) fn derived_relations() -> SqlResult<Option<Check>> {
     const NAME: &str = "residency: derived relations";
     const WANTED: &str = "no relation without a rule that may hold private rows";
     // It reads samples of the tables, as their owners.
-    let found: Option<Vec<String>> = match residency::has_rules() && separate_session::is_needed() {
-        false => subxact::run_and_unlock(derived::undeclared)?,
-        true => match separate_session::ask("pg_ha_residency_check_main", &()) {
+    let found: Option<Vec<String>> = if !residency::has_rules() || !separate_session::is_needed() {
+        subxact::run_and_unlock(derived::undeclared)?
+    } else {
+        match separate_session::ask("pg_ha_residency_check_main", &()) {
             Ok(found) => found,
             Err(report) => {
                 // With its SQLSTATE, the doctor withholds a text that may quote a row.
@@ -31,7 +32,7 @@ pub(super) fn derived_relations() -> SqlResult<Option<Check>> {
                     "Run the doctor as a superuser.",
                 )));
             }
-        },
+        }
     };
     Ok(found.map(|found| {
         none_of(

@@ -40,9 +40,10 @@ pub(super) fn checks(with_connections: bool) -> SqlResult<Vec<Check>> {
 
 /// The checks of a primary that keep each sequence locked until the transaction ends.
 pub(super) fn sequence_checks() -> SqlResult<Vec<Check>> {
-    match sequence::is_installed() {
-        true => Ok(vec![room()?, misplaced()?]),
-        false => Ok(Vec::new()),
+    if sequence::is_installed() {
+        Ok(vec![room()?, misplaced()?])
+    } else {
+        Ok(Vec::new())
     }
 }
 

@@ -163,9 +163,10 @@ fn binaries() -> Option<Check> {
     Some(Check::new(
         "service: binaries",
         replaced.is_empty(),
-        match replaced.is_empty() {
-            true => "the installed ones".to_owned(),
-            false => format!("replaced since the server's start: {}", replaced.join(", ")),
+        if replaced.is_empty() {
+            "the installed ones".to_owned()
+        } else {
+            format!("replaced since the server's start: {}", replaced.join(", "))
         },
         "a server that runs the installed binaries",
         "An upgrade takes effect at the next start. Run: pg_ha restart",

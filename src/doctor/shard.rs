@@ -92,12 +92,13 @@ fn groups(cluster: &Cluster, rows: &[Row]) -> SqlResult<Check> {
 
 fn placements() -> SqlResult<Check> {
     let tables = citus::tables_with_lost_shards()?;
-    let found = match tables.is_empty() {
-        true => "every shard is in a group".to_owned(),
-        false => format!(
+    let found = if tables.is_empty() {
+        "every shard is in a group".to_owned()
+    } else {
+        format!(
             "shards of {} were lost with a removed group",
             quoted_list(tables.iter().map(|table| &**table))
-        ),
+        )
     };
     Ok(Check::new(
         "shard placements",
@@ -122,12 +123,13 @@ fn poolers() -> SqlResult<Check> {
 
 fn logins() -> SqlResult<Check> {
     let roles = logins::unusable()?;
-    let found = match roles.is_empty() {
-        true => "all passwords are stored".to_owned(),
-        false => format!(
+    let found = if roles.is_empty() {
+        "all passwords are stored".to_owned()
+    } else {
+        format!(
             "Citus has no password, or an outdated one, for {}",
             quoted_list(roles.iter().map(|role| &**role))
-        ),
+        )
     };
     Ok(Check::new(
         "shard logins",

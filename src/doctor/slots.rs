@@ -39,9 +39,12 @@ pub(super) fn checks() -> Vec<Check> {
     let mut slots = logical::logical_slots();
     // A further database checks its own, and the first one all others.
     let further = databases::further();
-    let is_elsewhere = |slot: &&LogicalSlot| match databases::is_further() {
-        true => slot.database != server::database_oid(),
-        false => further.iter().any(|known| known.oid == slot.database),
+    let is_elsewhere = |slot: &&LogicalSlot| {
+        if databases::is_further() {
+            slot.database != server::database_oid()
+        } else {
+            further.iter().any(|known| known.oid == slot.database)
+        }
     };
     let elsewhere: Vec<String> = slots
         .iter()

@@ -193,9 +193,10 @@ pub(super) fn same_for_clients(members: &[MemberInfo]) -> Vec<Check> {
             Some(Check::new(
                 format!("member \"{}\": same for clients", member.name),
                 differences.is_empty(),
-                match differences.is_empty() {
-                    true => "equal".to_owned(),
-                    false => differences.join("; "),
+                if differences.is_empty() {
+                    "equal".to_owned()
+                } else {
+                    differences.join("; ")
                 },
                 "the primary's client settings and access rules",
                 hint,

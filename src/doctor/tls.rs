@@ -140,12 +140,13 @@ pub(super) fn clear_text(local: &Node, known: &[Node]) -> SqlResult<Option<Check
     Ok(Some(Check::new(
         "encryption",
         addresses.is_empty(),
-        match addresses.is_empty() {
-            true => "no clear text between hosts".to_owned(),
-            false => format!(
+        if addresses.is_empty() {
+            "no clear text between hosts".to_owned()
+        } else {
+            format!(
                 "nodes connect in clear text from {}",
                 Vec::from_iter(addresses).join(", ")
-            ),
+            )
         },
         "no clear text between hosts",
         "Rows and the nodes' password can be read on the network. Run \"pg_ha tls enable\"; or set \

@@ -116,9 +116,10 @@ fn check(token: &Known, here: GroupId, links: &Links, names: &[(GroupId, String)
         && [token.holder, token.giver]
             .iter()
             .any(|to| links.contains(&(here, *to)));
-    let (clause, part) = match is_holder_lost {
-        true => (", from which no changes arrive", write_sets::part_hint(holder)),
-        false => ("", String::new()),
+    let (clause, part) = if is_holder_lost {
+        (", from which no changes arrive", write_sets::part_hint(holder))
+    } else {
+        ("", String::new())
     };
     Some(Check::new(
         format!("write set \"{}\": token", token.name),

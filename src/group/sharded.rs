@@ -65,15 +65,12 @@ pub(crate) fn has_citus() -> bool {
 
 /// Refuses something that a sharded cluster cannot have.
 pub(crate) fn reject(what: &str) -> SqlResult<()> {
-    match is_member() {
-        true => Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot use {what} in a sharded cluster"),
-        )
-        .detail("Its groups need schema mode manual and a synchronous policy, and subscribe to no node.")
-        .hint("Add a group with \"pg_ha shard add\", or a standby with \"pg_ha standby\".")),
-        false => Ok(()),
-    }
+    if is_member() { Err(Report::new(
+        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot use {what} in a sharded cluster"),
+    )
+    .detail("Its groups need schema mode manual and a synchronous policy, and subscribe to no node.")
+    .hint("Add a group with \"pg_ha shard add\", or a standby with \"pg_ha standby\".")) } else { Ok(()) }
 }
 
 pub(crate) fn membership() -> Option<Membership> {

@@ -164,14 +164,17 @@ pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool>
 pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
     // The call outlives a joining node that is canceled. Without a reservation, it is an administrator's.
     let is_join = joins::find(&name)?.is_some() || state() != State::Awake;
-    let require_turn = || match !is_join || joins::find(&name)?.is_some_and(|join| join.has_turn) {
-        true => Ok(()),
-        false => Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("node \"{name}\" is not joining"),
-        )
-        .detail("Its join has not begun, or was canceled.")
-        .hint("See ha.status_join.")),
+    let require_turn = || {
+        if !is_join || joins::find(&name)?.is_some_and(|join| join.has_turn) {
+            Ok(())
+        } else {
+            Err(Report::new(
+                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("node \"{name}\" is not joining"),
+            )
+            .detail("Its join has not begun, or was canceled.")
+            .hint("See ha.status_join."))
+        }
     };
     dormancy::wake_for_join(&require_turn)?;
     if schema_mode::is_automatic() && ddl_log::suspended_by().as_ref() != Some(&name) {
@@ -210,9 +213,10 @@ pub(crate) fn ddl_resume(name: String) -> SqlResult<bool> {
 
 fn set_suspension(tag: &str, name: &str, node: Option<String>) -> SqlResult<()> {
     let action = Action::Suspend { node };
-    match schema_mode::is_automatic() {
-        true => log(tag, format!("join of node {name}"), action).map(drop),
-        false => bookkeeping::perform(&action),
+    if schema_mode::is_automatic() {
+        log(tag, format!("join of node {name}"), action).map(drop)
+    } else {
+        bookkeeping::perform(&action)
     }
 }
 

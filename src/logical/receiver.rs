@@ -500,9 +500,10 @@ impl Reporter {
     fn report(&mut self, shared: &layout::Subscription, now: bool) -> Result<Duration, StreamError> {
         self.checked_at = Instant::now();
         let (received, flushed, applied) = self.positions(shared);
-        let interval = match applied < received {
-            true => pg::status_interval().min(BEHIND_REPORT),
-            false => pg::status_interval(),
+        let interval = if applied < received {
+            pg::status_interval().min(BEHIND_REPORT)
+        } else {
+            pg::status_interval()
         };
         let synchronous = shared.synchronous.load(Acquire) != 0;
         let news = (flushed, applied) != (self.reported.1, self.reported.2)

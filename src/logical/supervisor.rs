@@ -559,12 +559,13 @@ fn supervise_subscription(
             supervised.backoff = backoff();
         }
         let is_outage = shared.contact.retries_soon.swap(false, AcqRel);
-        let (from, mut delay) = match is_outage {
-            true => (
+        let (from, mut delay) = if is_outage {
+            (
                 started,
                 OUTAGE_RECONNECT.min(guc::retry_max()).max(guc::retry_min()),
-            ),
-            false => (now, Duration::from_millis(supervised.backoff.next().0)),
+            )
+        } else {
+            (now, Duration::from_millis(supervised.backoff.next().0))
         };
         if write_sets::may_exist() && shared.failed_in_applier.load(Acquire) == 0 {
             delay = delay.min(STRICT_RECONNECT);

@@ -70,9 +70,10 @@ impl AdvisoryLock {
         let (tag, mode) = (self.waiters_tag(), pg_sys::RowExclusiveLock as LOCKMODE);
         // SAFETY: a session lock needs no transaction. Only `has_waiters` conflicts with it, for a moment.
         unsafe {
-            match is_waiting {
-                true => _ = pg_sys::LockAcquire(&tag, mode, true, false),
-                false => _ = pg_sys::LockRelease(&tag, mode, true),
+            if is_waiting {
+                pg_sys::LockAcquire(&tag, mode, true, false);
+            } else {
+                pg_sys::LockRelease(&tag, mode, true);
             }
         }
     }

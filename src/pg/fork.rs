@@ -26,10 +26,7 @@ impl Helper {
         match unsafe { fork_process() } {
             -1 => Err(io::Error::last_os_error()),
             0 => {
-                let code = super::bgworker::catch_within(|| match detach_from(parent) {
-                    true => work(),
-                    false => 1,
-                });
+                let code = super::bgworker::catch_within(|| if detach_from(parent) { work() } else { 1 });
                 let code = code.unwrap_or_else(|caught| {
                     pgrx::log!("pg_ha: helper process failed: {}", caught.describe());
                     1

@@ -25,9 +25,10 @@ pub(crate) fn set_valid(index: Oid, is_valid: bool) {
     let Some(table) = table_of(index).filter(|_| is_invalid(index) == is_valid) else {
         return;
     };
-    let action = match is_valid {
-        true => Flags::INDEX_CREATE_SET_VALID,
-        false => Flags::INDEX_DROP_CLEAR_VALID,
+    let action = if is_valid {
+        Flags::INDEX_CREATE_SET_VALID
+    } else {
+        Flags::INDEX_DROP_CLEAR_VALID
     };
     // SAFETY: a transactional update of the index's catalog row.
     bgworker::with_latest_snapshot(|| unsafe { pg_sys::index_set_state_flags(index, action) });

@@ -140,9 +140,10 @@ fn relation_id(table: Oid) -> pg_sys::LockRelId {
 
 impl TableLock {
     fn mode(self) -> LOCKMODE {
-        match self.exclusive {
-            true => pg_sys::AccessExclusiveLock as LOCKMODE,
-            false => pg_sys::ShareRowExclusiveLock as LOCKMODE,
+        if self.exclusive {
+            pg_sys::AccessExclusiveLock as LOCKMODE
+        } else {
+            pg_sys::ShareRowExclusiveLock as LOCKMODE
         }
     }
 

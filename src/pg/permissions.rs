@@ -88,10 +88,11 @@ impl Access {
 
     /// The role whose privileges count.
     pub(crate) fn role(&self) -> Oid {
-        match self.user == pg_sys::InvalidOid {
+        if self.user == pg_sys::InvalidOid {
             // SAFETY: reads this process's state.
-            true => unsafe { pg_sys::GetUserId() },
-            false => self.user,
+            unsafe { pg_sys::GetUserId() }
+        } else {
+            self.user
         }
     }
 

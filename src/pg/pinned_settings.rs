@@ -119,9 +119,12 @@ pub(crate) fn pin_program(conninfo: &mut Conninfo, command: &mut Command) -> Res
 /// and add what cannot be a startup option. The last statement returns no rows.
 pub(crate) fn session_sql() -> String {
     let set = |settings: &[Setting]| -> String {
-        let statement = |setting @ (name, value): &Setting| match *setting == search_path::PINNED_SETTING {
-            true => search_path::pinning_statement(),
-            false => format!("SET {} = '{}';", name.to_string_lossy(), value.to_string_lossy()),
+        let statement = |setting @ (name, value): &Setting| {
+            if *setting == search_path::PINNED_SETTING {
+                search_path::pinning_statement()
+            } else {
+                format!("SET {} = '{}';", name.to_string_lossy(), value.to_string_lossy())
+            }
         };
         let statements = settings.iter().map(statement);
         statements.collect()

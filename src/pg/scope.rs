@@ -67,9 +67,10 @@ impl Trust {
             return Trust::Superuser;
         }
         // SAFETY: catalog lookups, which find no membership for an OID that no role has.
-        match unsafe { compat::can_set_role(role, SUPERUSER) } {
-            true => Trust::Full,
-            false => Trust::Restricted,
+        if unsafe { compat::can_set_role(role, SUPERUSER) } {
+            Trust::Full
+        } else {
+            Trust::Restricted
         }
     }
 }
@@ -121,9 +122,10 @@ impl Scope {
     /// For a statement that a role has run on another node. It gets the rights that it had there, and keeps the session
     /// user. In a transaction.
     pub(crate) fn of_replay(role: Oid, is_restricted: bool) -> Scope {
-        let context = match is_restricted {
-            true => UserContext::current().restricted(role),
-            false => UserContext::current().with_user(role).switched(),
+        let context = if is_restricted {
+            UserContext::current().restricted(role)
+        } else {
+            UserContext::current().with_user(role).switched()
         };
         let mode = if is_superuser(role) {
             Mode::Session

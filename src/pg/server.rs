@@ -108,9 +108,10 @@ pub(crate) fn is_stopping() -> bool {
 pub(crate) fn own_wait_event() -> u32 {
     // SAFETY: null or this process's entry, in which it writes that one word itself.
     unsafe {
-        match pg_sys::MyProc.is_null() {
-            true => 0,
-            false => (&raw const (*pg_sys::MyProc).wait_event_info).read_volatile(),
+        if pg_sys::MyProc.is_null() {
+            0
+        } else {
+            (&raw const (*pg_sys::MyProc).wait_event_info).read_volatile()
         }
     }
 }

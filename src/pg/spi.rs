@@ -80,9 +80,12 @@ pub(crate) fn encoded<'a>(arguments: &[DatumWithOid<'a>]) -> Vec<DatumWithOid<'a
         let type_oid = argument.oid();
         // SAFETY: the datum is of its stated type and was made in memory; so is what it becomes.
         unsafe {
-            let datum = argument.datum().map(|datum| match encoding::is_utf8() {
-                true => datum.sans_lifetime(),
-                false => text::from_utf8_datum(datum.sans_lifetime(), type_oid),
+            let datum = argument.datum().map(|datum| {
+                if encoding::is_utf8() {
+                    datum.sans_lifetime()
+                } else {
+                    text::from_utf8_datum(datum.sans_lifetime(), type_oid)
+                }
             });
             DatumWithOid::new(datum, type_oid)
         }
@@ -329,12 +332,13 @@ fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>)
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    as_own_statement(|| match own_snapshot::is_next_users() {
-        true => {
+    as_own_statement(|| {
+        if own_snapshot::is_next_users() {
             let _running = scope::begin_change();
             run_with_latest_snapshot(sql, arguments, &mut |_| Ok(()))
+        } else {
+            execute_for_user(sql, arguments)
         }
-        false => execute_for_user(sql, arguments),
     })
 }
 

@@ -410,12 +410,13 @@ pub(crate) fn sender(pid: i32) -> Option<Sender> {
 fn sender_entries() -> impl Iterator<Item = *const pg_sys::WalSnd> {
     // SAFETY: the array has max_wal_senders elements and lives as long as the server.
     let (first, count) = unsafe {
-        match pg_sys::WalSndCtl.is_null() {
-            true => (std::ptr::null(), 0),
-            false => (
+        if pg_sys::WalSndCtl.is_null() {
+            (std::ptr::null(), 0)
+        } else {
+            (
                 (&raw const (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>(),
                 pg_sys::max_wal_senders,
-            ),
+            )
         }
     };
     (0..usize::try_from(count).unwrap_or_default()).map(move |index| first.wrapping_add(index))

@@ -40,9 +40,10 @@ pub(super) fn current() -> Config {
 
 /// A running process ignores a reload of such a setting, so the files are asked. `log_connections` can be a list.
 fn is_on_for_new_sessions(name: &CStr, files: &config::Files) -> bool {
-    let value = match config::comes_from_command_line(name) || !files.errors.is_empty() {
-        true => Some(text(&name.to_string_lossy())),
-        false => files.values.get(&*name.to_string_lossy()).cloned(),
+    let value = if config::comes_from_command_line(name) || !files.errors.is_empty() {
+        Some(text(&name.to_string_lossy()))
+    } else {
+        files.values.get(&*name.to_string_lossy()).cloned()
     };
     let value = value.unwrap_or_default().to_ascii_lowercase();
     !(matches!(&*value, "0" | "of" | "off") || "false".starts_with(&value) || "no".starts_with(&value))

@@ -123,13 +123,13 @@ unsafe fn examine(question: &LoginQuestion, reusable_until: Option<i64>) -> Resu
         verdict.reusable_until = reusable_until.map(|until| until.min(expiry));
     }
     if rule.checks_name {
-        let name = question
-            .certificate
-            .as_ref()
-            .and_then(|certificate| match rule.uses_distinguished_name {
-                true => CString::new(&certificate.distinguished_name[..]).ok(),
-                false => CString::new(&certificate.common_name[..]).ok(),
-            });
+        let name = question.certificate.as_ref().and_then(|certificate| {
+            if rule.uses_distinguished_name {
+                CString::new(&certificate.distinguished_name[..]).ok()
+            } else {
+                CString::new(&certificate.common_name[..]).ok()
+            }
+        });
         // SAFETY: the map's role checks read the catalogs, for which there is a transaction.
         if !name.is_some_and(|name| !name.is_empty() && unsafe { rule.maps(&name, &user) }) {
             verdict.refusal = Some(match verdict.method {

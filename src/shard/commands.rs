@@ -319,14 +319,13 @@ pub(crate) fn attach_group(name: &str, dsn: &str) -> SqlResult<usize> {
     }
     let original = find_group(&cluster, name)?.clone();
     // After an attach that was rolled back, the group has the new directory already.
-    let earlier = candidate
-        .description
-        .earlier
-        .as_ref()
-        .filter(|earlier| match earlier.is_copy {
-            true => earlier.uid == original.uid,
-            false => earlier.coordinator_uid.as_ref() == Some(&cluster.local_uid),
-        });
+    let earlier = candidate.description.earlier.as_ref().filter(|earlier| {
+        if earlier.is_copy {
+            earlier.uid == original.uid
+        } else {
+            earlier.coordinator_uid.as_ref() == Some(&cluster.local_uid)
+        }
+    });
     let is_same_node = |node: &Node| node.node_id == original.citus_node_id;
     let Some(earlier) =
         earlier.filter(|_| !original.attached && candidate.description.citus_node.iter().all(is_same_node))

@@ -15,9 +15,10 @@ use crate::router::session;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn transfer_mode(block_writes: bool) -> TransferMode {
-    match block_writes {
-        true => TransferMode::BlockWrites,
-        false => TransferMode::Auto,
+    if block_writes {
+        TransferMode::BlockWrites
+    } else {
+        TransferMode::Auto
     }
 }
 

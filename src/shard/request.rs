@@ -170,12 +170,13 @@ pub(super) fn report(own: WorkerReport, guest: Option<Guest>) -> SqlResult<Group
     };
     let member = |member: &pg_ha_router_api::topology::Member| Member {
         name: member.name.clone(),
-        address: match member.host.is_empty() && member.id == local.id {
-            true => own.address.clone(),
-            false => Address {
+        address: if member.host.is_empty() && member.id == local.id {
+            own.address.clone()
+        } else {
+            Address {
                 host: member.host.clone(),
                 port: member.port,
-            },
+            }
         },
         witness: member.role == Role::Witness,
     };

@@ -48,9 +48,10 @@ pub(super) fn shortened(error: &impl ToString) -> String {
 }
 
 pub(super) fn role_of(group: &Group) -> &'static str {
-    match group.is_coordinator() {
-        true => "coordinator",
-        false => "shard",
+    if group.is_coordinator() {
+        "coordinator"
+    } else {
+        "shard"
     }
 }
 
@@ -113,9 +114,10 @@ pub(crate) fn rows() -> SqlResult<Vec<Row>> {
             epoch: group.location.tenure.epoch,
             address: node.map(|node| node.address.to_string()),
             // Commands would take the original's members for the copy's.
-            members: match group.attached && !cluster.is_copy && cluster.local().is_some() {
-                true => group.location.members.clone(),
-                false => Vec::new(),
+            members: if group.attached && !cluster.is_copy && cluster.local().is_some() {
+                group.location.members.clone()
+            } else {
+                Vec::new()
             },
             citus_node_id: group.citus_node_id,
             shards: node.map(|node| citus::shard_count(node.group_id)).transpose()?,

@@ -224,9 +224,10 @@ fn recover(cluster: &Cluster) -> SqlResult<()> {
         for peer in peers {
             peer?.call::<_, Value>(&Request::Confirm)?;
         }
-        match citus::nodes()? == nodes {
-            true => Ok(()),
-            false => Err(unprepared("a primary has changed meanwhile")),
+        if citus::nodes()? == nodes {
+            Ok(())
+        } else {
+            Err(unprepared("a primary has changed meanwhile"))
         }
     })
 }

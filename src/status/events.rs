@@ -26,9 +26,10 @@ pub(crate) fn events_read() -> SqlResult<Vec<EventRow>> {
         .into_iter()
         .map(|event| EventRow {
             at: TimestampWithTimeZone::try_from(event.at - POSTGRES_EPOCH).ok(),
-            message: match concerns_event(&event.kind) {
-                true => redaction::error(event.message),
-                false => event.message,
+            message: if concerns_event(&event.kind) {
+                redaction::error(event.message)
+            } else {
+                event.message
             },
             node_name: event.node_name,
             kind: event.kind,

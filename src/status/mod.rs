@@ -51,9 +51,10 @@ const CONTROLLER_TIMEOUT_MS: u64 = 5_000;
 
 /// The database whose nodes are shown: this one, or the first if this one is not replicated.
 fn shown_database() -> Option<&'static layout::Database> {
-    match shmem::databases::is_unreplicated() {
-        true => shmem::databases::first(),
-        false => shmem::database(),
+    if shmem::databases::is_unreplicated() {
+        shmem::databases::first()
+    } else {
+        shmem::database()
     }
 }
 
@@ -140,12 +141,13 @@ fn members() -> Vec<NodeRow> {
             replay_lag: (view.replay_lag >= 0).then_some(view.replay_lag),
             sync_state: view.sync_state.to_option(),
             lease_remaining: lease.filter(|_| view.is_local),
-            last_error: match is_stale && view.is_local {
-                true => Some(format!(
+            last_error: if is_stale && view.is_local {
+                Some(format!(
                     "its pg_ha controller has not run for {} s",
                     silence / 1000
-                )),
-                false => view.last_error.to_option(),
+                ))
+            } else {
+                view.last_error.to_option()
             },
             is_stalled: if is_stale { view.is_local } else { view.is_stalled },
         })
@@ -454,20 +456,21 @@ fn clock_wait_text(entry: &layout::Subscription) -> Option<String> {
 fn silence_text(entry: &layout::Subscription, provider: &str) -> Option<String> {
     let pause = entry.stream_pause().filter(|_| entry.status() != Status::Failed);
     let seconds = pause?.as_secs();
-    let report = match entry.is_silent() {
-        true => Report::new(Code::ERRCODE_CONNECTION_FAILURE, "provider does not answer")
+    let report = if entry.is_silent() {
+        Report::new(Code::ERRCODE_CONNECTION_FAILURE, "provider does not answer")
             .detail(format!(
                 "Nothing has arrived from the group of node \"{provider}\" for {seconds} s."
             ))
-            .hint("Check its primary, and the network in both directions."),
-        false => Report::new(
+            .hint("Check its primary, and the network in both directions.")
+    } else {
+        Report::new(
             Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "provider's walsender sends nothing",
         )
         .detail(format!(
             "The provider answers, but its stream has brought nothing for {seconds} s."
         ))
-        .hint("The walsender may be decoding a large transaction. See pg_stat_activity on the provider."),
+        .hint("The walsender may be decoding a large transaction. See pg_stat_activity on the provider.")
     };
     Some(report.to_string())
 }

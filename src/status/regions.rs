@@ -37,12 +37,13 @@ pub(crate) fn all() -> Vec<RegionRow> {
             relay: name_of(&group, view.relay),
             bytes_behind: known(view.bytes_behind),
             time_behind: known(view.time_behind),
-            obstacle: match is_stale {
-                true => Some(format!(
+            obstacle: if is_stale {
+                Some(format!(
                     "this server's pg_ha controller has not run for {} s",
                     silence / 1000
-                )),
-                false => view.obstacle.to_option(),
+                ))
+            } else {
+                view.obstacle.to_option()
             },
             is_remote: view.is_remote,
         })

@@ -17,9 +17,10 @@ fn node_in(oid: u32) -> SqlResult<Option<(Identity, bool)>> {
     let is_further = shmem::databases::further()
         .iter()
         .any(|further| further.oid == oid);
-    let identity = match shmem::databases::is_further() {
-        true => identity::on_disk()?,
-        false => identity::current()?,
+    let identity = if shmem::databases::is_further() {
+        identity::on_disk()?
+    } else {
+        identity::current()?
     };
     let own = server::system_identifier().to_string();
     let identity = identity

@@ -105,9 +105,10 @@ fn require_own_contents(store: &dyn Store, location: &str, member: &Member, own:
         private.path().join("segment"),
     );
     let is_archived = store.fetch(Path::new(&member.data_directory), &name, &path)?;
-    match is_archived && fs::read(path)?.get(24..32) != Some(&member.system_identifier.to_ne_bytes()) {
-        true => Err(foreign(location, "another cluster")),
-        false => Ok(()),
+    if is_archived && fs::read(path)?.get(24..32) != Some(&member.system_identifier.to_ne_bytes()) {
+        Err(foreign(location, "another cluster"))
+    } else {
+        Ok(())
     }
 }
 
@@ -138,11 +139,12 @@ pub(crate) fn require_configured(state_directory: &Path) -> Result<()> {
         // The controller replaces a damaged file.
         entries.is_none_or(|entries| entries.contains_key(config::ENTRY) || entries.contains_key(QUEUE_ENTRY))
     };
-    match files::if_exists(fs::read(state_directory.join(ENTRIES_FILE)))?.is_some_and(is_configured) {
-        true => Ok(()),
-        false => Err(Error::new(
-            "this server's group has not configured backups, so the location may belong to another group",
-        )
-        .hint("On a copy of a server, turn archive_mode off, or call ha.backup_configure() with a new location.")),
+    if files::if_exists(fs::read(state_directory.join(ENTRIES_FILE)))?.is_some_and(is_configured) {
+        Ok(())
+    } else {
+        Err(Error::new(
+        "this server's group has not configured backups, so the location may belong to another group",
+    )
+    .hint("On a copy of a server, turn archive_mode off, or call ha.backup_configure() with a new location."))
     }
 }

@@ -23,9 +23,10 @@ pub(crate) fn catch_signals() -> Result<()> {
 }
 
 pub(crate) fn check_interrupt() -> Result<()> {
-    match INTERRUPTED.load(Ordering::Relaxed) {
-        true => Err(Error::new("interrupted by a signal")),
-        false => Ok(()),
+    if INTERRUPTED.load(Ordering::Relaxed) {
+        Err(Error::new("interrupted by a signal"))
+    } else {
+        Ok(())
     }
 }
 

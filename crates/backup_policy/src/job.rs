@@ -52,9 +52,10 @@ impl OwnWal {
     #[must_use]
     pub fn covers(self, own: &History, archive: &History, archived: u64) -> bool {
         // A deposed primary may have archived WAL beyond the fork.
-        let is_written = match archive.timeline == own.timeline {
-            true => archived <= self.end,
-            false => own.contains(archive.timeline, 0),
+        let is_written = if archive.timeline == own.timeline {
+            archived <= self.end
+        } else {
+            own.contains(archive.timeline, 0)
         };
         archive.timeline >= self.first_timeline && is_written && own.past.starts_with(&archive.past)
     }

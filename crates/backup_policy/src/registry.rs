@@ -191,9 +191,10 @@ impl Queue {
     /// Why the last expiry in a repository failed.
     #[must_use]
     pub fn expire_error(&self, repo: u32) -> Option<&str> {
-        match is_first_repo(&repo) {
-            true => self.expire_error.as_deref(),
-            false => self.other_expire_errors.get(&repo).map(String::as_str),
+        if is_first_repo(&repo) {
+            self.expire_error.as_deref()
+        } else {
+            self.other_expire_errors.get(&repo).map(String::as_str)
         }
     }
 

@@ -94,9 +94,10 @@ fn start_writer(site: &Site<'_>, cluster: &Cluster<'_>, is_patient: bool) -> Res
     cluster.sql("TRUNCATE acknowledged")?;
     let (user, psql) = (site.user.clone(), site.prefix.bin.join("psql"));
     let psql = move || server::program(&user, &psql, &[], &[]);
-    let writer = match is_patient {
-        true => Writer::start_patient(psql, cluster.client_dsn()),
-        false => Writer::start(psql, cluster.client_dsn(), 1),
+    let writer = if is_patient {
+        Writer::start_patient(psql, cluster.client_dsn())
+    } else {
+        Writer::start(psql, cluster.client_dsn(), 1)
     };
     ensure!(await_writes(&writer), "the client cannot write");
     writer.take_longest_gap();
@@ -193,9 +194,12 @@ fn growth_rows(site: &Site<'_>, cluster: &Cluster<'_>) -> Result<Vec<Vec<String>
             ]);
         }
         let shards = cluster.groups.len() - 1;
-        let cell = |column: usize| match column == 0 || shards > 0 {
-            true => figure(median(rounds.iter().map(|round| round[column]))),
-            false => "-".to_owned(),
+        let cell = |column: usize| {
+            if column == 0 || shards > 0 {
+                figure(median(rounds.iter().map(|round| round[column])))
+            } else {
+                "-".to_owned()
+            }
         };
         let groups = if shards == 0 {
             "not sharded".to_owned()

@@ -554,10 +554,11 @@ pub fn decode_state(bytes: &[u8]) -> Result<GroupState, WireError> {
         }
         has_entries = r.bool()?;
     }
-    let entries = match has_entries {
-        false => Entries::default(),
-        true => Entries::of(r.list(|r| Ok((r.text()?, r.text()?)))?)
-            .map_err(|_| WireError::Inconsistent("invalid entries"))?,
+    let entries = if !has_entries {
+        Entries::default()
+    } else {
+        Entries::of(r.list(|r| Ok((r.text()?, r.text()?)))?)
+            .map_err(|_| WireError::Inconsistent("invalid entries"))?
     };
     reader.end()?;
     if members.is_empty() || members.len() > MEMBERS_MAX || history.len() > HISTORY_READABLE {

@@ -31,12 +31,13 @@ impl Toolchain {
         }
         let from_conda_forge =
             || Self::of(&prerequisites::from_conda_forge(&format!("rust=1.{minor}"))?.join("bin/rustc"));
-        let toolchain = match apt::is_available() {
-            true => Self::debian(None).or_else(|error| {
+        let toolchain = if apt::is_available() {
+            Self::debian(None).or_else(|error| {
                 say!("{error:#}");
                 from_conda_forge()
-            }),
-            false => from_conda_forge(),
+            })
+        } else {
+            from_conda_forge()
         }
         .with_context(|| format!("this build needs Rust 1.{minor} or later, which could not be fetched"))?;
         ensure!(

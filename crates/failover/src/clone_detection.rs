@@ -53,9 +53,10 @@ impl CloneDetector {
                 now
             }
         };
-        match answered > since {
-            true => Claim::Duplicate,
-            false => Claim::Unclear,
+        if answered > since {
+            Claim::Duplicate
+        } else {
+            Claim::Unclear
         }
     }
 }

@@ -48,11 +48,10 @@ pub fn notice(view: &MemberView) -> Option<CommitNotice> {
     };
     let shortfall = shortfall(state, view.me, confirms)
         .filter(|_| governs_commits(state) || !state.detached.is_empty())?;
-    let hint = match shortfall.stops {
-        true => STRICT_ADVICE,
-        false => {
-            "Bring a standby back. To have commits stop instead, run SELECT ha.config_set('sync_strict', 'on')."
-        }
+    let hint = if shortfall.stops {
+        STRICT_ADVICE
+    } else {
+        "Bring a standby back. To have commits stop instead, run SELECT ha.config_set('sync_strict', 'on')."
     };
     Some(CommitNotice {
         stops: shortfall.stops,

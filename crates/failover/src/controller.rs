@@ -316,9 +316,10 @@ impl Controller {
                 // The primary accepts commits until it is ready to switch over. A closed fence stays closed.
                 self.wants_drain = self.data_check == DataCheck::Passed
                     && Preparation::step(&mut self.preparation, &self.view, &mut self.outbox);
-                match self.wants_drain && (self.routers_drained || self.view.fence.opened.is_none()) {
-                    true => TargetAction::Switchover,
-                    false => TargetAction::Lead,
+                if self.wants_drain && (self.routers_drained || self.view.fence.opened.is_none()) {
+                    TargetAction::Switchover
+                } else {
+                    TargetAction::Lead
                 }
             }
             target => target,

@@ -594,9 +594,10 @@ pub(crate) mod tests {
                     for (member, peer) in &mut leader.peers {
                         peer.at = leader.now;
                         let is_chosen = member.get() == 3;
-                        peer.status.condition = match is_chosen {
-                            true => Condition::Primary,
-                            false => Condition::Attached,
+                        peer.status.condition = if is_chosen {
+                            Condition::Primary
+                        } else {
+                            Condition::Attached
                         };
                         let received = if receives { *second } else { 1000 };
                         if let Some(end) = peer.status.end.as_mut().filter(|_| !is_chosen) {

@@ -442,9 +442,10 @@ impl MemberLoop {
         let (view, raft, failover) = (self.view(), &self.raft_queues, &self.failover_queues);
         let may_wait = now >= self.hurry_until && is_steady(view);
         let is_due = |id: &MemberId| {
-            let has_messages = match may_wait {
-                true => failover.has_urgent_messages(id.node) || raft.has_urgent_messages(*id),
-                false => failover.has_messages(id.node) || raft.has_messages(*id),
+            let has_messages = if may_wait {
+                failover.has_urgent_messages(id.node) || raft.has_urgent_messages(*id)
+            } else {
+                failover.has_messages(id.node) || raft.has_messages(*id)
             };
             let interval = match view.server.role {
                 ServerRole::Rejoining => Millis(view.heartbeat().0 / POLLS_PER_HEARTBEAT),

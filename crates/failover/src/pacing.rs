@@ -42,10 +42,12 @@ pub(crate) fn request_interval(view: &MemberView, peer: NodeId) -> Millis {
     };
     let is_distant = state.region_of(view.me) != state.region_of(peer)
         && (is_remote_learner(view.me) || is_remote_learner(peer));
-    match is_distant {
+    if is_distant {
         // A status counts for one lease.
-        true => heartbeat.max(MAX_DISTANT_INTERVAL.min(Millis(state.settings.lease_duration.0 / 2))),
-        false => heartbeat,
+
+        heartbeat.max(MAX_DISTANT_INTERVAL.min(Millis(state.settings.lease_duration.0 / 2)))
+    } else {
+        heartbeat
     }
 }
 

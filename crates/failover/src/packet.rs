@@ -157,9 +157,10 @@ impl GenerationReport {
     }
 
     pub(crate) fn terms(&self) -> Option<Readmission> {
-        Some(match self.ordered_back? {
-            true => Readmission::Ordered,
-            false => Readmission::UnlessLastCopy,
+        Some(if self.ordered_back? {
+            Readmission::Ordered
+        } else {
+            Readmission::UnlessLastCopy
         })
     }
 

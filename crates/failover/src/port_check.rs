@@ -173,9 +173,12 @@ mod tests {
 
     #[test]
     fn a_suspicion_is_checked_at_once_and_a_failure_twice_more() {
-        let silent = probes(2, |at, _| match at < 3_000 {
-            true => (Connection::Working, true),
-            false => (Connection::Unanswered, false),
+        let silent = probes(2, |at, _| {
+            if at < 3_000 {
+                (Connection::Working, true)
+            } else {
+                (Connection::Unanswered, false)
+            }
         });
         assert_eq!(silent[..4], [3_000, 4_000, 5_000, 10_000]);
         let hearsay = probes(2, |at, view| {

@@ -197,9 +197,10 @@ impl Primary {
             true => state.settings.lease_duration,
             false => Millis(view.heartbeat().0 * 2),
         };
-        let longest_stall = match view.impairments.get(&view.me).is_some_and(|own| own.stalled) {
-            true => STALLED_PRIMARY_TIMEOUT,
-            false => LAST_STANDBY_TIMEOUT,
+        let longest_stall = if view.impairments.get(&view.me).is_some_and(|own| own.stalled) {
+            STALLED_PRIMARY_TIMEOUT
+        } else {
+            LAST_STANDBY_TIMEOUT
         };
         let since = last.or(self.started.filter(|_| wants_stream));
         since.is_some_and(|since| view.now.since(since) <= timeout)

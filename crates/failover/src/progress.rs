@@ -24,9 +24,10 @@ impl Standstill {
     /// Notes where the position was at a time.
     pub fn observe(&mut self, at: Millis, position: Lsn, has_work: bool) {
         self.start.take_if(|(known, _)| *known != position || !has_work);
-        self.duration = match has_work {
-            true => at.since(self.start.get_or_insert((position, at)).1),
-            false => Millis(0),
+        self.duration = if has_work {
+            at.since(self.start.get_or_insert((position, at)).1)
+        } else {
+            Millis(0)
         };
     }
 

@@ -91,9 +91,10 @@ pub fn regions(view: &MemberView) -> Vec<RegionStatus> {
     let is_heard = announced.is_some() && state.confirmed().is_some_and(|node| failover.is_fresh(node));
     let describe = |region: &str| {
         let is_home = state.home_region() == Some(region);
-        let end = match is_home {
-            true => known.filter(|_| is_heard),
-            false => region_end(view, region),
+        let end = if is_home {
+            known.filter(|_| is_heard)
+        } else {
+            region_end(view, region)
         };
         let bytes_behind = known.zip(end).map(|(known, end)| known.bytes_since(end));
         let reached_at = end.and_then(|end| view.announcements.last_time_at(end));

@@ -162,9 +162,10 @@ pub fn own_history(view: &MemberView) -> Vec<WalEnd> {
 
 /// How this stale member's WAL differs from the `history` of a later generation. None while it may still grow.
 pub(crate) fn divergence(view: &MemberView, history: &[WalEnd]) -> Option<Divergence> {
-    let is_final = match view.takes_over_by_region() {
-        true => view.is_detached(),
-        false => view.server.role == ServerRole::Standby,
+    let is_final = if view.takes_over_by_region() {
+        view.is_detached()
+    } else {
+        view.server.role == ServerRole::Standby
     };
     // A long history arrives without its oldest timelines.
     let mut own = own_history(view);

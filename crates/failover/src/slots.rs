@@ -288,9 +288,12 @@ mod tests {
 
     /// Node 1 is primary; `data` members with data, itself included, and `witnesses`.
     fn group(data: u32, witnesses: u32, coverage: Vec<SyncRule>) -> GroupState {
-        let kind = |number| match number <= data {
-            true => MemberKind::Data,
-            false => MemberKind::Witness,
+        let kind = |number| {
+            if number <= data {
+                MemberKind::Data
+            } else {
+                MemberKind::Witness
+            }
         };
         let settings = GroupSettings::default();
         GroupState {

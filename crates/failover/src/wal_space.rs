@@ -107,9 +107,10 @@ impl DiskGuard {
     /// By how much the threshold is divided, and the least WAL for which a slot is given up.
     fn threshold(&self, advances: bool) -> (u64, u64) {
         let least = 2 * self.segment;
-        match advances {
-            true => (2, least.max(self.reserve / 4)),
-            false => (1, least),
+        if advances {
+            (2, least.max(self.reserve / 4))
+        } else {
+            (1, least)
         }
     }
 }

@@ -163,9 +163,10 @@ impl Attempts {
 
     pub fn record(&mut self, sqlstate: &str) {
         self.all = self.all.saturating_add(1);
-        self.permanent = match is_transient(sqlstate) {
-            true => 0,
-            false => self.permanent.saturating_add(1),
+        self.permanent = if is_transient(sqlstate) {
+            0
+        } else {
+            self.permanent.saturating_add(1)
         };
     }
 

@@ -10,9 +10,10 @@ const FIRST_ESCAPE: u32 = 0x10_FF00;
 /// The character that stands for a byte. ASCII stands for itself.
 #[must_use]
 pub fn escape(byte: u8) -> char {
-    match byte.is_ascii() {
-        true => char::from(byte),
-        false => char::from_u32(FIRST_ESCAPE + u32::from(byte)).unwrap_or(char::REPLACEMENT_CHARACTER),
+    if byte.is_ascii() {
+        char::from(byte)
+    } else {
+        char::from_u32(FIRST_ESCAPE + u32::from(byte)).unwrap_or(char::REPLACEMENT_CHARACTER)
     }
 }
 

@@ -232,12 +232,13 @@ fn redact(text: &str, is_of_row_work: bool) -> Cow<'_, str> {
 pub fn citus_error(text: &str) -> &str {
     let first = text.lines().next().unwrap_or_default();
     let message = first.split_once(": ").map_or(first, |(_level, message)| message);
-    match OF_CITUS_SERVERS
+    if OF_CITUS_SERVERS
         .iter()
         .any(|start| message.trim_start().starts_with(start))
     {
-        true => first,
-        false => WITHHELD,
+        first
+    } else {
+        WITHHELD
     }
 }
 

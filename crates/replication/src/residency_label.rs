@@ -58,9 +58,10 @@ impl Label {
     /// None if the text is no label. Neither the condition nor the names are checked.
     pub fn parse(text: &str) -> Option<Label> {
         let mut rest = text.trim();
-        let mut inherited = match take(&mut rest, "inherited") {
-            true => Inherited::All,
-            false => Inherited::Nothing,
+        let mut inherited = if take(&mut rest, "inherited") {
+            Inherited::All
+        } else {
+            Inherited::Nothing
         };
         let mut share = Share::default();
         if take(&mut rest, "local") {

@@ -60,9 +60,10 @@ impl Node {
     fn apply_next(&mut self, stream: &[Vec<Change>]) {
         let number = self.commits.len();
         for change in &stream[number] {
-            match change.conflicts(&self.rows) {
-                true => self.conflicts.push(number),
-                false => change.write(&mut self.rows),
+            if change.conflicts(&self.rows) {
+                self.conflicts.push(number)
+            } else {
+                change.write(&mut self.rows)
             }
         }
         self.commits.push(number);

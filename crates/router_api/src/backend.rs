@@ -81,9 +81,12 @@ pub struct Escaped<'a>(pub &'a [u8]);
 
 impl fmt::Display for Escaped<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| match is_plain(*byte) {
-            true => formatter.write_char(char::from(*byte)),
-            false => write!(formatter, "%{byte:02x}"),
+        self.0.iter().try_for_each(|byte| {
+            if is_plain(*byte) {
+                formatter.write_char(char::from(*byte))
+            } else {
+                write!(formatter, "%{byte:02x}")
+            }
         })
     }
 }

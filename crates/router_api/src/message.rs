@@ -153,9 +153,10 @@ impl Decoder {
     pub fn pop<T: DeserializeOwned>(&mut self) -> Result<Option<T>, DecodeError> {
         let Some(offset) = self.bytes[self.searched..].iter().position(|byte| *byte == b'\n') else {
             self.searched = self.bytes.len();
-            return match self.searched - self.start > MAX_BYTES {
-                true => Err(DecodeError::TooLong),
-                false => Ok(None),
+            return if self.searched - self.start > MAX_BYTES {
+                Err(DecodeError::TooLong)
+            } else {
+                Ok(None)
             };
         };
         let line = self.start..self.searched + offset;

@@ -271,9 +271,10 @@ fn a_backend_closes_the_statements_that_no_client_has() {
                     &batch(&[parse("s", &text(number, length)), run("s")]),
                 );
                 assert_eq!(router.server().statements.len(), 2);
-                match end.is_empty() {
-                    true => inserter = client(3 + number as u64),
-                    false => assert_eq!(router.relay(number % 2, &mut inserter, &end), Ok(true)),
+                if end.is_empty() {
+                    inserter = client(3 + number as u64)
+                } else {
+                    assert_eq!(router.relay(number % 2, &mut inserter, &end), Ok(true))
                 }
             }
             let parses = router.server().parses;

@@ -161,9 +161,10 @@ impl Follower {
 
     /// The members of the other groups that have data.
     pub fn targets(&self, now: u64) -> Vec<Target> {
-        let of_primary = match self.is_coordinator {
-            true => COORDINATOR_INTERVAL.0,
-            false => SHARD_INTERVAL.0,
+        let of_primary = if self.is_coordinator {
+            COORDINATOR_INTERVAL.0
+        } else {
+            SHARD_INTERVAL.0
         };
         let mut targets: Vec<Target> = Vec::new();
         for (uid, watch) in self.watches.iter().filter(|(uid, _)| **uid != self.own) {

@@ -63,9 +63,10 @@ pub fn state(
 /// The advice for a copy that stopped at the label `point`, while its coordinator stopped at `wanted`.
 pub fn mismatch_hint(point: &str, wanted: &str) -> String {
     let again = format!("Restore this group again, with --target-name {wanted}.");
-    match point < wanted {
-        true => format!("{again} Only if its archive ends before that, restore all groups to {point}."),
-        false => again,
+    if point < wanted {
+        format!("{again} Only if its archive ends before that, restore all groups to {point}.")
+    } else {
+        again
     }
 }
 

@@ -293,9 +293,10 @@ fn run(seed: u64, breakage: Breakage) -> Result<(), String> {
         let running = group.primary.honoured.running(group.primary.clock(cluster.now));
         running.iter().any(|lease| lease.reader == id(2))
     };
-    match cluster.groups[..2].iter().any(waits_for_dead) || cluster.pause.1 > 3000 {
-        true => Err("commits wait for a dead group for more than 3 s".to_owned()),
-        false => Ok(()),
+    if cluster.groups[..2].iter().any(waits_for_dead) || cluster.pause.1 > 3000 {
+        Err("commits wait for a dead group for more than 3 s".to_owned())
+    } else {
+        Ok(())
     }
 }
 
@@ -324,9 +325,10 @@ fn run_with_cut(seed: u64, cut: &[(usize, usize)]) -> Result<(), String> {
     }
     cluster.cut.clear();
     cluster.run_for(3000, false)?;
-    match cluster.groups.iter().all(|group| cluster.is_current(group)) {
-        true => Ok(()),
-        false => Err("a group has no lease 3 s after the cut".to_owned()),
+    if cluster.groups.iter().all(|group| cluster.is_current(group)) {
+        Ok(())
+    } else {
+        Err("a group has no lease 3 s after the cut".to_owned())
     }
 }
 

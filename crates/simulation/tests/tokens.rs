@@ -268,9 +268,10 @@ impl Cluster {
         if memory.followers.advances(token.giver, now) && self.breakage != Breakage::IgnoresUnheard {
             requesters.retain(|group| !memory.unheard[token.giver as usize].contains(group + 1));
         }
-        match token.holder as usize == here {
-            true => memory.succession.step(token, &requesters, &memory.followers, now),
-            false => Choice::default(),
+        if token.holder as usize == here {
+            memory.succession.step(token, &requesters, &memory.followers, now)
+        } else {
+            Choice::default()
         }
     }
 
@@ -486,12 +487,13 @@ fn run(seed: u64, breakage: Breakage) -> Result<i64, String> {
     if members.iter().any(|group| group.memory.waiting > 0) {
         return Err("a request is never served".to_owned());
     }
-    match members
+    if members
         .iter()
         .all(|group| (group.token, &group.rows) == (members[0].token, &members[0].rows))
     {
-        true => Ok(members[0].token.number),
-        false => Err("the groups end differently".to_owned()),
+        Ok(members[0].token.number)
+    } else {
+        Err("the groups end differently".to_owned())
     }
 }
 
@@ -526,9 +528,10 @@ fn run_with_cut(
         }
     }
     cluster.cut.clear();
-    match cluster.run_clients(&ALL, 2000)?.contains(&0) {
-        true => Err("a group does not write after the cut".to_owned()),
-        false => Ok(()),
+    if cluster.run_clients(&ALL, 2000)?.contains(&0) {
+        Err("a group does not write after the cut".to_owned())
+    } else {
+        Ok(())
     }
 }
 

@@ -28,9 +28,10 @@ pub(crate) fn run(arguments: &ImageArguments) -> Result<()> {
     let library = extension::build_unless(arguments.no_build, &server, profile)?;
     let context = layout::target(Some("image"));
     fill_context(&context, server.major, &library)?;
-    let base = match arguments.debootstrap {
-        true => Some(import_system(engine, server.major)?),
-        false => arguments.base.clone(),
+    let base = if arguments.debootstrap {
+        Some(import_system(engine, server.major)?)
+    } else {
+        arguments.base.clone()
     };
     let tag = arguments.tag.clone().unwrap_or_else(|| default_tag(server.major));
     let mut build = engine.build();

@@ -52,9 +52,10 @@ pub(crate) fn wait_for(node: &Node, target: &str, accepts: impl Fn(&Response) ->
         TIMEOUT,
         || {
             let response = get(node, target)?;
-            Ok(match accepts(&response) {
-                true => Probe::Ready(response),
-                false => Probe::NotYet(format!("{} {}", response.status, response.body)),
+            Ok(if accepts(&response) {
+                Probe::Ready(response)
+            } else {
+                Probe::NotYet(format!("{} {}", response.status, response.body))
             })
         },
     )

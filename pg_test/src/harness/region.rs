@@ -131,9 +131,10 @@ impl Region {
         }
         self.cluster.on_all(|node| {
             let is_standby = self.members.contains(&node.number) && node.number != first.number;
-            match is_standby {
-                true => node.copy_from(first).and_then(|()| node.start()),
-                false => Ok(()),
+            if is_standby {
+                node.copy_from(first).and_then(|()| node.start())
+            } else {
+                Ok(())
             }
         })?;
         self.wait_complete()

@@ -215,9 +215,10 @@ fn run_scenario(scenario: &Scenario, install: &Arc<Install>, options: Options) -
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => "the scenario itself panicked (see above)".to_owned(),
     };
-    let outcome = match reason.contains(wrong_rows::MARK) {
-        true => Outcome::WrongRows,
-        false => Outcome::Failed,
+    let outcome = if reason.contains(wrong_rows::MARK) {
+        Outcome::WrongRows
+    } else {
+        Outcome::Failed
     };
     ending(outcome, &reason, stage.describe())
 }

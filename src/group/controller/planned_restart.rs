@@ -176,9 +176,10 @@ impl Controller {
                 Some("\"ha.restart_command\" failed; see its ha.events".to_owned());
             return;
         }
-        let message = match reinit {
-            true => "restarting to take a new base backup, as requested",
-            false => "restarting as requested",
+        let message = if reinit {
+            "restarting to take a new base backup, as requested"
+        } else {
+            "restarting as requested"
         };
         pgrx::log!("pg_ha controller: {message}");
         events::record("restart", Severity::Info, message, json!({}));

@@ -53,9 +53,10 @@ pub(super) fn load() -> Result<Vec<Record>, RaftError> {
 
 /// Makes records durable. `has_records`: the log has some already.
 pub(super) fn write(persist: &Persist, has_records: bool) -> Result<(), state_dir::Error> {
-    match persist.rewrite {
-        true => membership::replace_log(&encode(&persist.records)),
-        false => membership::append_log(&encode(&persist.records), has_records),
+    if persist.rewrite {
+        membership::replace_log(&encode(&persist.records))
+    } else {
+        membership::append_log(&encode(&persist.records), has_records)
     }
 }
 

@@ -127,13 +127,14 @@ impl Routers {
 
     /// Whether a switchover may close the fence, as far as the routers are concerned.
     pub(super) fn allow_switchover(&mut self, view: &View) -> bool {
-        match view
+        if view
             .local
             .as_ref()
             .is_some_and(|local| local.core.rules().wants_drain())
         {
-            true => self.drain(view),
-            false => self.busy(view, None).is_empty(),
+            self.drain(view)
+        } else {
+            self.busy(view, None).is_empty()
         }
     }
 
@@ -143,13 +144,15 @@ impl Routers {
             return Vec::new();
         };
         let members = local.state().into_iter().flat_map(|state| state.members.values());
-        let report = |member: &Member| match member.id == local.me {
-            true => self.report.as_ref(),
-            false => view
-                .peer_status
-                .get(&member.id.node)
-                .filter(|_| view.is_responsive(member.id.node))
-                .and_then(|peer| peer.member_status.router.as_ref()),
+        let report = |member: &Member| {
+            if member.id == local.me {
+                self.report.as_ref()
+            } else {
+                view.peer_status
+                    .get(&member.id.node)
+                    .filter(|_| view.is_responsive(member.id.node))
+                    .and_then(|peer| peer.member_status.router.as_ref())
+            }
         };
         members
             .filter(|member| {
@@ -306,13 +309,15 @@ fn peer_reports(view: &View) -> impl Iterator<Item = &RouterReport> {
 /// For how long this member has heard from no majority. A majority is of no use to its router if only the others reach the
 /// primary, so that counts too.
 fn cut_off_for(view: &View, state: &GroupState, me: NodeId, start: Instant) -> Duration {
-    let silence = |node: NodeId| match node == me {
-        true => Duration::ZERO,
-        false => view
-            .peer_status
-            .get(&node)
-            .map_or(start, |peer| peer.at)
-            .elapsed(),
+    let silence = |node: NodeId| {
+        if node == me {
+            Duration::ZERO
+        } else {
+            view.peer_status
+                .get(&node)
+                .map_or(start, |peer| peer.at)
+                .elapsed()
+        }
     };
     let mut silences: Vec<Duration> = state.voters().map(|member| silence(member.id.node)).collect();
     silences.sort_unstable();

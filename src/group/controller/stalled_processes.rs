@@ -43,11 +43,12 @@ impl Process {
     fn new(pid: i32) -> Process {
         let title = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let title = String::from_utf8_lossy(&title);
-        let name = match pid == server::postmaster_id() {
-            true => Some("postmaster"),
-            false => NAMES
+        let name = if pid == server::postmaster_id() {
+            Some("postmaster")
+        } else {
+            NAMES
                 .into_iter()
-                .find(|name| title.contains(&format!(": {name}"))),
+                .find(|name| title.contains(&format!(": {name}")))
         };
         Process {
             name,

@@ -30,9 +30,12 @@ pub(super) fn set_draining(is_draining: bool) {
 
 /// Whether one of them has a transaction open here, or could begin one.
 pub(super) fn are_busy() -> bool {
-    shared().is_some_and(|shared| match shared.is_draining.load(SeqCst) {
-        true => shared.busy.load(SeqCst) > 0,
-        false => shared.are_present(),
+    shared().is_some_and(|shared| {
+        if shared.is_draining.load(SeqCst) {
+            shared.busy.load(SeqCst) > 0
+        } else {
+            shared.are_present()
+        }
     })
 }
 

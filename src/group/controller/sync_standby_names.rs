@@ -57,9 +57,10 @@ impl SyncStandbyNames {
 
     /// The value that `synchronous_standby_names` should have for a rule.
     fn names(&self, state: &GroupState, rule: &SyncRule) -> String {
-        match self.avoids_first {
-            true => quorum_names(state, rule),
-            false => application_name::synchronous_names(state, rule),
+        if self.avoids_first {
+            quorum_names(state, rule)
+        } else {
+            application_name::synchronous_names(state, rule)
         }
     }
 

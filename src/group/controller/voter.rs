@@ -97,9 +97,10 @@ fn load_member() -> Result<LocalMember, End> {
 }
 
 fn end_of(error: RaftError) -> End {
-    match error.is_state_loss() {
-        true => End::NoVote(error.to_string()),
-        false => End::Failed(error.to_string()),
+    if error.is_state_loss() {
+        End::NoVote(error.to_string())
+    } else {
+        End::Failed(error.to_string())
     }
 }
 

@@ -101,16 +101,18 @@ fn can_still_abort() -> bool {
 }
 
 extern "C-unwind" fn on_cancel(_signal: c_int) {
-    match IS_ACTIVE.load(SeqCst) {
-        true => CANCEL.defer(),
-        false => CANCEL.deliver(),
+    if IS_ACTIVE.load(SeqCst) {
+        CANCEL.defer()
+    } else {
+        CANCEL.deliver()
     }
 }
 
 extern "C-unwind" fn on_terminate(_signal: c_int) {
-    match IS_ACTIVE.load(SeqCst) && !can_still_abort() {
-        true => TERMINATE.defer(),
-        false => TERMINATE.deliver(),
+    if IS_ACTIVE.load(SeqCst) && !can_still_abort() {
+        TERMINATE.defer()
+    } else {
+        TERMINATE.deliver()
     }
 }
 

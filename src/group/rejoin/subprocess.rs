@@ -166,9 +166,10 @@ pub(super) fn run(
         (output.messages + &output.partial_line).trim(),
         program.dsn,
     ));
-    match status.success() {
-        true => Ok(output),
-        false => Err(ProgramError::Failed { name, status, output }),
+    if status.success() {
+        Ok(output)
+    } else {
+        Err(ProgramError::Failed { name, status, output })
     }
 }
 
@@ -195,9 +196,10 @@ fn watch(
         let progress = output.progress;
         let activity = activity::of(child.id(), progress.phase == Phase::CopyingWal);
         let seen = Some((activity.counter, progress));
-        idle = match std::mem::replace(&mut last_seen, seen) == seen {
-            true => idle + round.elapsed().min(LONGEST_ROUND),
-            false => Duration::ZERO,
+        idle = if std::mem::replace(&mut last_seen, seen) == seen {
+            idle + round.elapsed().min(LONGEST_ROUND)
+        } else {
+            Duration::ZERO
         };
         let cause = match activity.wait {
             Wait::Suspended => format!("{name} is suspended"),

@@ -321,9 +321,10 @@ impl OverlappingSubscriptions {
                 .filter(|(uid, _)| *uid != self.provider_uid)
                 .any(|(_, path_origin)| path_origin.progress() >= id.position);
             // Two paths of this provider may deliver parts of one transaction, but never the same part.
-            Ok(match delivered {
-                true => DedupState::late(applied_changes::recorded_digests(id)?),
-                false => DedupState::first(),
+            Ok(if delivered {
+                DedupState::late(applied_changes::recorded_digests(id)?)
+            } else {
+                DedupState::first()
             })
         })
     }

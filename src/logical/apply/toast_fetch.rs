@@ -286,10 +286,7 @@ impl ToastFetcher {
                 break found;
             }
             if let Some(before) = &before {
-                let (mut found, seen) = match *before == query {
-                    true => (found, seen),
-                    false => self.query_row(target, before, lacking)?,
-                };
+                let (mut found, seen) = if *before == query { (found, seen) } else { self.query_row(target, before, lacking)? };
                 // Whether there is a row, and what its version was.
                 let exists = found.pop().flatten().is_some();
                 found.truncate(target.columns.len());

@@ -220,22 +220,23 @@ impl Layout {
                 relation::label(self.table)
             ),
         );
-        match has_own_rows {
-            true => report
-                .detail(format!(
-                    "This transaction has changed some of its rows, so the version of every other row must be stored. \
-                     There are more than \"ha.max_row_versions\" ({limit})."
-                ))
-                .hint("Run ALTER TABLE before the transaction changes rows of the table, or raise the limit."),
-            false => report
-                .detail(format!(
-                    "More than \"ha.max_row_versions\" ({limit}) rows are newer than changes that may still arrive from \
-                     other nodes."
-                ))
-                .hint(
-                    "Enable all subscriptions of this node, resolve ha.exceptions, and retry a few seconds after they \
-                     have caught up; or raise the limit.",
-                ),
+        if has_own_rows {
+            report
+        .detail(format!(
+            "This transaction has changed some of its rows, so the version of every other row must be stored. \
+             There are more than \"ha.max_row_versions\" ({limit})."
+        ))
+        .hint("Run ALTER TABLE before the transaction changes rows of the table, or raise the limit.")
+        } else {
+            report
+        .detail(format!(
+            "More than \"ha.max_row_versions\" ({limit}) rows are newer than changes that may still arrive from \
+             other nodes."
+        ))
+        .hint(
+            "Enable all subscriptions of this node, resolve ha.exceptions, and retry a few seconds after they \
+             have caught up; or raise the limit.",
+        )
         }
     }
 }

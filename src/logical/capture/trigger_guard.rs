@@ -285,13 +285,14 @@ fn enable(table: pg_sys::Oid, named: &[String]) {
             relation::label(table)
         );
         let detail = "pg_ha needs it to keep nodes identical. It fires for every local change, and for no replicated one.";
-        match named.contains(&name) {
-            true => Report::new(PgSqlErrorCode::ERRCODE_WARNING, message)
+        if named.contains(&name) {
+            Report::new(PgSqlErrorCode::ERRCODE_WARNING, message)
                 .detail(detail)
-                .warn(),
-            false => Report::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message)
+                .warn()
+        } else {
+            Report::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message)
                 .detail(detail)
-                .notice(),
+                .notice()
         }
     }
 }

@@ -103,9 +103,10 @@ pub(crate) fn ensure_for_path(replication_path: &ReplicationPath<'_>) -> Result<
     };
     let name = |ordinal: i32| {
         let number = ordinal.unsigned_abs();
-        let kind = match replication_path.path.is_empty() {
-            true => OriginKind::Direct(number),
-            false => OriginKind::Via(replication_path.path.clone(), number),
+        let kind = if replication_path.path.is_empty() {
+            OriginKind::Direct(number)
+        } else {
+            OriginKind::Via(replication_path.path.clone(), number)
         };
         OriginName {
             node: replication_path.node,

@@ -348,9 +348,10 @@ pub(crate) fn is_partner(group: impl Into<i32>) -> bool {
 
 /// The rules that hold for what is sent to a group.
 pub(crate) fn basis_towards(group: i32) -> Basis {
-    match partner() == Some((group, true)) {
-        true => |_| Share::default(),
-        false => by_rule,
+    if partner() == Some((group, true)) {
+        |_| Share::default()
+    } else {
+        by_rule
     }
 }
 

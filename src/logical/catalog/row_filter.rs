@@ -242,9 +242,10 @@ fn examine<T>(
         unsafe {
             let relation = pg_sys::relation_open(relation, pg_sys::AccessShareLock as i32);
             // The parser checks the domains within a constant, before the filter is refused for their type.
-            let result = match scope::is_raised() {
-                true => Scope::of_role((*(*relation).rd_rel).relowner).run(|| work(relation, &source)),
-                false => work(relation, &source),
+            let result = if scope::is_raised() {
+                Scope::of_role((*(*relation).rd_rel).relowner).run(|| work(relation, &source))
+            } else {
+                work(relation, &source)
             };
             pg_sys::relation_close(relation, pg_sys::NoLock as i32);
             result

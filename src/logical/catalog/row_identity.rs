@@ -211,12 +211,13 @@ unsafe fn with_root<R>(relation: Relation, read: impl FnOnce(Relation) -> R) -> 
         }
         let above = pg_sys::ffi::pg_guard_ffi_boundary(|| get_partition_ancestors((*relation).rd_id));
         let oid = pg_sys::list_nth_oid(above, above.as_ref()?.length - 1);
-        let (root, lock) = match pg_sys::HistoricSnapshotActive() {
-            true => (pg_sys::RelationIdGetRelation(oid), pg_sys::NoLock),
-            false => (
+        let (root, lock) = if pg_sys::HistoricSnapshotActive() {
+            (pg_sys::RelationIdGetRelation(oid), pg_sys::NoLock)
+        } else {
+            (
                 pg_sys::try_relation_open(oid, pg_sys::AccessShareLock as i32),
                 pg_sys::AccessShareLock,
-            ),
+            )
         };
         if root.is_null() {
             return None;

@@ -91,9 +91,10 @@ fn scheduled() -> SqlResult<()> {
             Ok(()) => {}
         }
     }
-    match providers.is_empty() {
-        true => Ok(()),
-        false => foreign_keys::find_orphans(),
+    if providers.is_empty() {
+        Ok(())
+    } else {
+        foreign_keys::find_orphans()
     }
 }
 

@@ -340,9 +340,10 @@ impl Comparison {
             format!("[{}]", keys.join(",")),
             self.for_repair,
         );
-        match self.for_repair {
-            true => shape.with_versions(&request.call(&shape.name), cluster.origin(self.groups[side])),
-            false => request.query(&shape.name, 5),
+        if self.for_repair {
+            shape.with_versions(&request.call(&shape.name), cluster.origin(self.groups[side]))
+        } else {
+            request.query(&shape.name, 5)
         }
     }
 }

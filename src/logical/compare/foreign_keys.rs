@@ -174,10 +174,11 @@ pub(crate) fn check() -> SqlResult<Option<Check>> {
     if keys.is_empty() {
         return Ok(None);
     }
-    let verdicts = match separate_session::is_needed() {
-        false => verdicts(&keys)?,
-        true => separate_session::ask(WORKER, &Request::Verdicts(keys.clone()))
-            .unwrap_or_else(|_| vec![None; keys.len()]),
+    let verdicts = if !separate_session::is_needed() {
+        verdicts(&keys)?
+    } else {
+        separate_session::ask(WORKER, &Request::Verdicts(keys.clone()))
+            .unwrap_or_else(|_| vec![None; keys.len()])
     };
     let (mut violated, mut incomplete) = (Vec::new(), 0);
     for (key, verdict) in keys.into_iter().zip(verdicts) {
@@ -230,9 +231,10 @@ pub(crate) fn orphan_keys(constraint: Oid, leaf: Oid) -> SqlResult<Vec<String>> 
             .iter()
             .all(|owner| permissions::has_privileges_of(caller, *owner))
     };
-    match scope::callers().into_iter().all(may_act) {
-        true => as_extension_owner(|| search.keys()),
-        false => separate_session::ask(WORKER, &Request::Keys(constraint.to_u32(), leaf.to_u32())),
+    if scope::callers().into_iter().all(may_act) {
+        as_extension_owner(|| search.keys())
+    } else {
+        separate_session::ask(WORKER, &Request::Keys(constraint.to_u32(), leaf.to_u32()))
     }
 }
 

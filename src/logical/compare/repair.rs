@@ -136,9 +136,10 @@ impl Repair {
                 comparison,
                 source,
             };
-            let outcomes = match self.dry_run {
-                true => vec![Outcome::Written; differences.len()],
-                false => writer.write(&differences)?,
+            let outcomes = if self.dry_run {
+                vec![Outcome::Written; differences.len()]
+            } else {
+                writer.write(&differences)?
             };
             for (difference, outcome) in differences.into_iter().zip(outcomes) {
                 match outcome {

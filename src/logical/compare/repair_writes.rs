@@ -113,10 +113,13 @@ impl Writer<'_> {
         self.on_target("ROLLBACK")?;
         let has_found = flags.contains('c');
         let is_delete = |row: &Difference| row.rows[self.source].is_none();
-        let fits = |(row, flag): (&&Difference, char)| match has_found {
-            true => flag != 'c' || is_delete(row),
-            // The conflict has ended meanwhile.
-            false => is_delete(row),
+        let fits = |(row, flag): (&&Difference, char)| {
+            if has_found {
+                flag != 'c' || is_delete(row)
+            } else {
+                // The conflict has ended meanwhile.
+                is_delete(row)
+            }
         };
         Ok(rows.iter().zip(flags.chars()).map(fits).collect())
     }
@@ -130,12 +133,14 @@ impl Writer<'_> {
             self.cluster.barrier(&self.comparison.groups)?;
             let batches = in_batches(wanted.iter().map(|position| &postponed[*position]));
             let batches: Vec<&[&Difference]> = batches.iter().map(Vec::as_slice).collect();
-            let attempt = self.attempt_exchange(&batches).map_err(|error| match is_conflict(&error) {
-                true => error.hint(
+            let attempt = self.attempt_exchange(&batches).map_err(|error| {
+                if !is_conflict(&error) {
+                    return error;
+                }
+                error.hint(
                     "The rows that win do not satisfy this constraint of the node that is repaired, or have changed \
                      meanwhile. Name a source, see ha.schema_diff(), or try again.",
-                ),
-                false => error,
+                )
             });
             match attempt? {
                 Attempt::Committed(flags) => {
@@ -186,9 +191,10 @@ impl Writer<'_> {
     fn end(&mut self, batches: &[&[&Difference]], written: Vec<bool>) -> SqlResult<Attempt> {
         self.cluster.barrier(&[self.comparison.groups[self.source]])?;
         let unchanged = self.unchanged(batches)?;
-        match unchanged.contains(&false) {
-            true => self.on_target("ROLLBACK").map(|_| Attempt::Outdated(unchanged)),
-            false => self.on_target("COMMIT").map(|_| Attempt::Committed(written)),
+        if unchanged.contains(&false) {
+            self.on_target("ROLLBACK").map(|_| Attempt::Outdated(unchanged))
+        } else {
+            self.on_target("COMMIT").map(|_| Attempt::Committed(written))
         }
     }
 

@@ -109,15 +109,16 @@ impl Shape {
         const KEY_COLUMNS: &str = "FROM unnest((x.indkey::int2[])[:x.indnkeyatts - 1]) WITH ORDINALITY k (attnum, place) \
                                    JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.attnum";
         // The same choice as that of `row_identity::key_index`, made in SQL because the other node makes it too.
-        let is_key = match schema_mode::covers_keyless_tables() {
-            true => format!(
+        let is_key = if schema_mode::covers_keyless_tables() {
+            format!(
                 "NOT c.relispartition AND x.indisunique AND NOT x.indisexclusion AND x.indimmediate AND x.indisvalid \
-                 AND x.indpred IS NULL AND x.indexprs IS NULL \
-                 AND (SELECT bool_and(a.attnotnull AND a.attgenerated = '' AND NOT EXISTS ( \
-                          SELECT FROM pg_constraint \
-                           WHERE conrelid = c.oid AND contype = 'n' AND NOT convalidated AND conkey[1] = a.attnum)) {KEY_COLUMNS})"
-            ),
-            false => "false".to_owned(),
+             AND x.indpred IS NULL AND x.indexprs IS NULL \
+             AND (SELECT bool_and(a.attnotnull AND a.attgenerated = '' AND NOT EXISTS ( \
+                      SELECT FROM pg_constraint \
+                       WHERE conrelid = c.oid AND contype = 'n' AND NOT convalidated AND conkey[1] = a.attnum)) {KEY_COLUMNS})"
+            )
+        } else {
+            "false".to_owned()
         };
         format!(
             "SELECT jsonb_build_object( \
@@ -248,14 +249,15 @@ impl Shape {
     }
 
     fn key_hash(&self) -> String {
-        match self.key.is_empty() {
-            true => self.row_hash(),
-            false => Shape::hash(
+        if self.key.is_empty() {
+            self.row_hash()
+        } else {
+            Shape::hash(
                 self.key
                     .iter()
                     .map(|column| (&column.name, &column.r#type))
                     .collect(),
-            ),
+            )
         }
     }
 
@@ -286,13 +288,14 @@ impl Shape {
     /// Returns one text: each bucket with the sum of its rows' hashes, as `bucket:sum`, in order and between spaces.
     pub(super) fn sums(&self) -> String {
         let (hash, table) = (self.row_hash(), self.paced());
-        let sums = match self.key.is_empty() {
+        let sums = if self.key.is_empty() {
             // OFFSET keeps the hash from being computed twice.
-            true => format!(
+            format!(
                 "hash & {}, sum(hash) FROM (SELECT {hash} FROM {table} OFFSET 0) h (hash)",
                 BUCKETS - 1
-            ),
-            false => format!("{}, sum({hash}) FROM {table}", self.bucket()),
+            )
+        } else {
+            format!("{}, sum({hash}) FROM {table}", self.bucket())
         };
         format!(
             "SELECT string_agg(bucket::text || ':' || total::text, ' ' ORDER BY bucket) \
@@ -302,9 +305,10 @@ impl Shape {
 
     /// Returns a line for each row of these buckets, in order: both hashes, the size, and the key for [`Shape::read`].
     pub(super) fn listing(&self, buckets: &[u32]) -> String {
-        let key = match self.key.is_empty() {
-            true => self.row_hash(),
-            false => texts_of(&self.key_names()),
+        let key = if self.key.is_empty() {
+            self.row_hash()
+        } else {
+            texts_of(&self.key_names())
         };
         let buckets: Vec<String> = buckets.iter().map(ToString::to_string).collect();
         // CASE makes the scan pace all rows, not only those of the buckets.
@@ -339,13 +343,14 @@ impl Shape {
                 pace::CONDITION
             );
         }
-        let more = match for_repair {
-            true => format!(
+        let more = if for_repair {
+            format!(
                 ", {}::text, t.tableoid::text, encode({}, 'hex')",
                 texts_of(&self.names()),
                 self.digest()
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         format!(
             "SELECT ARRAY[k.n::text, t.xmin::text, {hash}::text, {row}, {}{more}] FROM {from} ON {}",

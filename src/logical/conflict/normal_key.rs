@@ -153,13 +153,14 @@ impl KeyType {
             let text = |ignores_case, ignores_padding| {
                 let nondeterministic = self.collation != pg_sys::InvalidOid
                     && !pg_sys::get_collation_isdeterministic(self.collation);
-                match ignores_case || ignores_padding || nondeterministic {
-                    true => Kind::Text {
+                if ignores_case || ignores_padding || nondeterministic {
+                    Kind::Text {
                         ignores_case,
                         ignores_padding,
                         nondeterministic,
-                    },
-                    false => Kind::Exact,
+                    }
+                } else {
+                    Kind::Exact
                 }
             };
             match self.oid {

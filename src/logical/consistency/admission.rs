@@ -95,9 +95,10 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
         // SAFETY: the caller's promise; a query that changes or locks rows has a snapshot of its own.
         let is_complete = sets.is_empty()
             || unsafe {
-                match tables.locked.is_empty() {
-                    true => snapshot::renew_in_portal(query),
-                    false => snapshot::renew(query),
+                if tables.locked.is_empty() {
+                    snapshot::renew_in_portal(query)
+                } else {
+                    snapshot::renew(query)
                 }
             };
         if !is_complete {
@@ -123,9 +124,12 @@ pub(crate) unsafe fn before_query(query: &mut pg_sys::QueryDesc) -> SqlResult<()
         if reads_any {
             isolation::note_any_read(&write_sets::all());
         }
-        let read = || match reads_any {
-            true => write_sets::all().to_vec(),
-            false => sets_of(&tables.read),
+        let read = || {
+            if reads_any {
+                write_sets::all().to_vec()
+            } else {
+                sets_of(&tables.read)
+            }
         };
         for (set, arrival) in enter(read)? {
             set.lock().unshare(false);
@@ -176,9 +180,10 @@ fn before_copy(copy: &pg_sys::CopyStmt) -> SqlResult<Option<AfterStep>> {
     if copy.relation.is_null() || !applies() || copy.is_from && session::is_read_only() {
         return Ok(None);
     }
-    let lock = match copy.is_from {
-        true => pg_sys::RowExclusiveLock,
-        false => pg_sys::AccessShareLock,
+    let lock = if copy.is_from {
+        pg_sys::RowExclusiveLock
+    } else {
+        pg_sys::AccessShareLock
     };
     let missing_ok = pg_sys::RVROption::RVR_MISSING_OK;
     // SAFETY: it names a table. With the lock that COPY is about to take, the table keeps its level.
@@ -378,9 +383,10 @@ fn may_be_gone(group: i32) -> bool {
 }
 
 fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
-    let blocked_by = match tokens::get().is_some_and(|tokens| tokens.worker_pid.load(Acquire) != 0) {
-        true => slot.blocked_by.read(|text| text.to_option()),
-        false => Some("the token worker, which is not running".to_owned()),
+    let blocked_by = if tokens::get().is_some_and(|tokens| tokens.worker_pid.load(Acquire) != 0) {
+        slot.blocked_by.read(|text| text.to_option())
+    } else {
+        Some("the token worker, which is not running".to_owned())
     };
     if blocked_by.as_deref() == Some(FIRST_CONTACT) {
         return write_sets::awaits_contact(format!(
@@ -394,13 +400,10 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
     let part = catalog::holder_name(set.id)
         .filter(|_| names_link && catalog::current(set.id).is_some_and(|token| may_be_gone(token.holder)))
         .map(|holder| write_sets::part_hint(&holder));
-    let advice = match names_link {
-        true => {
-            "Check that both are up, the network between them, and ha.status_subscriptions at the end of that link."
-        }
-        false => {
-            "An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here."
-        }
+    let advice = if names_link {
+        "Check that both are up, the network between them, and ha.status_subscriptions at the end of that link."
+    } else {
+        "An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here."
     };
     let message = format!("could not obtain the token of write set \"{}\"", set.name);
     Report::new(

@@ -168,9 +168,10 @@ fn unreachable(has_majority: bool, failures: &[Report]) -> Outcome {
             error.detail_text().unwrap_or_default()
         )
     };
-    let message = match has_majority {
-        true => "could not obtain advisory lock because a group does not answer",
-        false => "could not obtain advisory lock because no majority of groups can be reached",
+    let message = if has_majority {
+        "could not obtain advisory lock because a group does not answer"
+    } else {
+        "could not obtain advisory lock because no majority of groups can be reached"
     };
     let error = Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
         .detail(failures.iter().map(reason).collect::<Vec<_>>().join(" "))

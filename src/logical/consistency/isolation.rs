@@ -37,9 +37,10 @@ fn with_reads<R>(work: impl FnOnce(&mut Vec<Read>) -> R) -> R {
 /// Notes that the transaction reads these tables. `unleased_from`: the horizon of a query that needs a lease, and may lack it.
 pub(super) fn note_reads(tables: &[Oid], unleased_from: Option<u32>) {
     // A serializable transaction also conflicts with the refresh of a materialized view that it reads.
-    let set_of = match snapshot::is_serializable() {
-        true => stale_reads::lease_for,
-        false => write_sets::of,
+    let set_of = if snapshot::is_serializable() {
+        stale_reads::lease_for
+    } else {
+        write_sets::of
     };
     for (set, table) in tables.iter().filter_map(|table| Some((set_of(*table)?, *table))) {
         let has_lease = || {

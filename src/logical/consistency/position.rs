@@ -31,9 +31,10 @@ impl Source {
 
     /// An origin's progress advances a moment before the commit is visible, except on a standby.
     fn is_visible(&self, lsn: Lsn) -> bool {
-        match server::in_recovery() {
-            true => self.durable() >= lsn.0,
-            false => position::is_applied(self.subscription_id, lsn.0),
+        if server::in_recovery() {
+            self.durable() >= lsn.0
+        } else {
+            position::is_applied(self.subscription_id, lsn.0)
         }
     }
 }
@@ -64,9 +65,10 @@ fn sources() -> SqlResult<(NodeId, Vec<Source>, Vec<i32>)> {
 /// A position that follows everything that this node has committed or applied.
 pub(crate) fn commit_position() -> SqlResult<String> {
     let (here, sources, _) = sources()?;
-    let own = match server::in_recovery() {
-        true => wal::replayed(),
-        false => Lsn(position::write_marker()),
+    let own = if server::in_recovery() {
+        wal::replayed()
+    } else {
+        Lsn(position::write_marker())
     };
     let others = sources
         .iter()

@@ -54,12 +54,13 @@ pub(crate) fn hides_calls(function: Oid) -> bool {
 
 /// Fails unless the caller of a replacement may call the original.
 pub(crate) fn require_privilege(original: Oid) -> SqlResult<()> {
-    match permissions::may_execute(original) {
-        true => Ok(()),
-        false => Err(Report::new(
+    if permissions::may_execute(original) {
+        Ok(())
+    } else {
+        Err(Report::new(
             Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
             format!("permission denied for function {}", redirect::name_of(original)),
-        )),
+        ))
     }
 }
 

@@ -165,9 +165,10 @@ fn no_lease(set: &WriteSet) -> Report {
 }
 
 fn outdated_snapshot(set: &WriteSet) -> Report {
-    let (code, what) = match snapshot::is_per_transaction() {
-        true => (Code::ERRCODE_T_R_SERIALIZATION_FAILURE, "transaction"),
-        false => (Code::ERRCODE_LOCK_NOT_AVAILABLE, "statement"),
+    let (code, what) = if snapshot::is_per_transaction() {
+        (Code::ERRCODE_T_R_SERIALIZATION_FAILURE, "transaction")
+    } else {
+        (Code::ERRCODE_LOCK_NOT_AVAILABLE, "statement")
     };
     Report::new(
         code,

@@ -123,9 +123,12 @@ impl Worker {
             .map(|slot| slot.granted_until.load(Acquire));
         let generation = shmem::database().map_or(0, |database| database.catalog_generation.load(Acquire));
         let version = (generation, self.shared.moves.load(Acquire));
-        let interval = |catalog: &Catalog| match catalog.is_wanted() {
-            true => READ_INTERVALS.1,
-            false => READ_INTERVALS.0,
+        let interval = |catalog: &Catalog| {
+            if catalog.is_wanted() {
+                READ_INTERVALS.1
+            } else {
+                READ_INTERVALS.0
+            }
         };
         let (mut catalog, read_at) = match self.catalog.take() {
             Some((catalog, at, of)) if of == version && at.elapsed() < interval(&catalog) => (catalog, at),
@@ -186,13 +189,12 @@ impl Worker {
         let is_for_ddl = slot.is_asked_for_ddl.load(Acquire);
         let has_long_writer = !kept.long_writers.0.is_empty()
             && (!is_for_ddl || bgworker::in_transaction(|| frozen_writers(&tag))?.is_empty());
-        let choice = match row.token.holder == self.here {
-            true => {
-                let candidates = catalog.candidates(row, &self.followers);
-                kept.succession
-                    .step(row.token, &candidates, &self.followers, boottime::now_ms())
-            }
-            false => Choice::default(),
+        let choice = if row.token.holder == self.here {
+            let candidates = catalog.candidates(row, &self.followers);
+            kept.succession
+                .step(row.token, &candidates, &self.followers, boottime::now_ms())
+        } else {
+            Choice::default()
         };
         let facts = catalog.facts(
             row,

@@ -102,9 +102,10 @@ pub(crate) fn await_everywhere(position: i64) {
 }
 
 fn step_sql(is_freezing: bool) -> &'static str {
-    match is_freezing {
-        true => "RELEASE step; SAVEPOINT step",
-        false => "BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT step",
+    if is_freezing {
+        "RELEASE step; SAVEPOINT step"
+    } else {
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SAVEPOINT step"
     }
 }
 
@@ -180,9 +181,10 @@ impl Link {
                 None => self.connect()?,
             };
             let limit = guc::connect_timeout() + REQUEST_WAIT;
-            let outcome = match std::mem::take(&mut self.is_sent) {
-                true => peer.finish(limit),
-                false => peer.simple_within(sql, limit),
+            let outcome = if std::mem::take(&mut self.is_sent) {
+                peer.finish(limit)
+            } else {
+                peer.simple_within(sql, limit)
             };
             match outcome {
                 Ok(rows) => {
@@ -259,9 +261,10 @@ impl Link {
 
     /// Takes back all steps.
     pub(super) fn thaw(&mut self) {
-        match self.is_freezing() && self.run("ROLLBACK").is_ok() {
-            true => self.phase = Phase::Idle,
-            false => self.close(),
+        if self.is_freezing() && self.run("ROLLBACK").is_ok() {
+            self.phase = Phase::Idle
+        } else {
+            self.close()
         }
     }
 
@@ -281,9 +284,10 @@ impl Link {
     pub(super) fn hand_over(&mut self, hold: &Request, keep: Option<&Request>) -> bool {
         if let Some(sql) = self.keep_sql(keep) {
             let is_kept = self.run(&sql).is_ok();
-            match is_kept {
-                true => self.phase = Phase::Idle,
-                false => self.close(),
+            if is_kept {
+                self.phase = Phase::Idle
+            } else {
+                self.close()
             }
             return is_kept;
         }

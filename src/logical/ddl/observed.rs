@@ -106,10 +106,11 @@ impl Observed {
                 Some((pg_sys::RelationRelationId, relation))
             }
             Access::Created(class, object, _) | Access::Altered(class, object) => {
-                match PARTS_OF_RELATIONS.contains(&class.to_u32()) {
-                    true => Some((pg_sys::RelationRelationId, object)),
+                if PARTS_OF_RELATIONS.contains(&class.to_u32()) {
+                    Some((pg_sys::RelationRelationId, object))
+                } else {
                     // Any statement may create the temporary schema.
-                    false => (class != pg_sys::NamespaceRelationId).then_some((class, object)),
+                    (class != pg_sys::NamespaceRelationId).then_some((class, object))
                 }
             }
             Access::Dropped(class, object) => {

@@ -98,16 +98,17 @@ impl Scope {
             let is_alone = !self.needs_freeze
                 && self.parent == Some(wanted.table)
                 && systable::partition_root(wanted.table) == wanted.table;
-            let family: Vec<Oid> = match is_alone {
-                true => vec![wanted.table],
-                false => spi::read(
+            let family: Vec<Oid> = if is_alone {
+                vec![wanted.table]
+            } else {
+                spi::read(
                     "WITH RECURSIVE family (oid) AS ( \
-                     SELECT coalesce(pg_partition_root($1)::oid, $1) \
-                     UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
-                 SELECT oid FROM family",
+                 SELECT coalesce(pg_partition_root($1)::oid, $1) \
+                 UNION SELECT inhrelid FROM family JOIN pg_inherits ON inhparent = oid) \
+             SELECT oid FROM family",
                     &[wanted.table.into()],
                     |row| row.get(1),
-                )?,
+                )?
             };
             let is_root = family.first() == Some(&wanted.table);
             for table in family {

@@ -99,9 +99,10 @@ pub(super) fn has_changed_only_temporary(tag: &str, changed: &[Object]) -> SqlRe
     )?;
     // A trigger, a rule or a policy with a temporary function or table is a permanent object too: only its normal
     // dependency leads there.
-    match among(&used)?.is_empty() {
-        true => Ok(false),
-        false => Err(uses_one(tag)),
+    if among(&used)?.is_empty() {
+        Ok(false)
+    } else {
+        Err(uses_one(tag))
     }
 }
 

@@ -36,9 +36,10 @@ impl Position {
 pub(super) fn suspend(source: &mut GroupConnection, joiner: &str) -> SqlResult<Position> {
     let suspend = |source: &mut GroupConnection| source.value("SELECT ha.ddl_suspend($1)::text", &[joiner]);
     Ok(Position {
-        number: match source.about.is_awake {
-            true => suspend(source)?,
-            false => source.with_timeout(WAKING, suspend)?,
+        number: if source.about.is_awake {
+            suspend(source)?
+        } else {
+            source.with_timeout(WAKING, suspend)?
         },
         mode: source.value("SELECT ha.schema_mode()", &[])?,
         woken_by_join: source.value("SELECT woken_by_join::text FROM ha.schema_state", &[])? == "true",

@@ -152,9 +152,12 @@ fn in_each(
     mut work: impl FnMut(&mut Database) -> SqlResult<()>,
 ) -> SqlResult<()> {
     databases.iter_mut().try_for_each(|database| {
-        work(database).map_err(|error| match database.is_named {
-            true => error.prefixed(&format!("database \"{}\"", database.name)),
-            false => error,
+        work(database).map_err(|error| {
+            if database.is_named {
+                error.prefixed(&format!("database \"{}\"", database.name))
+            } else {
+                error
+            }
         })
     })
 }
@@ -239,9 +242,10 @@ fn describe_writers(open: &[String]) -> SqlResult<String> {
         "open or prepared transaction",
         "open or prepared transactions",
     );
-    Ok(match places.is_empty() {
-        true => transactions,
-        false => format!("{transactions} ({})", places.join(", ")),
+    Ok(if places.is_empty() {
+        transactions
+    } else {
+        format!("{transactions} ({})", places.join(", "))
     })
 }
 

@@ -89,9 +89,10 @@ fn note(object: Oid) {
 /// A free OID that no other group chooses. None if the server may choose.
 pub(crate) fn choose_oid() -> SqlResult<Option<Oid>> {
     let Some(slot) = as_extension_owner(sequence::own_slot)? else {
-        return match as_extension_owner(groups::others)?.is_empty() {
-            true => Ok(None),
-            false => Err(no_slot()),
+        return if as_extension_owner(groups::others)?.is_empty() {
+            Ok(None)
+        } else {
+            Err(no_slot())
         };
     };
     loop {

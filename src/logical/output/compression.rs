@@ -111,9 +111,10 @@ unsafe fn put(kind: c_char, content: *const c_char, length: usize, may_block: bo
     }
     // SAFETY: the message is not empty, so it has an address, and it lives during the call.
     let message = unsafe { std::slice::from_raw_parts(content.cast(), length) };
-    match with_compressor(|compressor| compressor.push(message)) {
-        true => send_packet(may_block),
-        false => 0,
+    if with_compressor(|compressor| compressor.push(message)) {
+        send_packet(may_block)
+    } else {
+        0
     }
 }
 

@@ -77,9 +77,10 @@ pub(crate) unsafe fn plan(
     if has_view || calls_functions && tables.iter().any(is_ordinary) {
         reject_user_code();
     }
-    let author = match !calls_functions && trust::is_session_trusted() {
-        true => Author::of_tables(tables),
-        false => Author::unknown(),
+    let author = if !calls_functions && trust::is_session_trusted() {
+        Author::of_tables(tables)
+    } else {
+        Author::unknown()
     };
     Scope::of_role(NOBODY).run(|| Scope::of_author(author).run(|| next(query)))
 }

@@ -154,9 +154,10 @@ unsafe fn published(
         // Without its key a row would not be found: a column that became part of it is sent though no list has it.
         let needs_key = membership.update || membership.delete;
         let has_row_log = needs_key && row_identity::has_row_log(relation);
-        let identity = match has_row_log {
-            true => pg_sys::REPLICA_IDENTITY_FULL,
-            false => (*(*relation).rd_rel).relreplident as u8,
+        let identity = if has_row_log {
+            pg_sys::REPLICA_IDENTITY_FULL
+        } else {
+            (*(*relation).rd_rel).relreplident as u8
         };
         let full = identity == pg_sys::REPLICA_IDENTITY_FULL;
         let mut columns = Vec::with_capacity((*order).natts as usize);

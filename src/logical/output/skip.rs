@@ -145,9 +145,10 @@ unsafe extern "C-unwind" fn on_emit_log(data: *mut pg_sys::ErrorData) {
         };
         let xid = xact::full_id(xid);
         failures::stream_stopped(slot::own_name(), xid, lsn, &sqlstate);
-        let mut hint = match (*data).hint.is_null() {
-            true => Vec::new(),
-            false => [CStr::from_ptr((*data).hint).to_bytes(), b" "].concat(),
+        let mut hint = if (*data).hint.is_null() {
+            Vec::new()
+        } else {
+            [CStr::from_ptr((*data).hint).to_bytes(), b" "].concat()
         };
         hint.extend(advice(xid).bytes());
         (*data).hint = pg_sys::pstrdup(CString::new(hint).unwrap_or_default().as_ptr());

@@ -183,9 +183,10 @@ pub(super) fn probe(subscription: &PlannedSubscription) -> Probed {
         return Probed::NoPrimary;
     };
     let name = found.response.node.map(|node| node.node_name);
-    match members.len() > 1 && name.is_some() && name != now.present_node {
-        true => Probed::Moved,
-        false => Probed::Answers,
+    if members.len() > 1 && name.is_some() && name != now.present_node {
+        Probed::Moved
+    } else {
+        Probed::Answers
     }
 }
 

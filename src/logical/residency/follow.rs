@@ -51,10 +51,11 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     if !applies() {
         return None;
     }
-    let step = match context::is_repack() {
-        true => repack(),
+    let step = if context::is_repack() {
+        repack()
+    } else {
         // SAFETY: the function was chosen by the tree's tag.
-        false => unsafe { examine(statement.tree()) },
+        unsafe { examine(statement.tree()) }
     }?;
     let completes_table = super::restore::completes_table(statement);
     Some(AfterStep::new(move || {
@@ -102,9 +103,10 @@ fn check(table: Oid) -> SqlResult<()> {
     if private::is_committed() || !is_partial() || is_restore && !super::has_other_groups()? {
         return Ok(());
     }
-    match COMPLETES_TABLE.get() {
-        true => super::restore::check_incomplete(table),
-        false => checks::require_valid(table),
+    if COMPLETES_TABLE.get() {
+        super::restore::check_incomplete(table)
+    } else {
+        checks::require_valid(table)
     }
 }
 

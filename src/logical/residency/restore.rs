@@ -143,9 +143,10 @@ fn is_same(one: &Share, other: &Share) -> bool {
 /// The rule of its own with which a table has the residency of a label, under its present schema and parent.
 pub(super) fn rule_for(table: Oid, label: &Label) -> Option<Share> {
     let own = label.own_rule();
-    match is_same(&residency::by_rule_with(table, own.clone()), &label.share) {
-        true => own,
-        false => Some(label.share.clone()),
+    if is_same(&residency::by_rule_with(table, own.clone()), &label.share) {
+        own
+    } else {
+        Some(label.share.clone())
     }
 }
 
@@ -169,9 +170,12 @@ fn label_created(table: Oid, label: Label) -> SqlResult<()> {
 pub(super) fn label(table: Oid, label: SqlResult<Label>) -> SqlResult<()> {
     let is_created = PROGRESS
         .with_borrow(|progress| progress.created.contains(&table) && !progress.replacements.contains(&table));
-    let set = || match is_created {
-        true => label_created(table, label?),
-        false => narrow(table, residency::by_rule(table), label?.share),
+    let set = || {
+        if is_created {
+            label_created(table, label?)
+        } else {
+            narrow(table, residency::by_rule(table), label?.share)
+        }
     };
     let Err(error) = subxact::run(set).map_err(Report::from).flatten() else {
         return Ok(());
@@ -183,9 +187,10 @@ pub(super) fn label(table: Oid, label: SqlResult<Label>) -> SqlResult<()> {
     );
     refuse_rows(table, refusal);
     // With --jobs, other sessions load the rows.
-    match is_created {
-        true => keep_local(table, error),
-        false => Err(error),
+    if is_created {
+        keep_local(table, error)
+    } else {
+        Err(error)
     }
 }
 

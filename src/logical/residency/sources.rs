@@ -162,9 +162,12 @@ fn class_of(table: Oid) -> Rc<Class> {
 }
 
 fn classify(table: Oid) -> Class {
-    let unknown = |reason: String| match has_rules() {
-        true => Class::Source(Source::Unknown(reason.into())),
-        false => Class::Shared,
+    let unknown = |reason: String| {
+        if has_rules() {
+            Class::Source(Source::Unknown(reason.into()))
+        } else {
+            Class::Shared
+        }
     };
     if STATISTICS.contains(&table.to_u32()) {
         return unknown("Its query has read the planner's statistics.".to_owned());

@@ -283,9 +283,10 @@ pub(super) fn require_room(
     stride: i32,
 ) -> SqlResult<Room> {
     let room = room(found, columns, at, series, stride);
-    match room.is_crowded() || Share::new(series, stride - 1, stride).is_none() {
-        true => Err(too_small(found, columns, room.per_group)),
-        false => Ok(room),
+    if room.is_crowded() || Share::new(series, stride - 1, stride).is_none() {
+        Err(too_small(found, columns, room.per_group))
+    } else {
+        Ok(room)
     }
 }
 

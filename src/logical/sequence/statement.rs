@@ -182,9 +182,10 @@ fn altered(oid: Oid, before: Definition, is_replay: bool) -> SqlResult<()> {
         return Ok(());
     };
     let Some(old) = altered.series else {
-        return match before.cycles {
-            true => adopt(&altered, is_replay),
-            false => Ok(()),
+        return if before.cycles {
+            adopt(&altered, is_replay)
+        } else {
+            Ok(())
         };
     };
     let Some(slot) = catalog::own_slot()? else {

@@ -140,9 +140,10 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     }
     let slot_lsn = slots::create(&dsn, &slot)?;
     // After slot creation: for a table that joins a set later, the slot has every change since it joined.
-    let to_copy = match synchronize_data {
-        true => tablesync::published(&mut peer, &sets, None)?,
-        false => Vec::new(),
+    let to_copy = if synchronize_data {
+        tablesync::published(&mut peer, &sets, None)?
+    } else {
+        Vec::new()
     };
     // Sequences in the sets are fetched even without a copy: values sent before the slot existed are not sent again.
     let sequences = match join_state::read()?.map(|join| join.step) {
@@ -151,9 +152,10 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         _ => sequences::fetch(&mut peer, &sets, synchronize_data && synchronize_structure)?,
     };
     let their_rules = rules::fetch(&mut peer)?;
-    let (extensions, reordered) = match synchronize_structure {
-        true => (extensions(&mut peer)?, reordered_tables(&mut peer)?),
-        false => (Vec::new(), Vec::new()),
+    let (extensions, reordered) = if synchronize_structure {
+        (extensions(&mut peer)?, reordered_tables(&mut peer)?)
+    } else {
+        (Vec::new(), Vec::new())
     };
     let is_other_version = synchronize_structure && schema.is_none() && !peer.has_same_major()?;
     drop(peer);

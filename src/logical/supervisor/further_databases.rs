@@ -68,16 +68,18 @@ pub(super) fn unregister_if_empty(further: &Registration) -> SqlResult<()> {
     let Ok(_no_change_under_way) = identity::lock_for_change() else {
         return Ok(());
     };
-    match bgworker::read(nodes)?.is_empty() {
-        true => unregister(further.oid),
-        false => Ok(()),
+    if bgworker::read(nodes)?.is_empty() {
+        unregister(further.oid)
+    } else {
+        Ok(())
     }
 }
 
 fn nodes() -> Result<Vec<Node>, spi::Error> {
-    match server::has_extension() {
-        true => catalog::all(),
-        false => Ok(Vec::new()),
+    if server::has_extension() {
+        catalog::all()
+    } else {
+        Ok(Vec::new())
     }
 }
 

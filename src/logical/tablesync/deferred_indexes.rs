@@ -106,9 +106,10 @@ pub(crate) fn duplicate(index: Oid) -> Result<Option<(String, String)>, DeleteRo
     let Some((table, name, constraint, nulls_count, columns)) = found else {
         return Ok(None);
     };
-    let compared = match nulls_count {
-        true => "true".to_owned(),
-        false => format!("pg_catalog.num_nulls({columns}) = 0"),
+    let compared = if nulls_count {
+        "true".to_owned()
+    } else {
+        format!("pg_catalog.num_nulls({columns}) = 0")
     };
     let query = format!(
         "SELECT pg_catalog.format('%s', ROW({columns})) FROM ONLY {name} WHERE {compared} \
@@ -132,9 +133,10 @@ pub(crate) fn build(index: Oid) -> Result<(), Error> {
     .ok_or(Error::Null { column: 1 })?;
     let statement = format!("REINDEX INDEX {name}");
     // Outside a scope the build can have parallel workers.
-    match has_code {
-        true => Scope::of_maintenance(table).run(|| execute_for_user(&statement, &[]))?,
-        false => execute(&statement, &[])?,
+    if has_code {
+        Scope::of_maintenance(table).run(|| execute_for_user(&statement, &[]))?
+    } else {
+        execute(&statement, &[])?
     };
     let built = with_latest_snapshot(|| {
         read_one(

@@ -302,9 +302,10 @@ impl ProviderTable {
         let oid = self.oid;
         let (columns, digest) = (&key.columns, &key.digest);
         // Rows that an ALTER TABLE rewrote are older than its transaction.
-        let changed = match copied {
-            true => "xmin NOT IN (SELECT holds_for FROM ha.row_versions WHERE key = '')",
-            false => "true",
+        let changed = if copied {
+            "xmin NOT IN (SELECT holds_for FROM ha.row_versions WHERE key = '')"
+        } else {
+            "true"
         };
         let written = format!(
             // A version is recorded for rows whose xmin is not the transaction that made the change.

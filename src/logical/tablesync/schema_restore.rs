@@ -152,13 +152,15 @@ fn run(part: &Part) -> SqlResult<()> {
 /// `author`: the ordinary role that is known to have written it.
 fn run_command(command: &str, author: Option<Oid>) -> SqlResult<()> {
     let author = author.map_or_else(|| Author::of_text(command), Author::of_role);
-    let scope = match dump_script::sets_user(command) {
-        true => Scope::of_author(author).allowing_set_role(),
-        false => Scope::of_author(author),
+    let scope = if dump_script::sets_user(command) {
+        Scope::of_author(author).allowing_set_role()
+    } else {
+        Scope::of_author(author)
     };
-    let scope = match compat::RESTRICTS_MAINTENANCE_PATH && is_maintenance(command) {
-        true => scope,
-        false => scope.with_users_path(),
+    let scope = if compat::RESTRICTS_MAINTENANCE_PATH && is_maintenance(command) {
+        scope
+    } else {
+        scope.with_users_path()
     };
     scope.run(|| spi::execute_for_user(command, &[]))?;
     Ok(())

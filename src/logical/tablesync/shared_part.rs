@@ -152,9 +152,12 @@ impl SharedPart {
             |row| row.get(1),
         )?;
         let has_key = !key.is_empty() && key.iter().all(|name| shared.contains(&name));
-        let key_of = |prefix: &str| match has_key {
-            true => list(&Vec::from_iter(&key), prefix),
-            false => format!("ROW({})::text", list(&shared, prefix)),
+        let key_of = |prefix: &str| {
+            if has_key {
+                list(&Vec::from_iter(&key), prefix)
+            } else {
+                format!("ROW({})::text", list(&shared, prefix))
+            }
         };
         let table = format!(
             "{}{} t",

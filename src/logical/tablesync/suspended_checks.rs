@@ -61,9 +61,10 @@ impl SuspendedChecks {
                 AND name <> 'ha.large_object_chunks'",
             with_partitions("root")
         );
-        let triggers = match are_providers {
-            true => write(&query, &[tables.into()], |row| row.get(1))?,
-            false => Vec::new(),
+        let triggers = if are_providers {
+            write(&query, &[tables.into()], |row| row.get(1))?
+        } else {
+            Vec::new()
         };
         let checks = SuspendedChecks {
             constraints,

@@ -142,9 +142,10 @@ impl Failure {
             Failure::Unreachable(error) | Failure::Refused(error) => Report::from(error).code(),
             Failure::Lost(report) => {
                 // An error that may quote a row keeps the SQLSTATE by which it is redacted.
-                let code = match pg_ha_model::redaction::is_of_server(&sqlstate_text(report.code())) {
-                    true => PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-                    false => report.code(),
+                let code = if pg_ha_model::redaction::is_of_server(&sqlstate_text(report.code())) {
+                    PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
+                } else {
+                    report.code()
                 };
                 let report = report.clone().with_code(code);
                 return report.prefixed("lost the connection to the provider");

@@ -102,9 +102,10 @@ fn wait(origin: &str, lsn: u64, deadline: Option<Instant>, asked: &[i32]) -> Sql
 /// Waits until a subscription has applied its provider's changes up to `lsn`.
 fn wait_applied(from: &PlannedSubscription, lsn: u64, deadline: Option<Instant>) -> SqlResult<WaitResult> {
     let is_applied = || Ok(position::is_applied(from.id, lsn));
-    Ok(match position::wait(left(deadline), is_applied)? {
-        true => WaitResult::Applied,
-        false => WaitResult::TimedOut,
+    Ok(if position::wait(left(deadline), is_applied)? {
+        WaitResult::Applied
+    } else {
+        WaitResult::TimedOut
     })
 }
 
@@ -174,11 +175,10 @@ fn unknown(origin: &str) -> SqlResult<Report> {
             "Its subscriptions receive changes of {}.",
             providers.join(", ")
         ))
-        .hint(match known {
-            false => "Pass the name of a node that this node subscribes to. See ha.subscriptions.",
-            true => {
-                "Subscribe to that node, or have its changes forwarded by setting forward_origins with \
-             ha.sub_alter_options()."
-            }
+        .hint(if !known {
+            "Pass the name of a node that this node subscribes to. See ha.subscriptions."
+        } else {
+            "Subscribe to that node, or have its changes forwarded by setting forward_origins with \
+         ha.sub_alter_options()."
         }))
 }

@@ -64,9 +64,10 @@ impl Connection {
     }
 
     fn require(&self, has_worked: bool) -> Result<(), Failure> {
-        match has_worked {
-            true => Ok(()),
-            false => Err(self.failure(Code::ERRCODE_CONNECTION_FAILURE)),
+        if has_worked {
+            Ok(())
+        } else {
+            Err(self.failure(Code::ERRCODE_CONNECTION_FAILURE))
         }
     }
 

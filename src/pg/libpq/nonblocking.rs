@@ -154,9 +154,10 @@ impl NonblockingConnection {
         let length = c_int::try_from(argument.len()).map_err(|error| Error::Lost(error.to_string()))?;
         // SAFETY: one value with its length and format; a null array means inferred types; all of it is copied by the call.
         let sent = unsafe {
-            match self.prepared.replace(sql) == Some(sql) {
-                true => libpq::PQsendQueryPrepared(raw, c"".as_ptr(), 1, &value, &length, &BINARY, BINARY),
-                false => libpq::PQsendQueryParams(
+            if self.prepared.replace(sql) == Some(sql) {
+                libpq::PQsendQueryPrepared(raw, c"".as_ptr(), 1, &value, &length, &BINARY, BINARY)
+            } else {
+                libpq::PQsendQueryParams(
                     raw,
                     sql.as_ptr(),
                     1,
@@ -165,7 +166,7 @@ impl NonblockingConnection {
                     &length,
                     &BINARY,
                     BINARY,
-                ),
+                )
             }
         };
         self.returned.clear();

@@ -189,9 +189,10 @@ impl Descent {
                 let (mut low, mut high) = (first, items as u16 + 1);
                 while low < high {
                     let middle = low + (high - low) / 2;
-                    match _bt_compare(index, key, page, middle) > 0 {
-                        true => low = middle + 1,
-                        false => high = middle,
+                    if _bt_compare(index, key, page, middle) > 0 {
+                        low = middle + 1
+                    } else {
+                        high = middle
                     }
                 }
                 low

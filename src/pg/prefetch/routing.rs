@@ -52,9 +52,10 @@ pub(crate) unsafe fn partition_for(
                     + 1
             }
         };
-        let number = match (0..bounds.nindexes).contains(&bound) {
-            true => *bounds.indexes.add(bound as usize),
-            false => -1,
+        let number = if (0..bounds.nindexes).contains(&bound) {
+            *bounds.indexes.add(bound as usize)
+        } else {
+            -1
         };
         let number = if number < 0 { bounds.default_index } else { number };
         (0..partitions.nparts)

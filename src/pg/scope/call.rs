@@ -112,9 +112,10 @@ fn check_expression(state: State, function: Oid) {
     }
     let can_be_switched =
         context.is_switched() && !function.is_ours() && !is_left_to_planner(state, function);
-    let is_harmless = match function.is_interpreted() {
-        true => can_be_switched,
-        false => function.is_immutable,
+    let is_harmless = if function.is_interpreted() {
+        can_be_switched
+    } else {
+        function.is_immutable
     };
     if is_harmless && function::is_built_in(function.oid) {
         return;
@@ -232,9 +233,10 @@ fn enter(function: Function, state: State, context: UserContext) -> Option<Switc
             let role = other.unwrap_or(state.role);
             temporary::require_safe(function, role);
             state.in_call(Mode::User, role).set();
-            return match state.stands_in && !function.is_definer {
-                true => Some(Switch::begin(function, context, role, ALL_ROWS)),
-                false => other.map(|role| Switch::begin(function, context, role, &[])),
+            return if state.stands_in && !function.is_definer {
+                Some(Switch::begin(function, context, role, ALL_ROWS))
+            } else {
+                other.map(|role| Switch::begin(function, context, role, &[]))
             };
         }
         Mode::Own if !is_ordinary && !context.is_restricted() || !has_server_switched(state, context) => {
@@ -243,9 +245,10 @@ fn enter(function: Function, state: State, context: UserContext) -> Option<Switc
         }
         Mode::Own | Mode::Superuser => chosen_by_server.or_else(|| author_of(function)),
     };
-    let settings = match role.is_none() && !is_ordinary {
-        true => ALL_ROWS,
-        false => &[],
+    let settings = if role.is_none() && !is_ordinary {
+        ALL_ROWS
+    } else {
+        &[]
     };
     let role = role.or(ordinary_owner(function));
     temporary::require_safe(function, role.unwrap_or(current));

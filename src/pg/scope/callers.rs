@@ -32,19 +32,23 @@ pub(super) fn note(function: Oid) {
 
 fn switched() -> Vec<Oid> {
     let (transaction, _) = session::start_times();
-    SWITCHED.with_borrow(|(since, roles)| match *since == transaction {
-        true => roles.clone(),
-        false => Vec::new(),
+    SWITCHED.with_borrow(|(since, roles)| {
+        if *since == transaction {
+            roles.clone()
+        } else {
+            Vec::new()
+        }
     })
 }
 
 /// The roles that may have called the running function, among them the current user. Each must have a privilege that the
 /// function demands of its caller. In a transaction.
 pub(crate) fn callers() -> Vec<Oid> {
-    let outer = match SessionUser::overrides_role() {
-        true => SessionUser::current(),
+    let outer = if SessionUser::overrides_role() {
+        SessionUser::current()
+    } else {
         // SAFETY: a variable of this process.
-        false => unsafe { pg_sys::GetOuterUserId() },
+        unsafe { pg_sys::GetOuterUserId() }
     };
     let mut roles = switched();
     for role in [UserContext::current().user(), outer] {

@@ -113,9 +113,12 @@ pub(crate) fn of_lookups(table: Oid) -> Option<Oid> {
 
 /// The role for the ordinary code in the rules and triggers of a superuser's table and its partitions.
 pub(crate) fn of_triggers(table: Oid) -> Option<Oid> {
-    let used = |member: Object| match author_of(member).is_some_and(is_superuser) {
-        true => used_by_parts(member, &[TRIGGER, RULE], Views::Defined),
-        false => vec![member],
+    let used = |member: Object| {
+        if author_of(member).is_some_and(is_superuser) {
+            used_by_parts(member, &[TRIGGER, RULE], Views::Defined)
+        } else {
+            vec![member]
+        }
     };
     search(family(table).into_iter().flat_map(used).collect())
 }

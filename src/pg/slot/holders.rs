@@ -42,9 +42,10 @@ fn read(index: i32) -> Option<Holder> {
     };
     // SAFETY: the server pads names with zeros, and these are copies that nothing changes.
     let [name, plugin] = [&name, &data.plugin].map(|name| unsafe { CStr::from_ptr(name.data.as_ptr()) });
-    let is_valid = match data.database == pg_sys::InvalidOid {
-        true => data.restart_lsn != 0 && !slot::physical_slot_is_invalidated(&data),
-        false => slot::slot_is_valid(&data),
+    let is_valid = if data.database == pg_sys::InvalidOid {
+        data.restart_lsn != 0 && !slot::physical_slot_is_invalidated(&data)
+    } else {
+        slot::slot_is_valid(&data)
     };
     is_valid.then(|| Holder {
         name: name.to_string_lossy().into_owned(),

@@ -100,9 +100,10 @@ pub(crate) fn each<T>(
             }
             pgrx::check_for_interrupts!();
             if !is_positioned || pg_sys::XLogReadRecord(reader, &raw mut message).is_null() {
-                break Err(match message.is_null() {
-                    true => "unexpected end of WAL".to_owned(),
-                    false => CStr::from_ptr(message).to_string_lossy().into_owned(),
+                break Err(if message.is_null() {
+                    "unexpected end of WAL".to_owned()
+                } else {
+                    CStr::from_ptr(message).to_string_lossy().into_owned()
                 });
             }
             if let ControlFlow::Break(found) = visit(&Record(reader)) {

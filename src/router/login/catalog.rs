@@ -94,10 +94,7 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
                 is_superuser,
                 can_log_in,
                 limit: limit.try_into().ok(),
-                password: match password.is_null() {
-                    true => String::new(),
-                    false => CStr::from_ptr(password).to_string_lossy().into_owned(),
-                },
+                password: if password.is_null() { String::new() } else { CStr::from_ptr(password).to_string_lossy().into_owned() },
                 valid_until: valid_until(name).filter(|_| !password.is_null()),
                 is_monitor: pg_sys::has_privs_of_role(oid, PG_MONITOR),
             }

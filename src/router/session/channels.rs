@@ -79,8 +79,9 @@ pub(super) fn examine(pins: &mut Pins) -> String {
     pins.set(Pin::Listen, has_own);
     IS_MUTED.store(!has_own && !channels.is_empty(), Relaxed);
     let list = listen::encode(&channels);
-    match list.len() <= MAX_LIST {
-        true => list,
-        false => UNLISTED.to_owned(),
+    if list.len() <= MAX_LIST {
+        list
+    } else {
+        UNLISTED.to_owned()
     }
 }

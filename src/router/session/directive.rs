@@ -197,11 +197,14 @@ fn await_within(position: u64) {
 /// Returns whether the position was reached.
 fn wait_for_replay(position: u64, limit: Duration, between: impl Fn()) -> bool {
     let began = Instant::now();
-    let replayed = || match server::in_recovery() {
-        // SAFETY: reads shared memory under its spinlock.
-        true => unsafe { pg_sys::GetXLogReplayRecPtr(null_mut()) },
-        // The router takes a primary's position for the last commit of the whole pool.
-        false => pg::flushed_wal(),
+    let replayed = || {
+        if server::in_recovery() {
+            // SAFETY: reads shared memory under its spinlock.
+            unsafe { pg_sys::GetXLogReplayRecPtr(null_mut()) }
+        } else {
+            // The router takes a primary's position for the last commit of the whole pool.
+            pg::flushed_wal()
+        }
     };
     while replayed() < position && began.elapsed() < limit {
         between();

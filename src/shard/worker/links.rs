@@ -77,9 +77,10 @@ impl Links {
                 .connect(&target.address, own, &mut self.resolver, now)
                 .map(|()| None),
             Some(connection) => {
-                let step = match ready.contains(&connection.socket()) {
-                    true => connection.step(),
-                    false => Step::Waiting,
+                let step = if ready.contains(&connection.socket()) {
+                    connection.step()
+                } else {
+                    Step::Waiting
                 };
                 match step {
                     Step::Failed(error) | Step::Completed(Err(error)) => Err(error),

@@ -33,13 +33,15 @@ impl Survey {
         Ok(Some(Survey {
             own_dsn: peers::own_dsn()?,
             nodes: citus::nodes()?,
-            facts: match server::in_recovery() {
-                true => Facts::default(),
-                false => citus::prepared_transactions()?,
+            facts: if server::in_recovery() {
+                Facts::default()
+            } else {
+                citus::prepared_transactions()?
             },
-            keep_from: match cluster.is_coordinator() {
-                true => restore_points::newest_archived()?,
-                false => None,
+            keep_from: if cluster.is_coordinator() {
+                restore_points::newest_archived()?
+            } else {
+                None
             },
             cluster,
         }))

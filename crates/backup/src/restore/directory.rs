@@ -27,9 +27,10 @@ pub(super) struct NewDirectory {
 }
 
 fn require_empty(directory: &Path, hint: &str) -> Result<()> {
-    match files::names(directory)?.iter().all(|name| name == "lost+found") {
-        true => Ok(()),
-        false => Err(Error::new(format!("directory \"{}\" is not empty", directory.display())).hint(hint)),
+    if files::names(directory)?.iter().all(|name| name == "lost+found") {
+        Ok(())
+    } else {
+        Err(Error::new(format!("directory \"{}\" is not empty", directory.display())).hint(hint))
     }
 }
 

@@ -9,9 +9,10 @@ use crate::job::Survey;
 /// The key of the entry that holds a repository's [`Audit`].
 #[must_use]
 pub fn entry(repo: u32) -> String {
-    match is_first_repo(&repo) {
-        true => "backup.audit".to_owned(),
-        false => format!("backup.audit.{repo}"),
+    if is_first_repo(&repo) {
+        "backup.audit".to_owned()
+    } else {
+        format!("backup.audit.{repo}")
     }
 }
 

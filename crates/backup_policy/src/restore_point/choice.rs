@@ -179,9 +179,10 @@ impl Choice {
         match newest_first.find(|(_, entry)| !matches!(entry, Entry::Name { .. })) {
             Some((&lsn, &Entry::Label { millis, written })) => {
                 let point = Point { lsn, millis };
-                match named_at.saturating_sub(written) <= NAME_DELAY.micros() {
-                    true => Ok(point),
-                    false => Err(NoPoint::Unlabeled { before: Some(point) }),
+                if named_at.saturating_sub(written) <= NAME_DELAY.micros() {
+                    Ok(point)
+                } else {
+                    Err(NoPoint::Unlabeled { before: Some(point) })
                 }
             }
             _ => Err(NoPoint::Unlabeled { before: None }),

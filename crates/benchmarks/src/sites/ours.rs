@@ -14,8 +14,8 @@ fn add(hosts: &Hosts, host: usize, region: &str) -> Result<()> {
         Switch::address(EAST[0]),
     );
     let sockets = format!("unix_socket_directories={SOCKET}");
-    let command: &[&str] = match host == EAST[0] {
-        true => &[
+    let command: &[&str] = if host == EAST[0] {
+        &[
             "init",
             "-c",
             &sockets,
@@ -23,8 +23,9 @@ fn add(hosts: &Hosts, host: usize, region: &str) -> Result<()> {
             "autovacuum=off",
             "-c",
             "checkpoint_timeout=1h",
-        ],
-        false => &["standby", "--from", &first],
+        ]
+    } else {
+        &["standby", "--from", &first]
     };
     let place = [
         "-D", "data", "--name", &name, "--host", &address, "--region", region,

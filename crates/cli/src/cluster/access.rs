@@ -76,16 +76,18 @@ pub(crate) fn replace_marked(connection: &Connection, lines: &[String], mark: &s
 /// Admits `role` as a member's rules admit `model`, until [`end_admission`].
 pub(crate) fn admit_like(connection: &Connection, role: &str, model: &str) -> Result<()> {
     let lines = substitute::for_all(&rules(connection, role, model)?, role);
-    match lines.is_empty() {
-        true => Ok(()),
-        false => replace_marked(connection, &lines, INTERIM_MARK),
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        replace_marked(connection, &lines, INTERIM_MARK)
     }
 }
 
 pub(crate) fn end_admission(connection: &Connection) -> Result<()> {
-    match read(connection, "hba_file")?.contains(INTERIM_MARK) {
-        true => edit(connection, &Default::default(), &format!("!/{INTERIM_MARK}$/")),
-        false => Ok(()),
+    if read(connection, "hba_file")?.contains(INTERIM_MARK) {
+        edit(connection, &Default::default(), &format!("!/{INTERIM_MARK}$/"))
+    } else {
+        Ok(())
     }
 }
 

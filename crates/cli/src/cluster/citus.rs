@@ -26,11 +26,12 @@ pub(crate) fn require_version(version: Option<&str>, major: u32) -> Result<()> {
             )));
     };
     let release = version.split('.').next().and_then(|release| release.parse().ok());
-    match release.is_some_and(|release| SUPPORTED.contains(&release)) {
-        true => Ok(()),
-        false => Err(Error::new(format!("Citus {version} is not supported")).hint(format!(
-            "Install Citus {first} or {last}. Where the extension exists, then run: ALTER EXTENSION citus UPDATE"
-        ))),
+    if release.is_some_and(|release| SUPPORTED.contains(&release)) {
+        Ok(())
+    } else {
+        Err(Error::new(format!("Citus {version} is not supported")).hint(format!(
+        "Install Citus {first} or {last}. Where the extension exists, then run: ALTER EXTENSION citus UPDATE"
+    )))
     }
 }
 

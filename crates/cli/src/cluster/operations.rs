@@ -167,9 +167,10 @@ fn await_new_primary(
                 .iter()
                 .map(|error| format!("The request ended with: {}", error.message)),
         );
-        let message = match has_happened {
-            true => "the group has begun a new epoch, but no primary accepts writes",
-            false => "no new primary has taken over",
+        let message = if has_happened {
+            "the group has begun a new epoch, but no primary accepts writes"
+        } else {
+            "no new primary has taken over"
         };
         Err(Error::new(message)
             .detail(detail.trim_end())
@@ -184,9 +185,10 @@ pub(crate) fn restart_own_group(session: Session) -> Result<()> {
 /// Starts a restart or reinit, which the controllers carry out, and reports each member's end.
 /// With `queue`, waits for those of other commands first.
 pub(crate) fn run_plan(mut session: Session, sql: &str, node: Option<&str>, queue: bool) -> Result<()> {
-    let started = match queue {
-        true => start_in_turn(&mut session, sql, node)?,
-        false => Started::new(&session.connection, sql, node)?,
+    let started = if queue {
+        start_in_turn(&mut session, sql, node)?
+    } else {
+        Started::new(&session.connection, sql, node)?
     };
     let (began, mut own_plan) = (Instant::now(), started.plan);
     let mut progress = Progress::new("waiting for");

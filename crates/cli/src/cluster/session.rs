@@ -171,11 +171,10 @@ impl Session {
     pub(crate) fn node(&self, name: &str) -> Result<&Node> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            Error::new(format!("node \"{name}\" does not exist")).detail(match names.is_empty() {
-                true => {
-                    "A witness does not know the cluster's nodes; connect to a member with data.".to_owned()
-                }
-                false => format!("The nodes are: {}.", names.join(", ")),
+            Error::new(format!("node \"{name}\" does not exist")).detail(if names.is_empty() {
+                "A witness does not know the cluster's nodes; connect to a member with data.".to_owned()
+            } else {
+                format!("The nodes are: {}.", names.join(", "))
             })
         })
     }
@@ -213,9 +212,10 @@ impl Session {
 
     /// A session with a member of `group`, unless this one is in it.
     pub(crate) fn into_group(self, group: &str) -> Result<Session> {
-        match self.group == group {
-            true => Ok(self),
-            false => self.move_to_group(group),
+        if self.group == group {
+            Ok(self)
+        } else {
+            self.move_to_group(group)
         }
     }
 

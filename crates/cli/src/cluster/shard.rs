@@ -30,8 +30,9 @@ pub(crate) fn coordinator(session: Session) -> Result<Session> {
 
 /// Fails on a sharded cluster. `action` follows "cannot".
 pub(crate) fn refuse(session: &Session, action: &str, hint: &str) -> Result<()> {
-    match session.is_sharded {
-        true => Err(Error::new(format!("cannot {action} in a sharded cluster")).hint(hint)),
-        false => Ok(()),
+    if session.is_sharded {
+        Err(Error::new(format!("cannot {action} in a sharded cluster")).hint(hint))
+    } else {
+        Ok(())
     }
 }

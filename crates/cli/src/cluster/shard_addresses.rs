@@ -27,9 +27,10 @@ pub(crate) fn await_stored(session: &mut Session) -> Result<()> {
     };
     let began = Instant::now();
     for other in session.groups() {
-        let asked = match other == group {
-            true => session.node(&primary).and_then(|node| session.move_to(node)),
-            false => session.move_to_group(other).and_then(Session::into_primary),
+        let asked = if other == group {
+            session.node(&primary).and_then(|node| session.move_to(node))
+        } else {
+            session.move_to_group(other).and_then(Session::into_primary)
         };
         match asked {
             Ok(mut asked) => await_in(&mut asked, &group, &primary, began)?,

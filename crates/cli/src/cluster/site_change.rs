@@ -44,13 +44,19 @@ impl SiteChange {
     /// The names of the members that are about to get a vote, or to lose theirs.
     fn unsettled(&self, group: &GroupView) -> String {
         // A takeover leaves all members behind for a moment. Only those that took part in it return at once.
-        let is_coming = |member: &MemberStatus| match member.is_left_behind {
-            true => self.present.contains(&member.name) && !member.awaits_rejoin(),
-            false => !member.is_absent(),
+        let is_coming = |member: &MemberStatus| {
+            if member.is_left_behind {
+                self.present.contains(&member.name) && !member.awaits_rejoin()
+            } else {
+                !member.is_absent()
+            }
         };
-        let is_unsettled = |member: &&MemberStatus| match member.region == self.region {
-            true => !member.votes && is_coming(member),
-            false => member.votes && group.is_remote(&member.region),
+        let is_unsettled = |member: &&MemberStatus| {
+            if member.region == self.region {
+                !member.votes && is_coming(member)
+            } else {
+                member.votes && group.is_remote(&member.region)
+            }
         };
         sites::names(group.members.iter().filter(is_unsettled))
     }
@@ -90,11 +96,12 @@ impl SiteChange {
             let unsettled = self.unsettled(&GroupView::read(connection)?);
             Ok((unsettled.is_empty() || began.elapsed() > VOTES_TIMEOUT).then_some(unsettled))
         })?;
-        match unsettled.is_empty() {
-            true => say!("Region \"{}\" has the votes.", self.region),
-            false => output::warn(&format!(
+        if unsettled.is_empty() {
+            say!("Region \"{}\" has the votes.", self.region)
+        } else {
+            output::warn(&format!(
                 "the votes of {unsettled} have not moved yet\n    The group goes on with that. \"pg_ha status\" shows why."
-            )),
+            ))
         }
         Ok(())
     }

@@ -135,13 +135,12 @@ fn wait(connection: &Connection, id: Option<String>) -> Result<String> {
 }
 
 fn list(connection: &Connection, json: bool) -> Result<()> {
-    let sql = match json {
-        true => "SELECT * FROM ha.backups ORDER BY backup_id",
-        false => {
-            "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
-                    pg_size_pretty(bytes) AS size, verification, error, \
-                    to_jsonb(b) ->> 'repository' AS repository FROM ha.backups b ORDER BY backup_id"
-        }
+    let sql = if json {
+        "SELECT * FROM ha.backups ORDER BY backup_id"
+    } else {
+        "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
+                pg_size_pretty(bytes) AS size, verification, error, \
+                to_jsonb(b) ->> 'repository' AS repository FROM ha.backups b ORDER BY backup_id"
     };
     let columns = [
         ("backup_id", "Backup"),
@@ -160,12 +159,13 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
     let span = "SELECT date_trunc('millisecond', recoverable_from + '0.000999 s') || ' to ' || \
                        date_trunc('millisecond', recoverable_to) FROM ha.status_archive";
     if let Some(span) = connection.value(span, &[])?.filter(|_| !json) {
-        match shard_directory::read(connection)?.is_empty() {
-            true => say!("\nAny time from {span} can be restored."),
-            false => say!(
+        if shard_directory::read(connection)?.is_empty() {
+            say!("\nAny time from {span} can be restored.")
+        } else {
+            say!(
                 "\nThis group's backups cover {span}. {}",
                 restore_points(connection)?
-            ),
+            )
         }
     }
     for name in repositories(&rows).into_iter().filter(|_| !json) {

@@ -296,9 +296,10 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
         password::save_for_routers(&local.router_ports()?, owner, &password)?;
         put(owner, password)?;
     }
-    match has_database {
-        true => Ok(()),
-        false => roles::create_database(&connection, &options.dbname, owner, ""),
+    if has_database {
+        Ok(())
+    } else {
+        roles::create_database(&connection, &options.dbname, owner, "")
     }
 }
 
@@ -331,12 +332,15 @@ fn create_node(options: &InitOptions, local: &Local<'_>, requires_tls: bool) -> 
     };
     let dsn = connection::with(&Conninfo::default(), &[&dsn, protection].concat())?.to_conninfo();
     let (name, region) = (&options.server.name, &options.server.region);
-    connection.cancelable(|connection| match options.manual_schema || options.sharded {
-        true => connection.execute(
-            "SELECT ha.node_create($1, $2, region => $3)",
-            &[name, &dsn, region],
-        ),
-        false => dormancy::create_cluster(connection, name, &dsn, region.as_deref()),
+    connection.cancelable(|connection| {
+        if options.manual_schema || options.sharded {
+            connection.execute(
+                "SELECT ha.node_create($1, $2, region => $3)",
+                &[name, &dsn, region],
+            )
+        } else {
+            dormancy::create_cluster(connection, name, &dsn, region.as_deref())
+        }
     })
 }
 
@@ -368,18 +372,20 @@ fn advice(local: &Local<'_>, connection: &Connection) -> Result<String> {
         from.push(WAIVER);
     }
     let from = dsn(&from)?;
-    let place = match machine::is_loopback(&local.host) {
-        true => format!(
+    let place = if machine::is_loopback(&local.host) {
+        format!(
             "Only this machine can reach the cluster, because its --host is {}. Add a standby:\n  \
-             pg_ha standby -D DIR --name NAME --port {} --from {from}",
+         pg_ha standby -D DIR --name NAME --port {} --from {from}",
             local.host,
             local.port.saturating_add(10)
-        ),
-        false => format!("Add a standby on another host:\n  pg_ha standby -D DIR --name NAME --from {from}"),
+        )
+    } else {
+        format!("Add a standby on another host:\n  pg_ha standby -D DIR --name NAME --from {from}")
     };
-    let passwords = match password::saved_for(&local.host, &port).is_empty() {
-        true => "The roles keep the passwords that they had.".to_owned(),
-        false => format!("Generated passwords are in {}.", password::file().display()),
+    let passwords = if password::saved_for(&local.host, &port).is_empty() {
+        "The roles keep the passwords that they had.".to_owned()
+    } else {
+        format!("Generated passwords are in {}.", password::file().display())
     };
     let root = local.tls_files().root_file();
     let tls = match kind {

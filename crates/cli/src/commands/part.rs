@@ -47,9 +47,10 @@ pub(crate) fn run(session: Session, options: &PartOptions) -> Result<()> {
     }
     if group == session.group {
         let primary = session.into_primary()?;
-        return match primary.name == name {
-            true => remove_group(primary, &group, options),
-            false => remove_member(&primary, options),
+        return if primary.name == name {
+            remove_group(primary, &group, options)
+        } else {
+            remove_member(&primary, options)
         };
     }
     // Only the node's own group knows for sure who its primary is.
@@ -90,9 +91,10 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
         );
     }
     let session = session.into_primary()?;
-    let lost = match options.force {
-        true => "Its changes that no other group has received are lost, and it can never return.",
-        false => "It will take no more writes.",
+    let lost = if options.force {
+        "Its changes that no other group has received are lost, and it can never return."
+    } else {
+        "It will take no more writes."
     };
     if residency::has_rules(&session)? {
         output::warn(&format!(
@@ -123,9 +125,12 @@ fn remove_group(session: Session, group: &str, options: &PartOptions) -> Result<
             )));
         }
         left.push(database.connection.database());
-        parted.map_err(|error| match further.is_empty() {
-            true => error,
-            false => error.within(&format!("database \"{}\"", database.connection.database())),
+        parted.map_err(|error| {
+            if further.is_empty() {
+                error
+            } else {
+                error.within(&format!("database \"{}\"", database.connection.database()))
+            }
         })?;
     }
     say!("Group \"{group}\" has left the cluster. Its files are still there.");

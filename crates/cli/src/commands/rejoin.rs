@@ -19,13 +19,14 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
     let name = node.unwrap_or(&session.name).to_owned();
     let session = session.into_group_of(node)?;
     // Only the member itself knows what it would lose.
-    let mut session = match name == session.name {
-        true => session,
-        false => session.move_to(session.node(&name)?).map_err(|error| {
+    let mut session = if name == session.name {
+        session
+    } else {
+        session.move_to(session.node(&name)?).map_err(|error| {
             Error::new(format!("could not reach node \"{name}\""))
                 .hint("Start its server. If its data is gone, set it up again with \"pg_ha standby\".")
                 .unless_locked_out(error)
-        })?,
+        })?
     };
     let group = GroupView::read(&session.connection)?;
     // A member that was left behind sees itself as fenced or isolated, like one that is only cut off.

@@ -171,13 +171,14 @@ pub(crate) fn remove(options: &ServiceOptions) -> Result<()> {
     if let Ok(server) = options.open() {
         forget_skipped_upgrade(&server);
     }
-    match disables {
-        true => say!("The drop-ins of {name} are removed, and it is disabled. No server was stopped."),
-        false => say!(
+    if disables {
+        say!("The drop-ins of {name} are removed, and it is disabled. No server was stopped.")
+    } else {
+        say!(
             "The drop-ins of {name} are removed. It still starts the server at boot, until you run: \
-             systemctl disable {}",
+         systemctl disable {}",
             shell_word(&name)
-        ),
+        )
     }
     Ok(())
 }

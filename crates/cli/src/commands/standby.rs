@@ -239,9 +239,10 @@ fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
     if is_copy && server.data_directory.join("standby.signal").exists() {
         return Ok(());
     }
-    Err(destination::other_server(server).detail(match is_copy {
-        true => "It holds a copy of the cluster that is not a standby.",
-        false => "It holds another PostgreSQL server.",
+    Err(destination::other_server(server).detail(if is_copy {
+        "It holds a copy of the cluster that is not a standby."
+    } else {
+        "It holds another PostgreSQL server."
     }))
 }
 

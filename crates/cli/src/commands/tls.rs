@@ -106,11 +106,12 @@ fn renew(session: &Session) -> Result<()> {
             Err(error) => failures.push(format!("{}: {}", node.name, error.message)),
         }
     }
-    match failures.is_empty() {
-        true => status(session, false),
-        false => Err(Error::new("could not renew the certificate of every member")
-            .detail(failures.join("\n"))
-            .hint("A member that is down renews its own when that is due. \"pg_ha tls enable\" makes the first.")),
+    if failures.is_empty() {
+        status(session, false)
+    } else {
+        Err(Error::new("could not renew the certificate of every member")
+    .detail(failures.join("\n"))
+    .hint("A member that is down renews its own when that is due. \"pg_ha tls enable\" makes the first."))
     }
 }
 

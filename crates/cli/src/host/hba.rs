@@ -112,9 +112,10 @@ pub(crate) fn with_own_user(text: &str) -> String {
         "local  all  {}  peer\n",
         quote_identifier(&machine::account().name)
     );
-    match text.contains(&own) {
-        true => text.to_owned(),
-        false => own + text,
+    if text.contains(&own) {
+        text.to_owned()
+    } else {
+        own + text
     }
 }
 

@@ -118,9 +118,10 @@ impl Programs {
 
 /// The name of pg_ha's package for an installation: PGDG's RPMs, or else Debian's.
 fn package_for(bindir: &Path, major: u32) -> String {
-    match bindir.starts_with(format!("/usr/pgsql-{major}")) {
-        true => format!("pg_ha_{major}"),
-        false => format!("postgresql-{major}-pg-ha"),
+    if bindir.starts_with(format!("/usr/pgsql-{major}")) {
+        format!("pg_ha_{major}")
+    } else {
+        format!("postgresql-{major}-pg-ha")
     }
 }
 
@@ -134,14 +135,15 @@ pub(crate) fn major_in(data_directory: &Path) -> Option<u32> {
 
 fn require_supported(major: u32) -> Result<()> {
     let (first, last) = SUPPORTED.into_inner();
-    match SUPPORTED.contains(&major) {
-        true => Ok(()),
-        false => Err(Error::new(format!("PostgreSQL {major} is not supported"))
-            .detail(format!("pg_ha runs on PostgreSQL {first} to {last}."))
-            .hint(
-                "Install one of these, and create a group in a new directory. To move a database into it, see \
-                 \"Migrating from a managed service or an older PostgreSQL\" in the manual.",
-            )),
+    if SUPPORTED.contains(&major) {
+        Ok(())
+    } else {
+        Err(Error::new(format!("PostgreSQL {major} is not supported"))
+    .detail(format!("pg_ha runs on PostgreSQL {first} to {last}."))
+    .hint(
+        "Install one of these, and create a group in a new directory. To move a database into it, see \
+         \"Migrating from a managed service or an older PostgreSQL\" in the manual.",
+    ))
     }
 }
 

@@ -326,9 +326,10 @@ impl Server {
         self.require_library()?;
         let _watchdog = Watchdog::over(&mut pg_ctl)?;
         let status = pg_ctl.stdout(io::stderr()).status();
-        match status.context(|| "could not run pg_ctl".to_owned())?.success() {
-            true => Ok(()),
-            false => Err(Error::new("could not start the server").hint("Its log is above.")),
+        if status.context(|| "could not run pg_ctl".to_owned())?.success() {
+            Ok(())
+        } else {
+            Err(Error::new("could not start the server").hint("Its log is above."))
         }
     }
 
@@ -383,9 +384,10 @@ pub(crate) fn file_record(data_directory: &Path) -> PathBuf {
 /// Removes that file, as before another server gets the data directory.
 pub(crate) fn forget_file(data_directory: &Path) -> Result<()> {
     let record = file_record(data_directory);
-    match record.exists() {
-        true => fs::remove_file(&record).context(|| format!("could not remove \"{}\"", record.display())),
-        false => Ok(()),
+    if record.exists() {
+        fs::remove_file(&record).context(|| format!("could not remove \"{}\"", record.display()))
+    } else {
+        Ok(())
     }
 }
 

@@ -22,9 +22,10 @@ const MAX_LAUNCHES: u32 = 4;
 
 /// Starts a member: through its unit if root has started the command and systemd runs, and otherwise directly.
 pub(crate) fn start(server: &Server) -> Result<()> {
-    match split::has_root() {
-        true => start_unit(server, &install(server, None)?.name),
-        false => server.start(),
+    if split::has_root() {
+        start_unit(server, &install(server, None)?.name)
+    } else {
+        server.start()
     }
 }
 

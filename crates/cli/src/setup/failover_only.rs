@@ -31,8 +31,9 @@ pub(crate) fn end(options: &MemberOptions, source: Source) -> Result<Source> {
         }
         operations::run_plan(source.session.reopen()?, "SELECT ha.restart($1)", None, true)
     })?;
-    match options.server.dry_run {
-        true => Ok(source),
-        false => Source::open(&options.from),
+    if options.server.dry_run {
+        Ok(source)
+    } else {
+        Source::open(&options.from)
     }
 }

@@ -283,11 +283,12 @@ impl Source {
 
     /// Fails if a group has this name. A group keeps the name of its first member after that has gone.
     pub(super) fn check_group_name(&self, name: &str) -> Result<()> {
-        match self.session.groups().contains(&name) {
-            true => Err(Error::new(format!("node name \"{name}\" is already in use"))
+        if self.session.groups().contains(&name) {
+            Err(Error::new(format!("node name \"{name}\" is already in use"))
                 .detail(format!("A node of that name created group \"{name}\"."))
-                .hint("Choose another --name. Only a standby of that group can have this one.")),
-            false => Ok(()),
+                .hint("Choose another --name. Only a standby of that group can have this one."))
+        } else {
+            Ok(())
         }
     }
 

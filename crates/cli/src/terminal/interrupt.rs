@@ -76,9 +76,10 @@ extern "C" fn handle(_signal: libc::c_int) {
     if terminal >= 0 {
         set_echo(terminal, true);
     }
-    let message = match RESUMABLE.load(SeqCst) {
-        true => "\npg_ha: interrupted; run the same command again to continue\n",
-        false => "\npg_ha: interrupted\n",
+    let message = if RESUMABLE.load(SeqCst) {
+        "\npg_ha: interrupted; run the same command again to continue\n"
+    } else {
+        "\npg_ha: interrupted\n"
     };
     let (child, statement) = (CHILD.load(SeqCst), STATEMENT.load(SeqCst));
     let mut error: [libc::c_char; 256] = [0; 256];

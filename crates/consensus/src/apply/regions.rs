@@ -30,11 +30,12 @@ pub(super) fn check_settings(state: &GroupState, settings: &GroupSettings) -> Re
 
 /// Checks that the primary has applied the last move of a vote.
 pub(super) fn check_last_move(state: &GroupState) -> Result<(), CommandError> {
-    match state.may_move_vote() {
-        true => Ok(()),
-        false => Err(CommandError::WrongState(
+    if state.may_move_vote() {
+        Ok(())
+    } else {
+        Err(CommandError::WrongState(
             "the primary has not applied the last change of voters",
-        )),
+        ))
     }
 }
 

@@ -126,9 +126,10 @@ pub fn on_host(major: Major) -> Option<Server> {
         let server = of_pg_config(pg_config)
             .ok()
             .filter(|server| server.major == major)?;
-        let origin = match server.is_packaged() {
-            true => "host packages".to_owned(),
-            false => server.origin.clone(),
+        let origin = if server.is_packaged() {
+            "host packages".to_owned()
+        } else {
+            server.origin.clone()
         };
         server.runnable(&origin).ok()
     })

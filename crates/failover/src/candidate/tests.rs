@@ -178,9 +178,10 @@ pub(crate) fn with_view<T>(
             at: Millis(5000),
             status: Status {
                 has_slot_copies: !without_copies.contains(&node),
-                condition: match state.primary() == Some(node) {
-                    true => Condition::Primary,
-                    false => Condition::Detached,
+                condition: if state.primary() == Some(node) {
+                    Condition::Primary
+                } else {
+                    Condition::Detached
                 },
                 ..status.clone()
             },

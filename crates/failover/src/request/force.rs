@@ -153,9 +153,10 @@ fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, 
 
 pub(super) fn takeover_error(refusal: Refusal, state: &GroupState) -> RequestError {
     let (cause, advice) = refusal.describe(state);
-    let message = match is_about_primary(refusal) {
-        true => "cannot force a promotion while the group has a quorum",
-        false => "cannot promote this server now",
+    let message = if is_about_primary(refusal) {
+        "cannot force a promotion while the group has a quorum"
+    } else {
+        "cannot promote this server now"
     };
     refused(message).detail(cause).hint(advice)
 }

@@ -357,12 +357,13 @@ impl Pending {
         }
         // A proposal forwarded to a leader that has just failed is lost. A switchover must not begin twice.
         let may_repeat = switchover.is_none() || !self.begun && self.proposals < MAX_PROPOSALS;
-        match self
+        if self
             .proposed_at
             .is_none_or(|at| may_repeat && now.since(at) > PROPOSAL_INTERVAL)
         {
-            true => Step::Propose(command.clone()),
-            false => Step::Wait,
+            Step::Propose(command.clone())
+        } else {
+            Step::Wait
         }
     }
 

@@ -129,9 +129,10 @@ pub fn set_reporting(
 
 /// Pauses or resumes automatic failover.
 pub fn set_paused(state: &GroupState, paused: bool) -> Plan {
-    match state.paused == paused {
-        true => Plan::Done(Reply::Flag(false)),
-        false => Plan::Propose(Command::SetPaused(paused), Goal::Paused(paused)),
+    if state.paused == paused {
+        Plan::Done(Reply::Flag(false))
+    } else {
+        Plan::Propose(Command::SetPaused(paused), Goal::Paused(paused))
     }
 }
 
@@ -221,9 +222,10 @@ pub fn switchover(state: &GroupState, target: Option<&str>) -> Result<Plan, Requ
     let mut members = state.members.values();
     let has_standby = members.any(|member| member.data_voter() && Some(member.id.node) != state.primary());
     if !has_standby && !target.is_some_and(|target| state.is_remote(target)) {
-        let hint = match state.members.keys().any(|node| state.is_remote(*node)) {
-            true => "To switch to another region, name a standby there.",
-            false => "Register one with ha.standby_create().",
+        let hint = if state.members.keys().any(|node| state.is_remote(*node)) {
+            "To switch to another region, name a standby there."
+        } else {
+            "Register one with ha.standby_create()."
         };
         return Err(refused("there is no standby that could become primary")
             .detail("The group has no other member with data and a vote.")
@@ -261,9 +263,10 @@ pub fn schedule(state: &GroupState, target: Option<&str>, at: PgTimestamp) -> Re
 pub fn cancel_switchover(state: &GroupState) -> Plan {
     let is_widening =
         state.switch_target().is_some() && state.switchover.is_none() && state.confirmed().is_some();
-    match state.schedule.is_none() && is_widening {
-        true => Plan::Propose(Command::CancelSwitchover { epoch: state.epoch }, Goal::NoSwitch),
-        false => Plan::Propose(Command::SetSchedule(None), Goal::Scheduled(None)),
+    if state.schedule.is_none() && is_widening {
+        Plan::Propose(Command::CancelSwitchover { epoch: state.epoch }, Goal::NoSwitch)
+    } else {
+        Plan::Propose(Command::SetSchedule(None), Goal::Scheduled(None))
     }
 }
 

@@ -66,9 +66,10 @@ fn next_token(text: &[u8]) -> Option<(Token<'_>, &[u8])> {
     }
     let (token, rest) = split_token(text, true)?;
     let quotes = || token.text.iter().filter(|byte| **byte == b'"').count();
-    match token.kind == TokenKind::QuotedName && quotes() % 2 == 1 {
-        true => split_token(&text[1..], true),
-        false => Some((token, rest)),
+    if token.kind == TokenKind::QuotedName && quotes() % 2 == 1 {
+        split_token(&text[1..], true)
+    } else {
+        Some((token, rest))
     }
 }
 

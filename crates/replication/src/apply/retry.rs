@@ -42,10 +42,10 @@ impl Attempts {
     /// The class of an error that came out of a table owner's function, which can raise any SQLSTATE. It gets the
     /// retries of a transient error, unless the function was canceled, but it never ends the stream.
     pub fn class_of_owners_error(&self, sqlstate: &str) -> ErrorClass {
-        match self.repeatable && self.transient_failures < MAX_TRANSIENT_RETRIES && sqlstate != QUERY_CANCELED
-        {
-            true => quarantine::classify(sqlstate),
-            false => ErrorClass::Permanent,
+        if self.repeatable && self.transient_failures < MAX_TRANSIENT_RETRIES && sqlstate != QUERY_CANCELED {
+            quarantine::classify(sqlstate)
+        } else {
+            ErrorClass::Permanent
         }
     }
 }

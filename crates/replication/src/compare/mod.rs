@@ -77,9 +77,10 @@ impl Suspect {
         }
         self.unchanged = if seen == self.last { self.unchanged + 1 } else { 1 };
         self.last = seen;
-        match self.unchanged >= CONFIRMING_READS {
-            true => Finding::Confirmed,
-            false => Finding::Open,
+        if self.unchanged >= CONFIRMING_READS {
+            Finding::Confirmed
+        } else {
+            Finding::Open
         }
     }
 }

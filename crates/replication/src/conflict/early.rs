@@ -173,9 +173,10 @@ mod tests {
             if !assumptions.hold(own.timestamp, &seen, PgTimestamp(pruned)) {
                 return Ok(());
             }
-            let saw = |version: Version| match version.origin == own.origin {
-                true => version <= own,
-                false => seen.covers(version),
+            let saw = |version: Version| if version.origin == own.origin {
+                version <= own
+            } else {
+                seen.covers(version)
             };
             let mut rules = TableRules::default();
             for kind in ConflictType::ALL {

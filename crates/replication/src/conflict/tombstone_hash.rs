@@ -87,9 +87,10 @@ mod tests {
         for next in 10..4000 {
             let (table, key) = (random(2) as u32, pack(random(300).cast_signed()));
             let writer = passed.max(next - random(5));
-            match hash.insert(table, &key, writer, published) {
-                true => stored.push((table, key, writer)),
-                false => refused += 1,
+            if hash.insert(table, &key, writer, published) {
+                stored.push((table, key, writer))
+            } else {
+                refused += 1
             }
             if random(40) == 0 {
                 passed = passed.max(next - random(10));

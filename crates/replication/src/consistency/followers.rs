@@ -59,9 +59,10 @@ impl Follower {
             return;
         }
         (self.pending, self.is_late) = (None, is_overdue);
-        self.slow_answers = match now <= sent_at + NEAR.0 {
-            true => 0,
-            false => self.slow_answers.saturating_add(1),
+        self.slow_answers = if now <= sent_at + NEAR.0 {
+            0
+        } else {
+            self.slow_answers.saturating_add(1)
         };
     }
 }

@@ -86,9 +86,10 @@ impl<const N: usize> Honoured<N> {
         } else {
             Entry::default()
         };
-        let is_later = match known.ticket.incarnation == ticket.incarnation {
-            true => known.ticket.asked_at < ticket.asked_at,
-            false => known.until < until,
+        let is_later = if known.ticket.incarnation == ticket.incarnation {
+            known.ticket.asked_at < ticket.asked_at
+        } else {
+            known.until < until
         };
         if is_later {
             let until = until.max(known.until);

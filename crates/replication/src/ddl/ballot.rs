@@ -117,9 +117,10 @@ impl Ballot {
 
     fn note(&mut self, holder: Attempt) {
         // A group runs one attempt at a time.
-        let list = match holder.group == self.request.attempt.group {
-            true => &mut self.request.ended,
-            false => &mut self.competitors,
+        let list = if holder.group == self.request.attempt.group {
+            &mut self.request.ended
+        } else {
+            &mut self.competitors
         };
         if !list.contains(&holder) {
             list.push(holder);

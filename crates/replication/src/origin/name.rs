@@ -162,9 +162,10 @@ mod tests {
             ordinal: u32,
             database: Option<u32>,
         ) {
-            let kind = match path.is_empty() {
-                true => OriginKind::Direct(ordinal),
-                false => OriginKind::Via(path.into_iter().map(node).collect(), ordinal),
+            let kind = if path.is_empty() {
+                OriginKind::Direct(ordinal)
+            } else {
+                OriginKind::Via(path.into_iter().map(node).collect(), ordinal)
             };
             let name = OriginName { node: node(id), kind, database };
             prop_assert_eq!(OriginName::parse(&name.to_string()), Some(name));

@@ -375,9 +375,10 @@ fn add_sharding(out: &mut Exposition, snapshot: &Snapshot) {
     }
     // Of two points that wait, the first counts.
     for row in snapshot.rows("restore_points") {
-        let column = match row["archived"] == true {
-            true => ("archived_timestamp_seconds", "at", "The Unix time of the last restore point that all groups have archived."),
-            false => ("waiting_timestamp_seconds", "at", "The Unix time of the next one, which a group has not archived."),
+        let column = if row["archived"] == true {
+            ("archived_timestamp_seconds", "at", "The Unix time of the last restore point that all groups have archived.")
+        } else {
+            ("waiting_timestamp_seconds", "at", "The Unix time of the next one, which a group has not archived.")
         };
         out.add_columns("pg_ha_shard_restore_point", &[column], &[], row);
     }

@@ -95,14 +95,15 @@ pub(super) fn status(snapshot: &Snapshot) -> Value {
     document["postmaster_start_time"] = json!(format::time(server.started_at, ' '));
     document["server_version"] = json!(server.version);
     document["timeline"] = json!(local.timeline);
-    document["xlog"] = match server.in_recovery {
-        false => json!({"location": local.lsn}),
-        true => json!({
+    document["xlog"] = if !server.in_recovery {
+        json!({"location": local.lsn})
+    } else {
+        json!({
             "received_location": local.lsn,
             "replayed_location": local.replay_lsn,
             "replayed_timestamp": server.replayed_at.map(|at| format::time(at, ' ')),
             "paused": server.replay_paused,
-        }),
+        })
     };
     if snapshot.is_streaming() {
         document["replication_state"] = json!("streaming");

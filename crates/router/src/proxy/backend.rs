@@ -131,9 +131,10 @@ impl Backend {
             return self.connection.socket().set_nonblocking(true).ok().map(|()| self);
         }
         // The server finishes what a client has sent before its Terminate.
-        match session.is_terminated && !is_quiet {
-            true => self.await_exit(false, None),
-            false => self.await_exit(!session.is_quiet(), Some(CLEANUP_TIMEOUT)),
+        if session.is_terminated && !is_quiet {
+            self.await_exit(false, None)
+        } else {
+            self.await_exit(!session.is_quiet(), Some(CLEANUP_TIMEOUT))
         }
         None
     }

@@ -321,9 +321,10 @@ impl Client {
             return Ok(false);
         };
         let backend = &mut *checkout.backend;
-        let read = match checkout.has_unread_replies {
-            true => Received::Bytes(0),
-            false => backend.connection.read(buffer),
+        let read = if checkout.has_unread_replies {
+            Received::Bytes(0)
+        } else {
+            backend.connection.read(buffer)
         };
         let received = match read {
             Received::Nothing => return Ok(false),

@@ -212,9 +212,10 @@ impl Login {
 
     fn on_checked(&mut self, result: Result<(), SqlError>) -> Result<Step, SqlError> {
         match (&mut self.stage, result) {
-            (Stage::Verification(verification), result) => Ok(match verification.on_checked(result)? {
-                true => Step::Continue,
-                false => Step::Wait,
+            (Stage::Verification(verification), result) => Ok(if verification.on_checked(result)? {
+                Step::Continue
+            } else {
+                Step::Wait
             }),
             (Stage::OtherGroup(_, _, is_under_way), Err(error)) if login::is_server_away(&error) => {
                 // The next tick tries again.

@@ -231,9 +231,10 @@ fn hba_hint(connection: &Connection, pool: &PoolData, is_standalone: bool) -> St
         ),
         None => format!("local \"{database}\" \"{user}\""),
     };
-    let limit = match is_standalone {
-        true => "The router presents no client certificate, so it cannot use the method cert.",
-        false => "For clients that give no password, the method must be trust.",
+    let limit = if is_standalone {
+        "The router presents no client certificate, so it cannot use the method cert."
+    } else {
+        "For clients that give no password, the method must be trust."
     };
     format!(
         "The router logs in with its client's credentials. That node's pg_hba.conf needs a line like: {line} \

@@ -210,9 +210,12 @@ impl Shared {
             state.follow(&config, &topology, self.now())
         });
         self.broadcast(|| Mail::Changed(is_rerouted));
-        let concerned = self.with_state(|state| match is_rerouted || !state.drains.is_empty() {
-            true => state.data.values().cloned().collect(),
-            false => Vec::new(),
+        let concerned = self.with_state(|state| {
+            if is_rerouted || !state.drains.is_empty() {
+                state.data.values().cloned().collect()
+            } else {
+                Vec::new()
+            }
         });
         for pool in concerned {
             if let Some(listener) = lock(&pool.listener).upgrade() {

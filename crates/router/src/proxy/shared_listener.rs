@@ -366,9 +366,10 @@ impl Worker {
         loop {
             let now = self.shared.now();
             let is_crowded = !is_draining && self.change(|subscribers| subscribers.is_crowded(now));
-            let received = match is_crowded {
-                true => Received::Nothing,
-                false => stay.backend.connection.fill(&mut buffer),
+            let received = if is_crowded {
+                Received::Nothing
+            } else {
+                stay.backend.connection.fill(&mut buffer)
             };
             if received == Received::Closed || !stay.backend.connection.flush() {
                 return Err(lost("the server closed the connection"));

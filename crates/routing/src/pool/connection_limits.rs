@@ -21,9 +21,10 @@ impl ConnectionLimits {
 impl Pool {
     /// The backends of a subpool that its clients could not all use, if other clients may need their places.
     pub(super) fn surplus<B, W>(&self, subpool: &Subpool<B, W>) -> usize {
-        match self.connection_limits.any() {
-            true => subpool.total().saturating_sub(subpool.listeners + self.clients),
-            false => 0,
+        if self.connection_limits.any() {
+            subpool.total().saturating_sub(subpool.listeners + self.clients)
+        } else {
+            0
         }
     }
 }

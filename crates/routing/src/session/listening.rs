@@ -152,9 +152,10 @@ impl Listening {
         queue.retain(|waiting| self.shared.contains(waiting.channel()));
         let mut merged = merge(queue, held);
         let is_shared = self.due == Some(Move::Share);
-        match is_shared {
-            true => merged.extend(queue_after.drain(1..)),
-            false => merged.extend(held_after.into_iter().skip(1).map(|(own, _)| own)),
+        if is_shared {
+            merged.extend(queue_after.drain(1..))
+        } else {
+            merged.extend(held_after.into_iter().skip(1).map(|(own, _)| own))
         }
         *self = Listening {
             shared: listen::decode(&self.list).filter(|_| is_shared).collect(),
@@ -218,9 +219,10 @@ impl Listening {
         self.held_size += notification.size();
         let is_shared = self.shared.contains(notification.channel());
         self.held.push((notification, is_shared));
-        match self.held_size > MAX_BACKLOG {
-            true => Err(subscribers::overflow()),
-            false => Ok(()),
+        if self.held_size > MAX_BACKLOG {
+            Err(subscribers::overflow())
+        } else {
+            Ok(())
         }
     }
 
@@ -270,10 +272,7 @@ fn merge(mut shared: VecDeque<Notification>, held: Vec<(Notification, bool)>) ->
     let from_the_end = held
         .into_iter()
         .rev()
-        .filter_map(|(own, is_shared)| match is_shared {
-            true => shared.pop_back(),
-            false => Some(own),
-        });
+        .filter_map(|(own, is_shared)| if is_shared { shared.pop_back() } else { Some(own) });
     let tail: Vec<_> = from_the_end.collect();
     shared.extend(tail.into_iter().rev());
     shared

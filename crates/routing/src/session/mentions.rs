@@ -21,9 +21,10 @@ impl Mentions {
             Some((verb, name))
         };
         Mentions {
-            first_use: match uses::may_have_uses(text) {
-                true => [false, true].map(first_use),
-                false => [None, None],
+            first_use: if uses::may_have_uses(text) {
+                [false, true].map(first_use)
+            } else {
+                [None, None]
             },
             lists_statements: uses::lists_statements(text),
         }

@@ -169,9 +169,10 @@ impl Node {
             .check
             .step(core.view(), to, connection, link.probe_fails_at.is_some())
         {
-            match would_connect {
-                true => link.check.note(true),
-                false => link.probe_fails_at = Some(now + OVERDUE.0),
+            if would_connect {
+                link.check.note(true)
+            } else {
+                link.probe_fails_at = Some(now + OVERDUE.0)
             }
         }
     }

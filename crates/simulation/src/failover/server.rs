@@ -114,9 +114,10 @@ impl Server {
     }
 
     pub(super) fn upstream_in_force(&self, now: u64) -> Upstream {
-        match now < self.reloaded_at {
-            true => Upstream::Unknown,
-            false => self.upstream,
+        if now < self.reloaded_at {
+            Upstream::Unknown
+        } else {
+            self.upstream
         }
     }
 

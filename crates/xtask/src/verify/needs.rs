@@ -151,9 +151,10 @@ pub(super) fn install_for_tier(run: &Run, tier: Tier, versions: &[VersionPlan]) 
         }
     }
     let mut wanted = packages(&needs, run.main());
-    wanted.extend(match is_given {
-        true => prerequisites::for_given_server(),
-        false => prerequisites::for_server(run.main()),
+    wanted.extend(if is_given {
+        prerequisites::for_given_server()
+    } else {
+        prerequisites::for_server(run.main())
     });
     if versions.len() > 1 {
         wanted.extend(prerequisites::OTHER_RELEASE.iter().map(|name| (*name).to_owned()));

@@ -15,9 +15,10 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Runs `command` with its output in `target/logs/<part>.log`. In the background it gets the lowest priority.
 pub(super) fn run(part: &str, command: Command, counting: Counting) -> Result<PartOutcome> {
-    let command = match console::in_background() {
-        true => process::with_low_priority(&command),
-        false => command,
+    let command = if console::in_background() {
+        process::with_low_priority(&command)
+    } else {
+        command
     };
     let log = extension::log(part)?;
     let mut step = Step::begin(part);

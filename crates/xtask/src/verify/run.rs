@@ -138,9 +138,10 @@ impl Run {
 
     /// The outcome of a test whose server is unavailable. Only the main version is indispensable.
     pub(super) fn without_server(&self, major: Major, error: anyhow::Error) -> Result<PartOutcome> {
-        match major == self.main() {
-            true => Err(error),
-            false => Ok(PartOutcome::Skipped(format!("{error:#}"))),
+        if major == self.main() {
+            Err(error)
+        } else {
+            Ok(PartOutcome::Skipped(format!("{error:#}")))
         }
     }
 
@@ -192,9 +193,10 @@ impl Run {
             seconds: (seconds * 10.0).round() / 10.0,
             passed: tally.passed,
             failed: tally.failed,
-            note: match tally.failures.is_empty() {
-                true => lines[lines.len().saturating_sub(NOTE_LINES)..].join("\n"),
-                false => tally.failures.join("\n"),
+            note: if tally.failures.is_empty() {
+                lines[lines.len().saturating_sub(NOTE_LINES)..].join("\n")
+            } else {
+                tally.failures.join("\n")
             },
         };
         if let Err(error) = self.progress.record(attempt) {

@@ -258,9 +258,10 @@ impl Run {
 
         let name = format!("{}-pg{}", part.part.replace(' ', "-"), server.major);
         // The log of a run is kept through its slices, with the output of both attempts at a scenario.
-        let log = match progress.tried(part).is_empty() {
-            true => extension::log(&name)?,
-            false => extension::continued_log(&name)?,
+        let log = if progress.tried(part).is_empty() {
+            extension::log(&name)?
+        } else {
+            extension::continued_log(&name)?
         };
         let (started, mut step) = (Instant::now(), Step::begin(&name));
         let mut has_ended = false;

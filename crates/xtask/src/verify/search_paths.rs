@@ -78,17 +78,14 @@ pub(super) fn check(repository: &Path) -> Result<Vec<String>> {
 
 fn check_file(name: &str, text: &str) -> Vec<String> {
     // Each line without its comment, and how often the name is part of Rust's own names there.
-    let lines: Vec<(String, usize)> = match name.ends_with(".rs") {
-        true => {
-            // By custom the tests are the last thing in a file.
-            let masked = mask(text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
-            let in_code = masked.code.iter().map(|code| code.matches(NAME).count());
-            masked.without_comments.iter().cloned().zip(in_code).collect()
-        }
-        false => {
-            let without_comment = |line: &str| line.split("-- ").next().unwrap_or_default().to_owned();
-            text.lines().map(|line| (without_comment(line), 0)).collect()
-        }
+    let lines: Vec<(String, usize)> = if name.ends_with(".rs") {
+        // By custom the tests are the last thing in a file.
+        let masked = mask(text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
+        let in_code = masked.code.iter().map(|code| code.matches(NAME).count());
+        masked.without_comments.iter().cloned().zip(in_code).collect()
+    } else {
+        let without_comment = |line: &str| line.split("-- ").next().unwrap_or_default().to_owned();
+        text.lines().map(|line| (without_comment(line), 0)).collect()
     };
     let is_allowed = |line: &str| {
         ALLOWED

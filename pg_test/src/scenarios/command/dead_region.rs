@@ -40,9 +40,10 @@ fn wait_for_page(user: &Operator<'_>, path: &str, words: &[&str]) -> Result<Stri
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n");
     wait::until(&format!("{path} shows {words:?}"), TIMEOUT, || {
         let body = http::send(user.port("n1")? + 1002, request.as_bytes())?.body;
-        Ok(match words.iter().all(|word| body.contains(word)) {
-            true => Probe::Ready(body),
-            false => Probe::NotYet(body),
+        Ok(if words.iter().all(|word| body.contains(word)) {
+            Probe::Ready(body)
+        } else {
+            Probe::NotYet(body)
         })
     })
 }

@@ -54,9 +54,10 @@ fn minor_upgrade(stage: &Stage) -> Result<()> {
         "SELECT string_agg(check_name, ', ') FROM ha.doctor() WHERE NOT ok AND check_name ^@ '{NAME}'"
     );
     let has_setting = stage.install.has_setting(NAME);
-    let warning = match has_setting {
-        true => NAME.to_owned(),
-        false => format!("{NAME} after a minor upgrade"),
+    let warning = if has_setting {
+        NAME.to_owned()
+    } else {
+        format!("{NAME} after a minor upgrade")
     };
     user.wait_for_value(&admin, &findings, &warning)?;
     for (id, dsn) in [(1, &first), (2, &second)] {

@@ -515,9 +515,10 @@ impl Regions<'_> {
         ]))?;
         wait::until("the capture is complete", TIMEOUT, || {
             let packets = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
-            Ok(match packets.contains("end-of-capture") {
-                true => Probe::Ready(packets),
-                false => Probe::NotYet(format!("{} bytes", packets.len())),
+            Ok(if packets.contains("end-of-capture") {
+                Probe::Ready(packets)
+            } else {
+                Probe::NotYet(format!("{} bytes", packets.len()))
             })
         })
     }

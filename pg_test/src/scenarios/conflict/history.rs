@@ -455,9 +455,10 @@ fn burst(stage: &Stage) -> Result<()> {
         one.exec("UPDATE t SET n = n + 1")?;
         let mut session = two.session()?;
         session.exec("SET synchronous_commit = off")?;
-        session.exec(&match small {
-            true => format!("CALL each({rows})"),
-            false => "UPDATE t SET n = n + 1".to_owned(),
+        session.exec(&if small {
+            format!("CALL each({rows})")
+        } else {
+            "UPDATE t SET n = n + 1".to_owned()
         })?;
         let before = one.replication_time()?;
         let started = Instant::now();

@@ -351,9 +351,10 @@ const PLAIN: Setup = Setup {
 
 fn run(stage: &Stage, setup: Setup) -> Result<()> {
     // A group that has changed its primary several times lets the next change wait.
-    let rounds = match setup.standbys {
-        true => stage.repetitions(2, 12),
-        false => stage.repetitions(3, 60),
+    let rounds = if setup.standbys {
+        stage.repetitions(2, 12)
+    } else {
+        stage.repetitions(3, 60)
     };
     play(stage, setup, rounds)
 }

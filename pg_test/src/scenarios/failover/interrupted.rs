@@ -307,9 +307,12 @@ fn planned(fault_run: &FaultRun<'_>, on_the_old: bool) -> Result<()> {
     let asking = format!("SELECT ha.switchover({})", literal(&target.name));
     fault_run.takeover(
         "a planned change",
-        |_| match on_the_old {
-            true => group::switch_over(old, target),
-            false => target.exec(&asking),
+        |_| {
+            if on_the_old {
+                group::switch_over(old, target)
+            } else {
+                target.exec(&asking)
+            }
         },
         |_| Ok(()),
     )?;

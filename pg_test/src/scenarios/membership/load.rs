@@ -77,9 +77,10 @@ fn longest_pause(cluster: &Cluster, writers: &[Writer]) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     wait::until("n4 has joined", TIMEOUT * 2, || {
         for (writer, (progress, since)) in writers.iter().zip(&mut seen) {
-            match writer.progress() == *progress {
-                true => longest = longest.max(since.elapsed()),
-                false => (*progress, *since) = (writer.progress(), Instant::now()),
+            if writer.progress() == *progress {
+                longest = longest.max(since.elapsed());
+            } else {
+                (*progress, *since) = (writer.progress(), Instant::now());
             }
         }
         let query = "SELECT concat_ws(' ', state, step, last_error) FROM ha.status_join";

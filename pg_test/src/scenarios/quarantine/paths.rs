@@ -112,9 +112,12 @@ fn paths(stage: &Stage) -> Result<()> {
     // not retried yet.
     for moment in 0..3 {
         disable(&cluster, two, three)?;
-        let second_path = |now| match now == moment {
-            true => enable(two, three).and_then(|()| sync_both_paths(&cluster)),
-            false => Ok(()),
+        let second_path = |now| {
+            if now == moment {
+                enable(two, three).and_then(|()| sync_both_paths(&cluster))
+            } else {
+                Ok(())
+            }
         };
         refuse_large(three)?;
         let rows = format!(

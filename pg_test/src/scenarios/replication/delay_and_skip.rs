@@ -449,9 +449,10 @@ fn taken_back(stage: &Stage) -> Result<()> {
     let waits = |unlike: &str| {
         wait::until("the applier waits for the row", TIMEOUT, || {
             let pid = sql::show(&two.rows(waiting)?);
-            Ok(match pid != "(no rows)" && pid != unlike {
-                true => Probe::Ready(pid),
-                false => Probe::NotYet(pid),
+            Ok(if pid != "(no rows)" && pid != unlike {
+                Probe::Ready(pid)
+            } else {
+                Probe::NotYet(pid)
             })
         })
     };
@@ -550,9 +551,10 @@ fn large(stage: &Stage) -> Result<()> {
         );
         let waited = wait::until("the delayed transaction is there", TIMEOUT, || {
             let seen = sql::show(&two.rows(&age)?);
-            Ok(match seen == "(no rows)" {
-                true => Probe::NotYet(seen),
-                false => Probe::Ready(seen),
+            Ok(if seen == "(no rows)" {
+                Probe::NotYet(seen)
+            } else {
+                Probe::Ready(seen)
             })
         })?;
         ensure!(waited == "t", "{end} was applied before its time");

@@ -374,11 +374,11 @@ fn crash(stage: &Stage) -> Result<()> {
     let end = |kind: &str, kills: bool| -> Result<()> {
         let process = format!("FROM pg_stat_activity WHERE backend_type = '{kind}'");
         let pid = two.on("postgres").text(&format!("SELECT pid {process}"))?;
-        match kills {
-            true => two.kill_backend(kind)?,
-            false => two
-                .on("postgres")
-                .exec(&format!("SELECT pg_terminate_backend({pid})"))?,
+        if kills {
+            two.kill_backend(kind)?
+        } else {
+            two.on("postgres")
+                .exec(&format!("SELECT pg_terminate_backend({pid})"))?
         }
         // A kill restarts the server. The early applier ends in any case.
         wait::until("the process is gone", TIMEOUT, || {

@@ -240,9 +240,12 @@ fn membership(stage: &Stage) -> Result<()> {
     one.exec("SELECT lo_from_bytea(201, 'one'), lo_from_bytea(202, 'one')")?;
     two.exec("SELECT lo_from_bytea(201, 'two'), lo_from_bytea(203, 'two')")?;
     one.rejects(SWITCH_ON, &["42710"], &["201", "n2"])?;
-    cluster.on_all(|node| match node.name == three.name {
-        true => Ok(()),
-        false => node.expect("SELECT count(*) FROM ha.replication_set_tables", "0"),
+    cluster.on_all(|node| {
+        if node.name == three.name {
+            Ok(())
+        } else {
+            node.expect("SELECT count(*) FROM ha.replication_set_tables", "0")
+        }
     })?;
     two.exec("SELECT lo_unlink(201)")?;
     one.expect(SWITCH_ON, "9")?;

@@ -193,11 +193,12 @@ impl Run<'_> {
                     self.generator.random.u32(1000..1_000_000),
                     self.generator.random.u32(0..6),
                 );
-                let write = match table.has_own_rows {
-                    true => format!(
+                let write = if table.has_own_rows {
+                    format!(
                         "INSERT INTO %s (k, n, mark) VALUES (-{key}, nullif({value}, 0), mark() || -{key})"
-                    ),
-                    false => "UPDATE ONLY %s SET mark = mark()".to_owned(),
+                    )
+                } else {
+                    "UPDATE ONLY %s SET mark = mark()".to_owned()
                 };
                 let oid = table.oids[number - 1];
                 self.cluster.node(number)?.exec(&format!("DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; EXECUTE format('{write}', {oid}::regclass); EXCEPTION WHEN OTHERS THEN END $$"))?;

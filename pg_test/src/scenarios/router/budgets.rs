@@ -82,9 +82,10 @@ fn within_budgets(stage: &Stage) -> Result<()> {
         TIMEOUT,
         || {
             let idle = count_idle(&group)?;
-            Ok(match idle.iter().all(is_within) {
-                true => Probe::Ready(idle),
-                false => Probe::NotYet(describe(&idle)),
+            Ok(if idle.iter().all(is_within) {
+                Probe::Ready(idle)
+            } else {
+                Probe::NotYet(describe(&idle))
             })
         },
     )?);
@@ -112,9 +113,10 @@ fn exceeded(stage: &Stage) -> Result<()> {
         TIMEOUT,
         || {
             let idle = count_idle(&group)?;
-            Ok(match idle.iter().any(is_within) {
-                false => Probe::Ready(idle),
-                true => Probe::NotYet(describe(&idle)),
+            Ok(if !idle.iter().any(is_within) {
+                Probe::Ready(idle)
+            } else {
+                Probe::NotYet(describe(&idle))
             })
         },
     )?);

@@ -141,9 +141,10 @@ fn drain(stage: &Stage) -> Result<()> {
                 let ports = later.text(PORTS)?;
                 let took = started.elapsed();
                 longest = longest.max(took);
-                Ok(match ports == wanted {
-                    true => Probe::Ready((took, longest)),
-                    false => Probe::NotYet(ports),
+                Ok(if ports == wanted {
+                    Probe::Ready((took, longest))
+                } else {
+                    Probe::NotYet(ports)
                 })
             })
         });

@@ -46,9 +46,10 @@ impl MemberSlotTask {
             self.idle_since.remove(&node);
             return Ok(());
         }
-        match self.idle_since.entry(node).or_insert_with(Instant::now).elapsed() >= ABANDONED_AFTER {
-            true => physical::set_position(slot, wal::slot_position(slot)),
-            false => Ok(()),
+        if self.idle_since.entry(node).or_insert_with(Instant::now).elapsed() >= ABANDONED_AFTER {
+            physical::set_position(slot, wal::slot_position(slot))
+        } else {
+            Ok(())
         }
     }
 

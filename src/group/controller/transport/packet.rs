@@ -314,10 +314,7 @@ impl Packet {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, DecodeError> {
-        let packet: Packet = match control::is_compressed(bytes) {
-            true => serde_json::from_slice(&with_codec(|codec| codec.decompress(bytes, MAX_MAIL_BYTES))?)?,
-            false => serde_json::from_slice(bytes)?,
-        };
+        let packet: Packet = if control::is_compressed(bytes) { serde_json::from_slice(&with_codec(|codec| codec.decompress(bytes, MAX_MAIL_BYTES))?)? } else { serde_json::from_slice(bytes)? };
         if packet.version != VERSION {
             return Err(DecodeError::Version(packet.version));
         }

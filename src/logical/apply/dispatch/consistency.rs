@@ -48,11 +48,10 @@ fn parse<T: DeserializeOwned>(logical: &Logical<'_>) -> Result<T, ApplierError> 
 pub(super) fn raise_notification(logical: &Logical<'_>) -> Result<(), ApplierError> {
     let (channel, payload): (String, String) = parse(logical)?;
     notifications::note();
-    match notify::queue_usage() < MAX_QUEUE_USAGE {
-        true => notify::raise(&channel, &payload),
-        false => pgrx::warning!(
-            "pg_ha drops a notification on channel \"{channel}\" because the NOTIFY queue is full"
-        ),
+    if notify::queue_usage() < MAX_QUEUE_USAGE {
+        notify::raise(&channel, &payload)
+    } else {
+        pgrx::warning!("pg_ha drops a notification on channel \"{channel}\" because the NOTIFY queue is full")
     }
     Ok(())
 }

@@ -191,8 +191,9 @@ impl Dispatcher {
 fn end_attempt(end: &Logical<'_>) -> Result<(), crate::pg::spi::Error> {
     let attempt = String::from_utf8_lossy(end.content);
     freezer::end(&attempt, end.lsn.0)?;
-    match ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt) {
-        true => ddl_log::release_vote(&attempt),
-        false => Ok(()),
+    if ddl_log::vote().holder.is_some_and(|holder| holder.id == attempt) {
+        ddl_log::release_vote(&attempt)
+    } else {
+        Ok(())
     }
 }

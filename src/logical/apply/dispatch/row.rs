@@ -40,9 +40,10 @@ impl Dispatcher {
             return Ok(());
         };
         if !self.tables.may_change(relation, open.end_lsn) {
-            return match open.is_prepare {
-                true => Err(two_phase::being_copied()),
-                false => self.skip_for_copy(relation),
+            return if open.is_prepare {
+                Err(two_phase::being_copied())
+            } else {
+                self.skip_for_copy(relation)
             };
         }
         let (is_prepare, end_lsn) = (open.is_prepare, open.end_lsn);
@@ -66,9 +67,10 @@ impl Dispatcher {
             let target = self.tables.open(relation)?.0;
             target.is_mirrored && matches!(target.key, LookupKey::Full)
         };
-        let dependency = match searches_whole_row {
-            true => self.dependency(end_lsn)?,
-            false => None,
+        let dependency = if searches_whole_row {
+            self.dependency(end_lsn)?
+        } else {
+            None
         };
         let Some(open) = &self.transaction.open else {
             return Ok(());

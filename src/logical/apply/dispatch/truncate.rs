@@ -86,9 +86,10 @@ fn empty(
     }
     for target in targets {
         bgworker::with_latest_snapshot(|| {
-            match !in_use.contains(&target.oid) && delete_rows::can_truncate(&target.name)? {
-                false => as_truncate(target, false, || delete_rows::delete_each(&target.name)),
-                true => delete_rows::delete_all(&target.name),
+            if in_use.contains(&target.oid) || !delete_rows::can_truncate(&target.name)? {
+                as_truncate(target, false, || delete_rows::delete_each(&target.name))
+            } else {
+                delete_rows::delete_all(&target.name)
             }
         })?;
     }

@@ -212,9 +212,10 @@ impl EarlyApplier {
             (Message::Truncate(_), _) => refuse("it truncates a table"),
             (Message::Logical(logical), _) if logical.prefix == sequence::DRAWN_MESSAGE => {
                 sequence::pass_drawn(logical.content).map_err(ApplierError::Message)?;
-                match sequence::has_deferred() {
-                    true => refuse("a sequence is locked"),
-                    false => Ok(()),
+                if sequence::has_deferred() {
+                    refuse("a sequence is locked")
+                } else {
+                    Ok(())
                 }
             }
             _ => refuse("it has DDL or a logical message"),

@@ -291,9 +291,10 @@ impl Applying<'_> {
                 && !self.has_parked()
                 && target.merges.is_empty()
                 && (tombstone.step, version) == (0, None);
-            match may_buffer {
-                true => delete_buffer::record(root, key.compact()),
-                false => tombstones::record_tombstone(root, key.digest().identity(), tombstone.step, version),
+            if may_buffer {
+                delete_buffer::record(root, key.compact())
+            } else {
+                tombstones::record_tombstone(root, key.digest().identity(), tombstone.step, version)
             }
         }
         if let (Some(version), Some(new)) = (version, change.new)

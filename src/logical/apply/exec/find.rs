@@ -97,9 +97,10 @@ impl Applying<'_> {
                         self.local_row,
                     );
                     // Identical rows are counted: the change applies whatever version this one has.
-                    return Ok(match found {
-                        true => LookupResult::Row(CommitInfo::CurrentTransaction),
-                        false => LookupResult::Missing,
+                    return Ok(if found {
+                        LookupResult::Row(CommitInfo::CurrentTransaction)
+                    } else {
+                        LookupResult::Missing
                     });
                 }
                 _ => return Err(target.no_key()),
@@ -155,9 +156,10 @@ impl Applying<'_> {
         let target = self.target;
         self.root.map_or(0, |root| {
             let whole = tombstone_hints::tombstone_count(target.oid.to_u32());
-            match root == target.oid {
-                true => whole,
-                false => whole.wrapping_add(tombstone_hints::tombstone_count(root.to_u32())),
+            if root == target.oid {
+                whole
+            } else {
+                whole.wrapping_add(tombstone_hints::tombstone_count(root.to_u32()))
             }
         })
     }

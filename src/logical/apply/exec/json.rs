@@ -179,9 +179,10 @@ unsafe fn local_members<'m>(row: *mut pg_sys::TupleTableSlot) -> Vec<JsonColumn<
             .filter(|(_, attribute)| !attribute.attisdropped)
             .map(|(index, attribute)| JsonColumn {
                 attribute,
-                value: match *(*row).tts_isnull.add(index) {
-                    true => ValueSource::Null,
-                    false => ValueSource::Local(*(*row).tts_values.add(index)),
+                value: if *(*row).tts_isnull.add(index) {
+                    ValueSource::Null
+                } else {
+                    ValueSource::Local(*(*row).tts_values.add(index))
                 },
             })
             .collect()

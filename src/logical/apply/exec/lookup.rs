@@ -95,9 +95,10 @@ impl OpenIndex {
     pub(crate) fn buffer(&self) -> pg_sys::Buffer {
         // SAFETY: the scan is open, and has the state of its table's access method.
         unsafe {
-            match (*(*(*self.scan).heapRelation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID {
-                true => (*(*self.scan).xs_heapfetch.cast::<pg_sys::IndexFetchHeapData>()).xs_cbuf,
-                false => 0,
+            if (*(*(*self.scan).heapRelation).rd_rel).relam == pg_sys::HEAP_TABLE_AM_OID {
+                (*(*self.scan).xs_heapfetch.cast::<pg_sys::IndexFetchHeapData>()).xs_cbuf
+            } else {
+                0
             }
         }
     }

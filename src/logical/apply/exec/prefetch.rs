@@ -55,9 +55,10 @@ pub(crate) fn request_pages(
         });
         rolled_back.map(|(Ok(pages) | Err(pages))| pages)
     };
-    let outcome = match bgworker::is_in_transaction() {
-        true => run(),
-        false => bgworker::in_transaction(run).and_then(|outcome| outcome),
+    let outcome = if bgworker::is_in_transaction() {
+        run()
+    } else {
+        bgworker::in_transaction(run).and_then(|outcome| outcome)
     };
     // It would be attributed to the applier's next error.
     outcome.inspect_err(|_| drop(error_context::take_context()))

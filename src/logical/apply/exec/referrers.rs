@@ -306,15 +306,17 @@ impl Referrer {
                 .map(|name| format!("{}::pg_catalog.text", quote_identifier(name))),
         );
         let sql = format!("{statement} WHERE {condition}");
-        let rows: Vec<Vec<Option<String>>> =
-            residency::as_owner(self.table, operation, || match texts.is_empty() {
-                true => spi::execute(&sql, &[]).map(|_| Vec::new()),
-                false => spi::write(
+        let rows: Vec<Vec<Option<String>>> = residency::as_owner(self.table, operation, || {
+            if texts.is_empty() {
+                spi::execute(&sql, &[]).map(|_| Vec::new())
+            } else {
+                spi::write(
                     &format!("{sql} RETURNING ARRAY[{}]", texts.join(", ")),
                     &[],
                     |row| row.get(1),
-                ),
-            })?;
+                )
+            }
+        })?;
         let event_of = |row: Vec<Option<String>>| {
             let now: Values = wanted
                 .iter()

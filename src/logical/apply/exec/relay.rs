@@ -62,9 +62,10 @@ pub(crate) unsafe fn log_row(
         }
         memory::with_temporary(|| {
             let before = inlined(old, core::ptr::null_mut());
-            let (operation, after) = match new.is_null() {
-                true => (Operation::Delete, &[][..]),
-                false => (Operation::Update, inlined(new, old)),
+            let (operation, after) = if new.is_null() {
+                (Operation::Delete, &[][..])
+            } else {
+                (Operation::Update, inlined(new, old))
             };
             if before.len() + after.len() > MAX_RELAYED_BYTES {
                 Report::new(
@@ -167,9 +168,10 @@ impl Applying<'_> {
             return;
         }
         let updates = replaces || !self.null_columns.is_empty();
-        let old = match updates {
-            true => self.old_counter_values(replaces),
-            false => Vec::new(),
+        let old = if updates {
+            self.old_counter_values(replaces)
+        } else {
+            Vec::new()
         };
         log(&Relay::PreImage(PreImageMessage {
             kind: if updates {

@@ -235,9 +235,10 @@ impl Applying<'_> {
         let table = &table_rules.name;
         let (columns, values) = self.assignments(operation, parameters);
         if operation == Operation::Insert {
-            return match columns.is_empty() {
-                true => format!("INSERT INTO {table} DEFAULT VALUES"),
-                false => format!("INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE VALUES ({values})"),
+            return if columns.is_empty() {
+                format!("INSERT INTO {table} DEFAULT VALUES")
+            } else {
+                format!("INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE VALUES ({values})")
             };
         }
         // SAFETY: the relation is open, and the slot outlives the statement.

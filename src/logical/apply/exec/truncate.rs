@@ -26,9 +26,10 @@ use crate::shmem::tombstone_hints;
 pub(crate) fn is_referenced_by_others(tables: &[&Target]) -> bool {
     let mut oids: Vec<pg_sys::Oid> = Vec::new();
     for table in tables {
-        match table.partitioned {
-            true => oids.extend(inheritors(table.oid, pg_sys::AccessExclusiveLock as i32)),
-            false => oids.push(table.oid),
+        if table.partitioned {
+            oids.extend(inheritors(table.oid, pg_sys::AccessExclusiveLock as i32))
+        } else {
+            oids.push(table.oid)
         }
     }
     // SAFETY: in a transaction; lists of oids, which belong to its memory.

@@ -306,9 +306,10 @@ impl Applying<'_> {
             };
             let mut keys: [pg_sys::ScanKeyData; MAX_KEYS] = core::mem::zeroed();
             for position in 0..count {
-                let flags = match nulls[position] {
-                    true => pg_sys::SK_ISNULL | pg_sys::SK_SEARCHNULL,
-                    false => 0,
+                let flags = if nulls[position] {
+                    pg_sys::SK_ISNULL | pg_sys::SK_SEARCHNULL
+                } else {
+                    0
                 };
                 pg_sys::ScanKeyEntryInitialize(
                     &mut keys[position],

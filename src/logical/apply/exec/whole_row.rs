@@ -268,9 +268,10 @@ impl RowMap {
             // SAFETY: the lock keeps the table from being truncated, so the block exists.
             let state = unsafe {
                 let any = &raw mut pg_sys::SnapshotAnyData;
-                match pg_sys::table_tuple_fetch_row_version(scan.relation, &mut tid, any, scan.row) {
-                    true => scan.state(),
-                    false => Search::Missing,
+                if pg_sys::table_tuple_fetch_row_version(scan.relation, &mut tid, any, scan.row) {
+                    scan.state()
+                } else {
+                    Search::Missing
                 }
             };
             if matches!(state, Search::Missing) {

@@ -106,9 +106,10 @@ impl Leader {
         positions: &mut Positions,
     ) -> Option<usize> {
         let is_forced = guc::debug_parallel_apply();
-        let (count, min_run) = match is_forced {
-            true => (self.limit(), 1),
-            false => (self.governor.writers().min(self.limit()), MIN_RUN),
+        let (count, min_run) = if is_forced {
+            (self.limit(), 1)
+        } else {
+            (self.governor.writers().min(self.limit()), MIN_RUN)
         };
         let is_serial = count < 2 || self.serial_messages > 0 || apply.in_transaction();
         self.serial_messages = self.serial_messages.saturating_sub(1);

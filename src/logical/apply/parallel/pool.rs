@@ -90,14 +90,15 @@ impl Pool {
                 None => return Readiness::Short(self.writers.len()),
             }
         }
-        match self
+        if self
             .writers
             .iter()
             .take(count)
             .all(|writer| writer.slot.latch.has_owner())
         {
-            true => Readiness::Ready,
-            false => Readiness::Starting,
+            Readiness::Ready
+        } else {
+            Readiness::Starting
         }
     }
 

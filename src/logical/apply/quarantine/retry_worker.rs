@@ -288,9 +288,10 @@ impl SubscriptionState {
         };
         let watermark = watermark.map_or(PgTimestamp::BEGIN, |reported| PgTimestamp(reported.settled));
         let origin = self.origin(&begin, origins::retry_path_id(begin.lane))?;
-        let resumes = match pending.whole {
-            true => None,
-            false => Some(self.origin(&begin, begin.lane.into())?),
+        let resumes = if pending.whole {
+            None
+        } else {
+            Some(self.origin(&begin, begin.lane.into())?)
         };
         let seen = VersionVector::new(self.since);
         self.apply.prepare_retry(origin, resumes, seen, watermark);

@@ -203,12 +203,11 @@ impl Search {
             self.has_no_parent(|index, column| format!("passed.v{}::{}", index + 1, column.passed))
         );
         let read = || spi::read(&query, &arguments, |row| row.get(1));
-        Ok(match self.columns.iter().any(|column| column.is_container) {
-            true => {
-                run_as::as_owner_of(self.parent, &relation::label(self.parent), Operation::Read, read)
-                    .map_err(|error| Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string()))??
-            }
-            false => run_as::reading_all_rows(self.parent, read)?,
+        Ok(if self.columns.iter().any(|column| column.is_container) {
+            run_as::as_owner_of(self.parent, &relation::label(self.parent), Operation::Read, read)
+                .map_err(|error| Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string()))??
+        } else {
+            run_as::reading_all_rows(self.parent, read)?
         })
     }
 
@@ -227,9 +226,10 @@ impl Search {
             .iter()
             .map(|column| format!("c.{}", column.child))
             .collect();
-        let (count, test) = match self.is_full {
-            true => ("num_nonnulls", "> 0"),
-            false => ("num_nulls", "= 0"),
+        let (count, test) = if self.is_full {
+            ("num_nonnulls", "> 0")
+        } else {
+            ("num_nulls", "= 0")
         };
         format!(
             "FROM {} c WHERE {condition} AND {count}({}) {test}",

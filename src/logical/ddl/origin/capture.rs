@@ -100,16 +100,18 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
             turn_timeout,
         )
     };
-    let prepared = match needs_lock {
-        true => lock::with_lock(|turn_timeout| {
+    let prepared = if needs_lock {
+        lock::with_lock(|turn_timeout| {
             prepare(turn_timeout).map(|prepared| {
-                match prepared.as_ref().is_some_and(|it| it.deferred.is_some()) {
-                    true => Turn::Release(prepared),
-                    false => Turn::Keep(prepared),
+                if prepared.as_ref().is_some_and(|it| it.deferred.is_some()) {
+                    Turn::Release(prepared)
+                } else {
+                    Turn::Keep(prepared)
                 }
             })
-        })?,
-        false => prepare(&mut TurnTimeout::Unlimited)?,
+        })?
+    } else {
+        prepare(&mut TurnTimeout::Unlimited)?
     };
     let Some(mut prepared) = prepared else {
         return Ok(None);
@@ -128,9 +130,10 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         },
         _ => Vec::new(),
     };
-    match prepared.is_concurrent() {
-        true => transaction::begin_concurrent(),
-        false => transaction::push_frame(frame_of(&prepared, automatic)),
+    if prepared.is_concurrent() {
+        transaction::begin_concurrent()
+    } else {
+        transaction::push_frame(frame_of(&prepared, automatic))
     }
     if let Some(deferred) = &mut prepared.deferred {
         deferred.parsed_at(parsed_at);
@@ -157,26 +160,25 @@ unsafe fn after(
     converted: &[String],
     took: Duration,
 ) -> SqlResult<()> {
-    let frame = match prepared.is_concurrent() {
-        true => {
-            let concurrent = transaction::end_concurrent();
-            if prepared
-                .deferred
-                .as_ref()
-                .is_some_and(|it| matches!(it.kind, Kind::Drop { .. }))
-            {
-                return concurrent.logged.map_or(Ok(()), deferred::conclude_drop);
-            }
-            concurrent
-                .locked
-                .into_iter()
-                .for_each(crate::pg::lock::release_at_commit);
-            Frame {
-                observed: concurrent.observed,
-                ..Frame::default()
-            }
+    let frame = if prepared.is_concurrent() {
+        let concurrent = transaction::end_concurrent();
+        if prepared
+            .deferred
+            .as_ref()
+            .is_some_and(|it| matches!(it.kind, Kind::Drop { .. }))
+        {
+            return concurrent.logged.map_or(Ok(()), deferred::conclude_drop);
         }
-        false => transaction::pop_frame(),
+        concurrent
+            .locked
+            .into_iter()
+            .for_each(crate::pg::lock::release_at_commit);
+        Frame {
+            observed: concurrent.observed,
+            ..Frame::default()
+        }
+    } else {
+        transaction::pop_frame()
     };
     let Prepared {
         facts,

@@ -173,9 +173,12 @@ impl Deferred {
     /// The server wants the drop to be its transaction's first write. So the lock is taken before that, and the entry follows.
     fn begin_drop(&self, index: Oid, mut entry: Entry, mut run: Run) {
         let (this, first) = (self.clone(), entry.clone());
-        let lock = move |dropped: Oid| match dropped == index {
-            true => this.resume(&first, None).map(drop),
-            false => Err(concurrent_ddl("Another index has got its name.".to_owned())),
+        let lock = move |dropped: Oid| {
+            if dropped == index {
+                this.resume(&first, None).map(drop)
+            } else {
+                Err(concurrent_ddl("Another index has got its name.".to_owned()))
+            }
         };
         transaction::with_concurrent(|it| it.before_drop = Some(Box::new(lock)));
         xact::before_commit(move || {
@@ -404,12 +407,15 @@ fn await_jobs(id: i64, required: bool) -> SqlResult<Option<Report>> {
             .collect()
     });
     for group in [own.clone()].into_iter().chain(others) {
-        let ask = || match group == own {
-            true => jobs::status(id),
-            false => links::with(|links| {
-                let link = links.iter_mut().find(|link| link.group == group);
-                link.map_or(Ok(Reply::Done), |link| link.ask(&Request::Job { position: id }))
-            }),
+        let ask = || {
+            if group == own {
+                jobs::status(id)
+            } else {
+                links::with(|links| {
+                    let link = links.iter_mut().find(|link| link.group == group);
+                    link.map_or(Ok(Reply::Done), |link| link.ask(&Request::Job { position: id }))
+                })
+            }
         };
         let mut deadline = if required {
             Deadline::configured()

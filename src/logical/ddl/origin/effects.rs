@@ -357,9 +357,10 @@ impl Finished<'_> {
         let names_temporary = !tag.starts_with("DROP ") && temporary::is_named_in(&entry.command)?;
         let columns = self.mutable_columns()?;
         let is_mutable = !columns.is_empty() || dependence.is_declared || names_temporary;
-        let mut emptied = match is_mutable && self.sends_results() {
-            true => rows::rewritten_tables(observed)?,
-            false => Vec::new(),
+        let mut emptied = if is_mutable && self.sends_results() {
+            rows::rewritten_tables(observed)?
+        } else {
+            Vec::new()
         };
         let updates = self.fill(&columns, &emptied, run)?;
         if names_temporary && run.partition_bound.is_none() {
@@ -397,10 +398,11 @@ impl Finished<'_> {
 
         let mut tables: Vec<Filled> = emptied.iter().map(|table| Filled::new(*table, true)).collect();
         let assigned = self.assign(&created, run, &mut tables);
-        let is_rewrite = match created.is_empty() {
-            true => !text::has_word(&entry.command, "concurrently"),
+        let is_rewrite = if created.is_empty() {
+            !text::has_word(&entry.command, "concurrently")
+        } else {
             // From 17 on, the server fills a new materialized view by a refresh.
-            false => server::version_number() >= 170_000,
+            server::version_number() >= 170_000
         };
         Ok(Some(Rows {
             assigned,

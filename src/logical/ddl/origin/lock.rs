@@ -149,9 +149,10 @@ fn prepare_once<R>(
 /// Waits until no other session of this node runs an attempt.
 fn take_turn(yields: bool) -> SqlResult<()> {
     loop {
-        match yields {
-            true => poll_for_turn()?,
-            false => FIRM.share(false),
+        if yields {
+            poll_for_turn()?
+        } else {
+            FIRM.share(false)
         }
         FIRM.unshare(false);
         if ATTEMPT.try_lock() {
@@ -339,12 +340,13 @@ fn ask_for_votes(
     }
     let (holder, gives_way) =
         busy.unwrap_or_else(|| (ballot.competitor().unwrap_or_default().to_owned(), false));
-    let obstacle = match failures.iter().any(|(group, _)| *group == holder) {
-        true => Obstacle::new(
+    let obstacle = if failures.iter().any(|(group, _)| *group == holder) {
+        Obstacle::new(
             Wait::Stall,
             format!("Group \"{holder}\" holds the DDL lock and cannot be reached. Wait for it, or part it."),
-        ),
-        false => Obstacle::new(Wait::Lock, format!("Group \"{holder}\" holds the DDL lock.")),
+        )
+    } else {
+        Obstacle::new(Wait::Lock, format!("Group \"{holder}\" holds the DDL lock."))
     };
     Ok(Some(Obstacle {
         gives_way,

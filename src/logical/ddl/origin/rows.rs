@@ -64,9 +64,10 @@ pub(super) fn rewritten_tables(observed: &Observed) -> SqlResult<Vec<Oid>> {
 }
 
 fn send<R>(relation: Filled, rows: impl FnOnce() -> R) -> R {
-    match relation.is_rewritten {
-        true => rewritten_rows::marked(rows),
-        false => rows(),
+    if relation.is_rewritten {
+        rewritten_rows::marked(rows)
+    } else {
+        rows()
     }
 }
 

@@ -186,9 +186,10 @@ pub(crate) fn status(id: i64) -> SqlResult<Reply> {
             index,
             ..
         }) => Ok(Reply::Failed(
-            match index_build::table_of(index).is_some_and(private::is_private) {
-                true => private::without_values(failure),
-                false => failure,
+            if index_build::table_of(index).is_some_and(private::is_private) {
+                private::without_values(failure)
+            } else {
+                failure
             },
         )),
         Some(job) if job.is_pending => {

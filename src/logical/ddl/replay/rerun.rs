@@ -511,9 +511,10 @@ impl Rerun<'_> {
             return Ok(());
         }
         let settings = statement.take_function_settings(|set| self.may_store(set));
-        let copied = match statement.creates_table() && text::has_word(self.command, "like") {
-            true => self.facts()?.copied,
-            false => Vec::new(),
+        let copied = if statement.creates_table() && text::has_word(self.command, "like") {
+            self.facts()?.copied
+        } else {
+            Vec::new()
         };
         DONE.take();
         self.as_role(|| {

@@ -182,11 +182,12 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
         if let Some(blocked) = obstacle(terms.cancel)? {
             return Ok(blocked);
         }
-        let awaited = match is_locked {
-            true => return Ok(frozen()),
-            false => ddl_locks::awaited_relations(vec![freezer()])?
+        let awaited = if is_locked {
+            return Ok(frozen());
+        } else {
+            ddl_locks::awaited_relations(vec![freezer()])?
                 .pop()
-                .map(|(_, table)| table),
+                .map(|(_, table)| table)
         };
         if awaited.is_some() && awaited == queued && waits_only_for_appliers()? {
             return Ok(frozen());

@@ -276,9 +276,10 @@ fn unpack_archive(path: &Path, into: &Path, progress: &Progress) -> Result<()> {
         file,
         progress,
     };
-    let input: Box<dyn Read + '_> = match path.extension().is_some_and(|extension| extension == "zst") {
-        true => Box::new(zstd::Decoder::new(metered)?),
-        false => Box::new(metered),
+    let input: Box<dyn Read + '_> = if path.extension().is_some_and(|extension| extension == "zst") {
+        Box::new(zstd::Decoder::new(metered)?)
+    } else {
+        Box::new(metered)
     };
     Ok(tar::Archive::new(BufReader::with_capacity(1 << 18, input)).unpack(into)?)
 }

@@ -76,12 +76,15 @@ fn probe(stanza: &PgBackRest, repo: u32) -> Result<()> {
         "--io-timeout=8",
     ]);
     command.arg(format!("archive/{}/archive.info", stanza.stanza));
-    let mut output = process::watch(&mut command, || match started.elapsed() < PROBE_TIMEOUT {
-        true => Ok(()),
-        false => Err(Error::new(format!(
-            "no answer within {} s",
-            PROBE_TIMEOUT.as_secs()
-        ))),
+    let mut output = process::watch(&mut command, || {
+        if started.elapsed() < PROBE_TIMEOUT {
+            Ok(())
+        } else {
+            Err(Error::new(format!(
+                "no answer within {} s",
+                PROBE_TIMEOUT.as_secs()
+            )))
+        }
     })?;
     output.stdout.clear();
     match output.status.code() {
@@ -181,9 +184,10 @@ pub(super) fn push(stanza: &PgBackRest, data: &Path, path: &Path) -> Result<()> 
             error.message
         );
     }
-    match failures.is_empty() {
-        true => Ok(()),
-        false => Err(describe(&failures)),
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(describe(&failures))
     }
 }
 

@@ -190,9 +190,10 @@ fn set(primary: &Session, stored: &StoredDsn) -> Result<()> {
             primary.connection.value(sql, &[&stored.node, &primary.group])?,
         ))
     })?;
-    match silent.is_empty() {
-        true => Ok(()),
-        false => Err(Error::new("the member does not answer")
-            .hint("See \"pg_ha doctor\", and run this command again.")),
+    if silent.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::new("the member does not answer")
+            .hint("See \"pg_ha doctor\", and run this command again."))
     }
 }

@@ -50,9 +50,10 @@ pub(crate) fn change_to(session: &Session, new_password: &str) -> Result<()> {
     announce(&format!("remove \"{second}\""));
     let remaining = cluster.await_sessions("true", &second)?;
     let quoted = quote_identifier(&second);
-    let removal = match remaining.is_empty() {
-        true => format!("DROP ROLE {quoted}"),
-        false => format!("ALTER ROLE {quoted} NOLOGIN PASSWORD NULL"),
+    let removal = if remaining.is_empty() {
+        format!("DROP ROLE {quoted}")
+    } else {
+        format!("ALTER ROLE {quoted} NOLOGIN PASSWORD NULL")
     };
     on_writable(&cluster, |connection| connection.execute(&removal, &[]))?;
     for member in &cluster.members {
@@ -142,9 +143,12 @@ fn check(cluster: &Cluster, role: &str, second: &str) -> Result<()> {
     ];
     for member in &cluster.members {
         for (sql, parameter, message, hint) in &refusals {
-            member.with(|connection| match connection.exists(sql, &[parameter])? {
-                true => Err(Error::new(message).hint(*hint)),
-                false => Ok(()),
+            member.with(|connection| {
+                if connection.exists(sql, &[parameter])? {
+                    Err(Error::new(message).hint(*hint))
+                } else {
+                    Ok(())
+                }
             })?;
         }
     }

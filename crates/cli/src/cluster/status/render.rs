@@ -269,9 +269,10 @@ fn slots(slots: &[Value]) -> String {
             text(&row["member"]),
             text(&row["slot_name"]),
             text(&row["subscriber"]),
-            match row["wal_status"] == "lost" {
-                true => "LOST".to_owned(),
-                false => size(&row["retained_bytes"]),
+            if row["wal_status"] == "lost" {
+                "LOST".to_owned()
+            } else {
+                size(&row["retained_bytes"])
             },
             size(&row["bytes_left"]),
             row["time_left"]

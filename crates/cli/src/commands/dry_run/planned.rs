@@ -159,9 +159,10 @@ impl Facts {
             plan.steps
                 .push(format!("Take the votes from region \"{}\".", primary.region));
         }
-        let distance = match *region == primary.region {
-            true => "",
-            false => ", plus some round trips between the regions",
+        let distance = if *region == primary.region {
+            ""
+        } else {
+            ", plus some round trips between the regions"
         };
         let behind = target.lag_bytes.map_or_else(String::new, |bytes| {
             format!(" \"{name}\" has {} to replay before that.", output::bytes(bytes))

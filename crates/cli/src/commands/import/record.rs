@@ -235,9 +235,10 @@ impl Record {
 impl CopyState {
     pub(super) fn load(here: &Connection) -> Result<Option<CopyState>> {
         // A new database has no extension yet.
-        match here.exists("SELECT WHERE to_regclass('ha.import_state') IS NOT NULL", &[])? {
-            true => load(here, "copy"),
-            false => Ok(None),
+        if here.exists("SELECT WHERE to_regclass('ha.import_state') IS NOT NULL", &[])? {
+            load(here, "copy")
+        } else {
+            Ok(None)
         }
     }
 

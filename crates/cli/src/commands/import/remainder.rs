@@ -215,8 +215,11 @@ fn difference(digests: &[Option<String>; 2]) -> Option<String> {
             .next()
             .unwrap_or_default()
     });
-    (digests[0] != digests[1]).then(|| match there == here {
-        true => format!("has other values in its {there} rows"),
-        false => format!("has {here} rows instead of {there}"),
+    (digests[0] != digests[1]).then(|| {
+        if there == here {
+            format!("has other values in its {there} rows")
+        } else {
+            format!("has {here} rows instead of {there}")
+        }
     })
 }

@@ -54,9 +54,10 @@ impl Schema {
         let mut failures = Vec::new();
         for part in dump_script::adapt(&script, &subscriber) {
             for statement in part.commands() {
-                let failure = match tolerant {
-                    true => sql::attempt(here, || run(here, &part, statement))?,
-                    false => sql::failure(run(here, &part, statement))?,
+                let failure = if tolerant {
+                    sql::attempt(here, || run(here, &part, statement))?
+                } else {
+                    sql::failure(run(here, &part, statement))?
                 };
                 let Some(error) = failure else { continue };
                 let failure = format!("{}: {}", dump::heading(statement), error.message);

@@ -121,12 +121,13 @@ pub(super) fn subscribe(here: &Connection, publication: &Publication, source: &C
 /// Gives the subscription another login, such as a new password.
 pub(super) fn set_login(here: &Connection, source: &Conninfo) -> Result<()> {
     let dsn = conninfo(source);
-    match here.exists(&format!("SELECT FROM {OWN} AND subconninfo <> $1"), &[&dsn])? {
-        true => here.execute(
+    if here.exists(&format!("SELECT FROM {OWN} AND subconninfo <> $1"), &[&dsn])? {
+        here.execute(
             &format!("ALTER SUBSCRIPTION {NAME} CONNECTION {}", quote_literal(&dsn)),
             &[],
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }
 
@@ -311,14 +312,15 @@ pub(super) fn await_mark(
         if now.confirmed != before.confirmed {
             advanced = Instant::now();
         }
-        let point = match now.ready < now.tables {
-            true => format!(
+        let point = if now.ready < now.tables {
+            format!(
                 "{} of {} tables, and {} of the next",
                 now.ready,
                 now.tables,
                 output::bytes(now.copies.values().sum())
-            ),
-            false => format!("{} of WAL to go", output::bytes((mark - now.confirmed).max(0))),
+            )
+        } else {
+            format!("{} of WAL to go", output::bytes((mark - now.confirmed).max(0)))
         };
         let is_late = limit.is_some_and(|limit| advanced.elapsed() > limit)
             || stall.is_too_long(&now.position(), !now.is_building);

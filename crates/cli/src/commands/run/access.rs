@@ -25,9 +25,10 @@ pub(super) fn founder_line(network: Network) -> String {
 }
 
 pub(super) fn parse_rule(line: &str) -> std::result::Result<String, String> {
-    match line.starts_with("host") && !line.ends_with('\\') {
-        true => Ok(line.to_owned()),
-        false => Err("each rule must be one line, and begin with host, hostssl or hostnossl".to_owned()),
+    if line.starts_with("host") && !line.ends_with('\\') {
+        Ok(line.to_owned())
+    } else {
+        Err("each rule must be one line, and begin with host, hostssl or hostnossl".to_owned())
     }
 }
 
@@ -88,16 +89,14 @@ pub(super) fn reconcile(member: &Member, record: &Record, own: &Connection) -> R
 
 fn admits_own_address(member: &Member, list: &[Rule]) -> bool {
     // A pod's own name does not resolve yet when it starts.
-    let addresses = match machine::is_loopback(&member.address.host) {
-        true => machine::resolve(&member.address.host).unwrap_or_default(),
-        false => {
-            let is_local = |address: &IpAddr| {
-                address.is_loopback()
-                    || matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
-            };
-            let addresses = machine::interfaces().into_iter().map(|(address, _)| address);
-            addresses.filter(|address| !is_local(address)).collect()
-        }
+    let addresses = if machine::is_loopback(&member.address.host) {
+        machine::resolve(&member.address.host).unwrap_or_default()
+    } else {
+        let is_local = |address: &IpAddr| {
+            address.is_loopback() || matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+        };
+        let addresses = machine::interfaces().into_iter().map(|(address, _)| address);
+        addresses.filter(|address| !is_local(address)).collect()
     };
     addresses
         .into_iter()

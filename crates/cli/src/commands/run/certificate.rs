@@ -119,11 +119,12 @@ pub(super) fn require_one(member: &Member, volume: &Volume) -> Result<()> {
     let is_taken_out = member.settings.get("ssl_cert_file").is_none()
         && server.setting("ssl_cert_file").is_some_and(is_missing)
         && server.setting("ssl").as_deref() == Some("on");
-    match is_taken_out {
-        true => Err(Error::new("the server has no certificate")
+    if is_taken_out {
+        Err(Error::new("the server has no certificate")
             .detail("The group was founded with one of your own, which the settings no longer name.")
-            .hint("Put it back, run \"pg_ha tls enable --force\", and then take it out.")),
-        false => Ok(()),
+            .hint("Put it back, run \"pg_ha tls enable --force\", and then take it out."))
+    } else {
+        Ok(())
     }
 }
 

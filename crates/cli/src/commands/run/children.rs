@@ -101,9 +101,10 @@ impl Child {
     pub(super) fn shut_down(mut self) -> i32 {
         loop {
             // Again and again: a postmaster that was about to restart in place takes the first for its own.
-            self.signal(match interrupt::QUIT_REQUESTED.load(SeqCst) {
-                true => Signal::SIGQUIT,
-                false => Signal::SIGINT,
+            self.signal(if interrupt::QUIT_REQUESTED.load(SeqCst) {
+                Signal::SIGQUIT
+            } else {
+                Signal::SIGINT
             });
             for _ in 0..10 {
                 if let Some(status) = self.status() {

@@ -86,10 +86,11 @@ pub(super) fn require_detachable(member: &Member, volume: &Volume) -> Result<()>
                 .hint("List the copies in PG_HA_PEERS."),
         );
     }
-    match volume.data.join("pg_ha_sharded").exists() {
-        true => Err(Error::new("cannot detach a volume of a sharded cluster")
-            .hint("Restore all groups to one restore point, with \"pg_ha restore\".")),
-        false => Ok(()),
+    if volume.data.join("pg_ha_sharded").exists() {
+        Err(Error::new("cannot detach a volume of a sharded cluster")
+            .hint("Restore all groups to one restore point, with \"pg_ha restore\"."))
+    } else {
+        Ok(())
     }
 }
 

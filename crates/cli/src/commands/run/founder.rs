@@ -81,9 +81,10 @@ fn prepare_existing(member: &Member, volume: &Volume, server: &Server) -> Result
             ))
             .hint("Set POSTGRES_DB to one of them; in the Helm chart, auth.database."));
         }
-        match is_copy {
-            true => logins::put_all(member, &connection),
-            false => Ok(()),
+        if is_copy {
+            logins::put_all(member, &connection)
+        } else {
+            Ok(())
         }
     })
 }

@@ -221,18 +221,20 @@ impl Input<'_> {
 
     fn owner(&self, superuser: &Login) -> Result<Option<Login>> {
         let name = self.parsed(&self.options.owner, "PG_HA_OWNER", |name| {
-            match name == superuser.name || name == LINK_ROLE || name.starts_with("pg_") {
-                true => Err("that role is the superuser, or is reserved".to_owned()),
-                false => parse_object_name(name),
+            if name == superuser.name || name == LINK_ROLE || name.starts_with("pg_") {
+                Err("that role is the superuser, or is reserved".to_owned())
+            } else {
+                parse_object_name(name)
             }
         })?;
         let owner = self.login(name.clone().unwrap_or_default(), "PG_HA_OWNER_PASSWORD")?;
-        match owner.is_some() == name.is_some() {
-            true => Ok(owner),
-            false => Err(
+        if owner.is_some() == name.is_some() {
+            Ok(owner)
+        } else {
+            Err(
                 Error::new("only one of PG_HA_OWNER and PG_HA_OWNER_PASSWORD is set")
                     .hint("Set both, or neither. The password can also be in PG_HA_OWNER_PASSWORD_FILE."),
-            ),
+            )
         }
     }
 
@@ -268,9 +270,10 @@ impl Input<'_> {
         let parse = |option, setting: &sites::SiteSetting| {
             let [default, other] = setting.values;
             self.parsed(option, setting.variable, |text| {
-                match text == default || text == other {
-                    true => Ok(text.to_owned()),
-                    false => Err(format!("expected {default} or {other}")),
+                if text == default || text == other {
+                    Ok(text.to_owned())
+                } else {
+                    Err(format!("expected {default} or {other}"))
                 }
             })
         };
@@ -354,11 +357,10 @@ impl Input<'_> {
             parsed.ok_or_else(|| "expected a time such as 2026-03-01 14:05:00+01".to_owned())
         })?;
         let location = self.parsed(&options.restore_from, "PG_HA_RESTORE_FROM", |location| {
-            match location.starts_with('/') || driver.as_deref() == Some("pgbackrest") {
-                true => Ok(location.to_owned()),
-                false => Err(
-                    "expected an absolute path, or a stanza with PG_HA_RESTORE_DRIVER=pgbackrest".to_owned(),
-                ),
+            if location.starts_with('/') || driver.as_deref() == Some("pgbackrest") {
+                Ok(location.to_owned())
+            } else {
+                Err("expected an absolute path, or a stanza with PG_HA_RESTORE_DRIVER=pgbackrest".to_owned())
             }
         })?;
         if location.is_none() && (time.is_some() || driver.is_some()) {
@@ -378,9 +380,10 @@ impl Input<'_> {
         let driver = self.parsed(&options.backup_driver, "PG_HA_BACKUP_DRIVER", parse_driver)?;
         let driver = driver.unwrap_or_else(|| "directory".to_owned());
         let location = self.parsed(&options.backup_to, "PG_HA_BACKUP_TO", |location| {
-            match driver != "directory" || location.starts_with('/') {
-                true => Ok(location.to_owned()),
-                false => Err("expected an absolute path".to_owned()),
+            if driver != "directory" || location.starts_with('/') {
+                Ok(location.to_owned())
+            } else {
+                Err("expected an absolute path".to_owned())
             }
         })?;
         let schedule = self.text(&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE");
@@ -620,9 +623,10 @@ fn parse_boolean(text: &str) -> std::result::Result<bool, String> {
 }
 
 fn parse_driver(name: &str) -> std::result::Result<String, String> {
-    match backup_program::DRIVERS.contains(&name) {
-        true => Ok(name.to_owned()),
-        false => Err("expected directory, pgbackrest or command".to_owned()),
+    if backup_program::DRIVERS.contains(&name) {
+        Ok(name.to_owned())
+    } else {
+        Err("expected directory, pgbackrest or command".to_owned())
     }
 }
 

@@ -186,13 +186,14 @@ fn set_region(member: &Member, record: &Record) -> Result<()> {
 }
 
 fn require_database(member: &Member, own: &Connection) -> Result<()> {
-    match own.replicated_databases().contains(&member.database) {
-        true => Ok(()),
-        false => Err(Error::new(format!(
+    if own.replicated_databases().contains(&member.database) {
+        Ok(())
+    } else {
+        Err(Error::new(format!(
             "the group's database is \"{}\", not \"{}\"",
             own.database(),
             member.database
         ))
-        .hint("Set the variable back, or add that database with \"pg_ha database add\".")),
+        .hint("Set the variable back, or add that database with \"pg_ha database add\"."))
     }
 }

@@ -38,9 +38,10 @@ impl Record {
             Some(value) => all.insert(key.to_owned(), value.to_owned()),
             None => all.remove(key),
         };
-        match former.as_deref() == value {
-            true => Ok(()),
-            false => directory::write_file(&self.0, serde_json::json!(all).to_string()),
+        if former.as_deref() == value {
+            Ok(())
+        } else {
+            directory::write_file(&self.0, serde_json::json!(all).to_string())
         }
     }
 

@@ -143,9 +143,10 @@ fn finish(member: &Member, volume: &Volume, shared: &SharedState) -> Result<()> 
 
 /// The decision, with what only this container can tell.
 fn decide(member: &Member, volume: &Volume, own: &PeerState, answers: &[Answer]) -> Decision {
-    let decision = match member.standby_of.is_empty() {
-        true => decision::decide(own, answers),
-        false => decision::decide_for_site(own, answers, || sites::contact(member).cloned()),
+    let decision = if member.standby_of.is_empty() {
+        decision::decide(own, answers)
+    } else {
+        decision::decide_for_site(own, answers, || sites::contact(member).cloned())
     };
     match decision {
         // The others are about to connect to this name, and so is the set-up itself.

@@ -142,9 +142,10 @@ impl Volume {
     }
 
     pub(super) fn sockets(&self) -> PathBuf {
-        match machine::is_writable(Path::new(USUAL_SOCKETS)) {
-            true => USUAL_SOCKETS.into(),
-            false => self.run_directory.clone(),
+        if machine::is_writable(Path::new(USUAL_SOCKETS)) {
+            USUAL_SOCKETS.into()
+        } else {
+            self.run_directory.clone()
         }
     }
 
@@ -280,9 +281,10 @@ impl Volume {
         let removed: Vec<(&str, Option<&str>)> = names.iter().map(|name| (*name, None)).collect();
         ["postgresql.conf", settings::FILE].iter().try_for_each(|file| {
             let path = self.data.join(file);
-            match path.exists() {
-                true => directory::edit_file(&path, |text| pg_ha_model::auto_conf::change(text, &removed)),
-                false => Ok(()),
+            if path.exists() {
+                directory::edit_file(&path, |text| pg_ha_model::auto_conf::change(text, &removed))
+            } else {
+                Ok(())
             }
         })
     }

@@ -39,13 +39,12 @@ pub(crate) fn run(options: &AddOptions) -> Result<()> {
         backups::check(location, &destination.path)?;
     }
     let source = Source::open_coordinator(&options.member.from)?;
-    let destination = match destination.has_node(common)? {
-        true => destination,
-        false => {
-            rotation::require_finished(&source.session, "add a group")?;
-            first_member::create(common, options.backup_to.is_some(), destination, &source)?;
-            Destination::inspect(common)?
-        }
+    let destination = if destination.has_node(common)? {
+        destination
+    } else {
+        rotation::require_finished(&source.session, "add a group")?;
+        first_member::create(common, options.backup_to.is_some(), destination, &source)?;
+        Destination::inspect(common)?
     };
     let Some((_, member)) = destination.open_member(common)? else {
         return common.step("add its group to the cluster", || Ok(()));
@@ -73,9 +72,10 @@ pub(crate) fn run(options: &AddOptions) -> Result<()> {
     if common.dry_run {
         return Ok(());
     }
-    match is_open {
-        true => member::show_session(&source.session.reopen()?)?,
-        false => member::show_session(&primary)?,
+    if is_open {
+        member::show_session(&source.session.reopen()?)?
+    } else {
+        member::show_session(&primary)?
     }
     say!("\n{}", status::shard_groups_table(source.connection())?);
     say!("\n{}", advice(&primary, &source, is_open)?);

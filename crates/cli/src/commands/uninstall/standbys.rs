@@ -50,9 +50,10 @@ pub(super) fn plan<'a>(primary: &'a Session, role: &'a str) -> Result<Standbys<'
         let open = || {
             let connection = primary.login.connect(node)?;
             superuser::require(&connection)?;
-            match connection.exists("SELECT WHERE current_setting('primary_conninfo') <> ''", &[])? {
-                true => Ok(connection),
-                false => Err(Error::new("it follows no primary")),
+            if connection.exists("SELECT WHERE current_setting('primary_conninfo') <> ''", &[])? {
+                Ok(connection)
+            } else {
+                Err(Error::new("it follows no primary"))
             }
         };
         let connection = open().map_err(|error| {
@@ -164,13 +165,14 @@ impl Standbys<'_> {
                 &[],
             )?;
             while !is_delayed && has_role()? && poll.goes_on() {}
-            match has_role()? {
-                true => output::warn(&format!(
+            if has_role()? {
+                output::warn(&format!(
                     "node \"{}\" still has role \"{LINK_ROLE}\", so its lines stay in pg_hba.conf\n    \
-                     Run this command there when it has caught up.",
+                 Run this command there when it has caught up.",
                     node.name
-                )),
-                false => configuration::clean(standby)?,
+                ))
+            } else {
+                configuration::clean(standby)?
             }
         }
         Ok(())

@@ -10,9 +10,10 @@ use crate::terminal::output::{self, printable};
 
 /// Sessions in the further databases of a group.
 pub(super) fn further(session: &Session, group: &Group) -> Result<Vec<Session>> {
-    match session.group == group.name {
-        true => session.in_further_databases(),
-        false => session.move_to_group(&group.name)?.in_further_databases(),
+    if session.group == group.name {
+        session.in_further_databases()
+    } else {
+        session.move_to_group(&group.name)?.in_further_databases()
     }
 }
 

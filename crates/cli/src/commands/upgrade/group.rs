@@ -177,9 +177,10 @@ pub(super) fn find_other(session: &Session, here: &Group, named: Option<&str>) -
 
 /// The old group and the new one. Within one version, the new group is the one that joined later.
 pub(super) fn by_age(one: Group, other: Group) -> (Group, Group) {
-    match (one.major, &one.joined_at) <= (other.major, &other.joined_at) {
-        true => (one, other),
-        false => (other, one),
+    if (one.major, &one.joined_at) <= (other.major, &other.joined_at) {
+        (one, other)
+    } else {
+        (other, one)
     }
 }
 

@@ -38,9 +38,10 @@ pub(crate) fn rehearse_join(source: &Session, programs: &Programs, options: &Ser
     for problem in &problems {
         problem.print(Mark::Obstacle);
     }
-    match problems.is_empty() {
-        true => Ok(()),
-        false => Err(Error::new("the rehearsal of the join has failed")
-            .hint("Put right what is marked with !!, and run this command again.")),
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::new("the rehearsal of the join has failed")
+            .hint("Put right what is marked with !!, and run this command again."))
     }
 }

@@ -179,9 +179,10 @@ fn move_clients(session: &Session, from: &Group, to: &Group, options: &UpgradeOp
         say!("A move was interrupted, and both groups refuse writes. Run the command without --dry-run.");
         return Ok(false);
     }
-    match options.back {
-        true => databases::require_unparted(&databases::all(session, &databases::further(session, to)?), to)?,
-        false => databases::report_others(from, to)?,
+    if options.back {
+        databases::require_unparted(&databases::all(session, &databases::further(session, to)?), to)?
+    } else {
+        databases::report_others(from, to)?
     }
     if !unmoved.is_empty() {
         let mut problems = privileges::compare(from, to)?;
@@ -397,12 +398,13 @@ fn report_moved(from: &Group, to: &Group, options: &UpgradeOptions) {
         from.label(),
         to.name
     );
-    match options.back {
-        true => say!(
+    if options.back {
+        say!(
             "  To move them again: pg_ha upgrade\n  To give up: pg_ha part --group {}",
             from.name
-        ),
-        false => say!("  To go back: pg_ha upgrade --back\n  When you are satisfied: pg_ha upgrade --finish"),
+        )
+    } else {
+        say!("  To go back: pg_ha upgrade --back\n  When you are satisfied: pg_ha upgrade --finish")
     }
 }
 

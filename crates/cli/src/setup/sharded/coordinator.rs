@@ -20,13 +20,14 @@ use crate::terminal::error::{Error, Result};
 
 /// Keeps a plain `init` from a copy of a sharded group, which would hold only a part of the data.
 pub(crate) fn refuse_sharded_data(destination: &Destination) -> Result<()> {
-    match restored::has_marker(&destination.path) {
-        true => Err(Error::new(format!(
+    if restored::has_marker(&destination.path) {
+        Err(Error::new(format!(
             "the server in \"{}\" is from a sharded cluster",
             destination.path.display()
         ))
-        .hint("For a restored coordinator add --sharded. For a restored shard run \"pg_ha shard add\".")),
-        false => Ok(()),
+        .hint("For a restored coordinator add --sharded. For a restored shard run \"pg_ha shard add\"."))
+    } else {
+        Ok(())
     }
 }
 
@@ -163,9 +164,10 @@ pub(crate) fn advice(primary: &Session) -> Result<String> {
         .filter(|node| node.group != 0)
         .count();
     Ok(
-        match workers > groups.iter().filter(|group| !group.is_coordinator).count() {
-            true => format!("Adopt each of Citus's workers on its host, with its data directory:\n{command}"),
-            false => format!("Add a shard group:\n{command}"),
+        if workers > groups.iter().filter(|group| !group.is_coordinator).count() {
+            format!("Adopt each of Citus's workers on its host, with its data directory:\n{command}")
+        } else {
+            format!("Add a shard group:\n{command}")
         },
     )
 }

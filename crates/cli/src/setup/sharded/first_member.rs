@@ -101,11 +101,12 @@ fn inspect(options: &ServerOptions, server: &Server, source: &Source, is_prepare
             return Ok(Origin::Worker(node));
         }
     }
-    match is_prepared {
-        true => Ok(Origin::New),
-        false => Err(destination::other_server(server).detail(
+    if is_prepared {
+        Ok(Origin::New)
+    } else {
+        Err(destination::other_server(server).detail(
             "Its server is not a Citus worker of this coordinator, a member of a group, or a restored shard.",
-        )),
+        ))
     }
 }
 

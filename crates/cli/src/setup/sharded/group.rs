@@ -61,12 +61,13 @@ pub(crate) fn open(member: Session) -> Result<Session> {
 
 fn on_data_members(primary: &Session, mut work: impl FnMut(&Connection) -> Result<()>) -> Result<()> {
     for node in primary.members().filter(|node| !node.is_witness) {
-        let done = match node.name == primary.name {
-            true => work(&primary.connection),
-            false => primary
+        let done = if node.name == primary.name {
+            work(&primary.connection)
+        } else {
+            primary
                 .login
                 .connect(node)
-                .and_then(|connection| work(&connection)),
+                .and_then(|connection| work(&connection))
         };
         done.map_err(|error| error.within(&format!("node \"{}\"", node.name)))?;
     }

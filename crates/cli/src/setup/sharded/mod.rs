@@ -18,9 +18,10 @@ use crate::terminal::error::{Error, Result};
 /// Starts a stopped server that loads Citus: only its catalogs say what it is. A restored copy starts isolated.
 fn start_citus_server(options: &ServerOptions, server: &Server) -> Result<()> {
     let libraries = server.setting("shared_preload_libraries").unwrap_or_default();
-    match settings::list_has(&libraries, "citus") && !server.is_running() {
-        true => options.step("start the server, to read its catalogs", || server.start()),
-        false => Ok(()),
+    if settings::list_has(&libraries, "citus") && !server.is_running() {
+        options.step("start the server, to read its catalogs", || server.start())
+    } else {
+        Ok(())
     }
 }
 
@@ -30,12 +31,13 @@ pub(crate) fn check_settings(options: &ServerOptions) -> Result<()> {
         .settings
         .iter()
         .rfind(|(name, _)| name == "max_prepared_transactions");
-    match given.is_some_and(|(_, value)| value.trim().parse() == Ok(0_u32)) {
-        true => Err(
+    if given.is_some_and(|(_, value)| value.trim().parse() == Ok(0_u32)) {
+        Err(
             Error::new("cannot set \"max_prepared_transactions\" to 0 in a sharded cluster")
                 .detail("Citus commits with prepared transactions.")
                 .hint("Leave the setting out."),
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }

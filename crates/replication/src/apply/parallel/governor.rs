@@ -117,9 +117,10 @@ impl Governor {
     }
 
     fn neighbour(&self, limit: usize) -> Option<usize> {
-        let next = match self.tries_more {
-            true => limit.min(2 * self.chosen),
-            false => self.chosen.div_ceil(2),
+        let next = if self.tries_more {
+            limit.min(2 * self.chosen)
+        } else {
+            self.chosen.div_ceil(2)
         };
         (next != self.chosen).then_some(next)
     }

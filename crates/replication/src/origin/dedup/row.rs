@@ -25,9 +25,10 @@ impl DedupTable {
         // With whole old rows, a forwarder sends its own old row, which need not be the writer's.
         let by_local_key = !shape.is_keyed() && !key.is_empty();
         DedupTable {
-            shape: match by_local_key {
-                true => shape.keyed_by(&key),
-                false => shape.clone(),
+            shape: if by_local_key {
+                shape.keyed_by(&key)
+            } else {
+                shape.clone()
             },
             key,
             sent,
@@ -140,9 +141,10 @@ impl DedupState {
             }))
         };
         if table.merges && result.action != DedupAction::Skip {
-            result.hazard = match path.lacks_delta(row.operation) {
-                true => Some(MergeHazard::NotMerged),
-                false => path.quarantined_upstream.then_some(MergeHazard::MayCountTwice),
+            result.hazard = if path.lacks_delta(row.operation) {
+                Some(MergeHazard::NotMerged)
+            } else {
+                path.quarantined_upstream.then_some(MergeHazard::MayCountTwice)
             };
         }
         if result.hazard.is_some() {

@@ -170,9 +170,10 @@ fn deliver(
     at: i64,
     steps: &[(u8, Step)],
 ) -> usize {
-    let mut state = match late {
-        true => DedupState::late(recorded.get(&at).cloned().unwrap_or_default()),
-        false => DedupState::first(),
+    let mut state = if late {
+        DedupState::late(recorded.get(&at).cloned().unwrap_or_default())
+    } else {
+        DedupState::first()
     };
     let mut written = 0;
     for (kind, (row, value)) in steps {

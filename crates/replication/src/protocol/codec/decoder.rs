@@ -241,19 +241,21 @@ fn delete<'a>(r: &mut Reader<'a>) -> Result<Delete<'a>, DecodeFault> {
 fn prior<'a>(r: &mut Reader<'a>) -> Result<Prior<'a>, DecodeFault> {
     Ok(Prior {
         relation: r.u32()?,
-        after: match read_flag(r, "delete flag")? {
-            true => Some(Tombstone {
+        after: if read_flag(r, "delete flag")? {
+            Some(Tombstone {
                 version: Version {
                     timestamp: PgTimestamp(r.i64()?),
                     origin: r.node_id()?,
                 },
                 step: r.u32()?,
-            }),
-            false => None,
+            })
+        } else {
+            None
         },
-        old: match read_flag(r, "old values flag")? {
-            true => Some(Tuple::read(r)?),
-            false => None,
+        old: if read_flag(r, "old values flag")? {
+            Some(Tuple::read(r)?)
+        } else {
+            None
         },
     })
 }

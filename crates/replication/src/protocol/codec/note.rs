@@ -79,15 +79,16 @@ impl<'a> PreImageMessage<'a> {
             }
         };
         let relation = r.u32()?;
-        let after = match flag(r)? {
-            true => Some(Tombstone {
+        let after = if flag(r)? {
+            Some(Tombstone {
                 version: Version {
                     timestamp: PgTimestamp(r.i64()?),
                     origin: r.node_id()?,
                 },
                 step: r.u32()?,
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         let count = r.varint()?;
         let mut old = Vec::new();

@@ -76,9 +76,10 @@ fn restore_points(snapshot: &Snapshot) -> Html {
         [
             with_note(&row["label"], name.unwrap_or(&Value::Null)),
             ago(&row["at"], snapshot),
-            match row["archived"] == true {
-                true => pill(Tone::Good, "by all groups"),
-                false => pill(Tone::Warning, "not yet"),
+            if row["archived"] == true {
+                pill(Tone::Good, "by all groups")
+            } else {
+                pill(Tone::Warning, "not yet")
             },
         ]
     });

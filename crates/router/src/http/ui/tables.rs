@@ -150,9 +150,10 @@ pub(super) fn slots(snapshot: &Snapshot) -> Html {
         [
             cell(&row["slot_name"]),
             cell(&row["subscriber"]),
-            match row["wal_status"] == "lost" {
-                true => state(&row["wal_status"]),
-                false => quantity(&row["retained_bytes"], format::bytes),
+            if row["wal_status"] == "lost" {
+                state(&row["wal_status"])
+            } else {
+                quantity(&row["retained_bytes"], format::bytes)
             },
             quantity(&row["bytes_left"], format::bytes),
             quantity(&row["seconds_left"], format::duration),

@@ -152,13 +152,16 @@ fn site_heading(region: &str, cards: &[&Card<'_>], remote: Option<&Value>) -> Ht
             .map(|behind| format!("a takeover loses {}", format::bytes(behind))),
     ];
     let facts: Vec<String> = facts.into_iter().flatten().collect();
-    let readiness = remote.map(|row| match row["ready"] == true {
-        true => pill(Tone::Good, "ready"),
-        false => html!(
-            "{}<p class=\"note\">{}</p>",
-            pill(Tone::Warning, "not ready"),
-            row["reason"]
-        ),
+    let readiness = remote.map(|row| {
+        if row["ready"] == true {
+            pill(Tone::Good, "ready")
+        } else {
+            html!(
+                "{}<p class=\"note\">{}</p>",
+                pill(Tone::Warning, "not ready"),
+                row["reason"]
+            )
+        }
     });
     html!(
         "<div class=\"site\"><h4>{}</h4><span class=\"facts\">{}</span>{}</div>",

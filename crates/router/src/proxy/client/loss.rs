@@ -30,9 +30,10 @@ pub(super) fn waits_in_vain(client: &Client, context: &Context) -> bool {
         let pins = checkout.backend.link.pins;
         checkout.is_on_primary() && (pins.has(Pin::Listen) || pins.has(Pin::AdvisoryLock))
     };
-    let waits = match client.session.is_quiet() {
-        true => client.state.checkout().is_some_and(relies_on_primary),
-        false => context.now >= client.active_at + micros(ANSWER_TIME),
+    let waits = if client.session.is_quiet() {
+        client.state.checkout().is_some_and(relies_on_primary)
+    } else {
+        context.now >= client.active_at + micros(ANSWER_TIME)
     };
     waits && !client.connection.is_stalled() && client.state.checkout().is_some_and(is_overdue)
 }
@@ -106,8 +107,9 @@ fn abandon_pause(client: &mut Client, context: &mut Context) -> Result<(), End> 
     };
     subscription.step = Step::Free;
     // Channels that were on their way to or from the backend are gone with it.
-    match client.session.listening.due.is_some() || client.session.listening.shared.is_empty() {
-        true => Err(missed("Its backend was lost while it changed its channels.").into()),
-        false => Ok(()),
+    if client.session.listening.due.is_some() || client.session.listening.shared.is_empty() {
+        Err(missed("Its backend was lost while it changed its channels.").into())
+    } else {
+        Ok(())
     }
 }

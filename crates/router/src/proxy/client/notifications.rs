@@ -41,9 +41,10 @@ pub(super) fn relay_notifications(client: &mut Client, context: &mut Context) ->
     let must_pause =
         client.session.listening.is_paused || (client.session.listening.due.is_some() && can_move());
     let Some(subscription) = &client.subscription else {
-        return match must_pause {
-            true => begin_pause(client, context).map(|()| true),
-            false => Ok(false),
+        return if must_pause {
+            begin_pause(client, context).map(|()| true)
+        } else {
+            Ok(false)
         };
     };
     let &Subscription { id, step, .. } = subscription;
@@ -220,8 +221,9 @@ fn on_listener_failure(client: &mut Client, error: SqlError, context: &mut Conte
     let step = client.subscription.take().map(|subscription| subscription.step);
     let goes_on = matches!(step, Some(Step::Subscribe(..))) && client.session.listening.decline_move();
     client.session.listening.resume(&mut context.to_client);
-    match goes_on {
-        true => client.send_to_client(context).map(|()| true),
-        false => Err(error.into()),
+    if goes_on {
+        client.send_to_client(context).map(|()| true)
+    } else {
+        Err(error.into())
     }
 }

@@ -25,11 +25,10 @@ const ANSWER_TIME: Duration = Duration::from_secs(30);
 
 /// The error that ends its connection. No other may stand in for 08007: the client would take it for a rollback.
 pub(super) fn last_error(client: &Client, cause: SqlError) -> SqlError {
-    match client.is_in_doubt() && cause.code != "08007" {
-        true => {
-            in_doubt(format!("No primary could be asked: {}. {}", cause.message, cause.detail).trim_end())
-        }
-        false => cause,
+    if client.is_in_doubt() && cause.code != "08007" {
+        in_doubt(format!("No primary could be asked: {}. {}", cause.message, cause.detail).trim_end())
+    } else {
+        cause
     }
 }
 
@@ -131,9 +130,12 @@ fn ask_backend(
     let answer = loop {
         let is_closed = backend.connection.fill_blocking() == Received::Closed;
         let replies = query.replies(&mut backend.link, &backend.connection.input);
-        let (used, answer) = replies.map_err(|error| match error.code.starts_with("57") {
-            true => Answer::Later,
-            false => Answer::Unknown(format!("The primary could not tell: {}.", error.message)),
+        let (used, answer) = replies.map_err(|error| {
+            if error.code.starts_with("57") {
+                Answer::Later
+            } else {
+                Answer::Unknown(format!("The primary could not tell: {}.", error.message))
+            }
         })?;
         backend.connection.consume(used);
         match answer {
@@ -144,8 +146,9 @@ fn ask_backend(
             None => {}
         }
     };
-    match backend.connection.input.is_empty() && backend.connection.socket().set_nonblocking(true).is_ok() {
-        true => Ok(answer),
-        false => Err(answer),
+    if backend.connection.input.is_empty() && backend.connection.socket().set_nonblocking(true).is_ok() {
+        Ok(answer)
+    } else {
+        Err(answer)
     }
 }

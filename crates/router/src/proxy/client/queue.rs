@@ -22,9 +22,10 @@ const AVOID_FOR: Duration = Duration::from_secs(1);
 
 /// The position that its reads must see.
 pub(super) fn required_position(client: &Client) -> u64 {
-    match client.session.preferences.read_your_writes {
-        true => client.pool.last_commit.load(Relaxed),
-        false => 0,
+    if client.session.preferences.read_your_writes {
+        client.pool.last_commit.load(Relaxed)
+    } else {
+        0
     }
 }
 

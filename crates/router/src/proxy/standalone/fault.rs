@@ -66,11 +66,10 @@ pub(super) fn classify(member: &Member, is_primary: bool, error: SqlError) -> (F
 
 /// Finds out without a login whether a PostgreSQL server answers.
 pub(super) fn probe(member: &Member) -> Result<(), (Fault, SqlError)> {
-    let addresses = match member.host.starts_with('/') {
-        true => {
-            SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port)).map(|address| vec![address])
-        }
-        false => dial::resolve(member, member.port),
+    let addresses = if member.host.starts_with('/') {
+        SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port)).map(|address| vec![address])
+    } else {
+        dial::resolve(member, member.port)
     };
     let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
     for address in addresses.map_err(|error| (Fault::Unresolved, unreachable(error)))? {

@@ -50,13 +50,14 @@ pub(super) struct Ending {
 impl<'a> Servers<'a> {
     /// Starts a source of the run's version, or of PostgreSQL 13.
     pub(super) fn start(stage: &'a Stage, user: &'a Operator<'a>, is_old: bool) -> Result<Self> {
-        let (source, member, bindir) = match is_old {
-            true => (
+        let (source, member, bindir) = if is_old {
+            (
                 "old13",
                 "m1",
                 old_server().context("PG_HA_OLD_SERVER is not set")?,
-            ),
-            false => ("old", "n1", PathBuf::new()),
+            )
+        } else {
+            ("old", "n1", PathBuf::new())
         };
         let program = |name: &str| user.program(&bindir.join(name).to_string_lossy());
         trimmed_output(program("initdb").args([

@@ -124,12 +124,14 @@ impl Upgrade<'_> {
             ],
         )?;
         // The restore of pg_upgrade moves the cast of `varchar_column IN (…)` to the elements, and a join does not.
-        let plain = |line: &str| match line.contains("ARRAY[") && line.contains("::character varying") {
-            true => line
-                .replace("::text[]", "")
-                .replace("::text", "")
-                .replace(['(', ')'], ""),
-            false => line.to_owned(),
+        let plain = |line: &str| {
+            if line.contains("ARRAY[") && line.contains("::character varying") {
+                line.replace("::text[]", "")
+                    .replace("::text", "")
+                    .replace(['(', ')'], "")
+            } else {
+                line.to_owned()
+            }
         };
         Ok(contents::split_dump(
             &dump.lines().map(plain).collect::<Vec<_>>().join("\n"),

@@ -147,19 +147,23 @@ impl Oracle<'_> {
             let is_known = GROUPS
                 .into_iter()
                 .all(|group| is_refused(group) || attempts[group - 1].len() >= 5);
-            Ok(match is_known {
-                true => Probe::Ready(Vec::from_iter(
+            Ok(if is_known {
+                Probe::Ready(Vec::from_iter(
                     GROUPS.into_iter().filter(|group| !is_refused(*group)),
-                )),
-                false => Probe::NotYet(format!("{:?} attempts", attempts.map(|all| all.len()))),
+                ))
+            } else {
+                Probe::NotYet(format!("{:?} attempts", attempts.map(|all| all.len())))
             })
         })?;
         for group in GROUPS {
             self.check_writes(group, &writers, cut_at)?;
         }
-        self.cluster.on_all(|node| match GROUPS.contains(&node.number) {
-            true => self.check_locks(node, &writers, cut_at),
-            false => Ok(()),
+        self.cluster.on_all(|node| {
+            if GROUPS.contains(&node.number) {
+                self.check_locks(node, &writers, cut_at)
+            } else {
+                Ok(())
+            }
         })?;
         for group in GROUPS {
             let status = current(self.cluster, self.cluster.node(group)?)?;

@@ -122,9 +122,10 @@ impl Members {
                 Policy::Sync => 1,
                 Policy::Quorum | Policy::Strict => self.voters_with_data().count() - 1,
             };
-            Ok(match working == size(self.combination) && synchronous >= wanted {
-                true => Probe::Ready(primary),
-                false => Probe::NotYet(seen),
+            Ok(if working == size(self.combination) && synchronous >= wanted {
+                Probe::Ready(primary)
+            } else {
+                Probe::NotYet(seen)
             })
         })
     }

@@ -61,9 +61,10 @@ impl Layout {
             plan = plan.with("ha.router", "transaction");
         }
         for number in 1..=with_data {
-            let name = match number <= self.east {
-                true => format!("e{number}"),
-                false => format!("w{}", number - self.east),
+            let name = if number <= self.east {
+                format!("e{number}")
+            } else {
+                format!("w{}", number - self.east)
             };
             plan = plan.node(number, |spec| {
                 spec.settings.push(("ha.node_name".to_owned(), name.clone()));
@@ -164,9 +165,12 @@ impl Sites {
                 "SELECT ha.standby_create('{name}', {dsn}, region => '{region}')"
             ))?;
         }
-        self.cluster.on_all(|node| match is_new(node) {
-            true => node.copy_from(first).and_then(|()| node.start()),
-            false => Ok(()),
+        self.cluster.on_all(|node| {
+            if is_new(node) {
+                node.copy_from(first).and_then(|()| node.start())
+            } else {
+                Ok(())
+            }
         })
     }
 
@@ -254,9 +258,10 @@ impl Sites {
         wait::until("the group is steady", TIMEOUT, || {
             let primary = self.primary()?;
             let seen = sql::show(&primary.rows(query)?);
-            Ok(match seen.starts_with("t | ") {
-                true => Probe::Ready(primary),
-                false => Probe::NotYet(seen),
+            Ok(if seen.starts_with("t | ") {
+                Probe::Ready(primary)
+            } else {
+                Probe::NotYet(seen)
             })
         })
     }

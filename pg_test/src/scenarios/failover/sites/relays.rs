@@ -88,9 +88,10 @@ fn wait_cascade(sites: &Sites) -> Result<&Node> {
             primary.text(senders)?,
             relay.text(senders)?
         );
-        Ok(match seen == wanted {
-            true => Probe::Ready(relay),
-            false => Probe::NotYet(format!("{seen}, instead of {wanted}")),
+        Ok(if seen == wanted {
+            Probe::Ready(relay)
+        } else {
+            Probe::NotYet(format!("{seen}, instead of {wanted}"))
         })
     })
 }
@@ -246,9 +247,10 @@ fn one_copy(stage: &Stage) -> Result<()> {
     sites.restart(WEST)?;
     let sources = wait::until("all of the west has new data", TIMEOUT * 3, || {
         let sources = clone_sources(&west)?;
-        Ok(match sources.len() >= 5 {
-            true => Probe::Ready(sources),
-            false => Probe::NotYet(format!("base backups of {sources:?}")),
+        Ok(if sources.len() >= 5 {
+            Probe::Ready(sources)
+        } else {
+            Probe::NotYet(format!("base backups of {sources:?}"))
         })
     })?;
     let crossing = sources.iter().filter(|source| **source == primary.name).count();

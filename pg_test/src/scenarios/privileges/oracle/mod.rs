@@ -355,9 +355,10 @@ fn resynchronize(watch: &mut Watch<'_>) -> Result<()> {
     let name = "resynchronization";
     // A copy checks a deferrable exclusion constraint by building its index, as the table's owner. That is refused.
     watch.compare("DROP", Kind::Ddl, &[1], |cell| {
-        match cell.has_default_for_superuser() {
-            true => cell.by_owner("ALTER TABLE IF EXISTS @s.t DROP CONSTRAINT t_k_excl"),
-            false => Script::new(),
+        if cell.has_default_for_superuser() {
+            cell.by_owner("ALTER TABLE IF EXISTS @s.t DROP CONSTRAINT t_k_excl")
+        } else {
+            Script::new()
         }
     })?;
     watch.run(name, 2, |cell| {

@@ -217,11 +217,10 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
             }
             client.run("INSERT INTO t VALUES (1)")?;
             client.run("SELECT 1")?;
-            match is_older {
-                true => pauses.push(shop.bring_to("commit_untagged", || client.send(&[&query("COMMIT")]))?),
-                false => {
-                    pauses.push(shop.bring_to("commit_unanswered", || client.send(&[&query("COMMIT")]))?)
-                }
+            if is_older {
+                pauses.push(shop.bring_to("commit_untagged", || client.send(&[&query("COMMIT")]))?)
+            } else {
+                pauses.push(shop.bring_to("commit_unanswered", || client.send(&[&query("COMMIT")]))?)
             }
             expected.push((client, database, UNKNOWN, "", ""));
         }

@@ -136,9 +136,10 @@ fn set_options(journal: &Journal, primary: &Connection) -> Result<()> {
     // The lease and the heartbeat limit each other, so one may have to follow the other.
     let rejected = Vec::from_iter(settings.iter().filter(|setting| set(*setting).is_err()));
     rejected.into_iter().try_for_each(set)?;
-    match journal.description.is_paused {
-        true => primary.execute("SELECT ha.pause()", &[]),
-        false => Ok(()),
+    if journal.description.is_paused {
+        primary.execute("SELECT ha.pause()", &[])
+    } else {
+        Ok(())
     }
 }
 
@@ -160,9 +161,10 @@ fn register_standbys(journal: &Journal, primary: &Connection) -> Result<()> {
 /// Waits until the new server is the primary after its first start, and gives the group the setting that would have
 /// delayed that.
 pub(super) fn open(journal: &Journal, primary: &Connection) -> Result<()> {
-    let states = match journal.description.is_strict() {
-        true => "'running', 'fenced'",
-        false => "'running'",
+    let states = if journal.description.is_strict() {
+        "'running', 'fenced'"
+    } else {
+        "'running'"
     };
     settle(
         primary,

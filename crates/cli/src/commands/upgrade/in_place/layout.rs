@@ -90,9 +90,10 @@ impl Place {
 
     /// The place of its successor. A state directory that a setting names stays where it is.
     pub(super) fn successor(&self, programs: &Programs, is_state_named: bool) -> Place {
-        let data = match programs::major_in(&self.data) == Some(self.major) {
-            true => with_major(&self.data, programs.major),
-            false => self.data.clone(),
+        let data = if programs::major_in(&self.data) == Some(self.major) {
+            with_major(&self.data, programs.major)
+        } else {
+            self.data.clone()
         };
         let wal = self.wal.as_ref().map(|wal| {
             let wal = wal.to_string_lossy();
@@ -102,9 +103,10 @@ impl Place {
         Place {
             bindir: programs.bindir.clone(),
             major: programs.major,
-            state: match is_state_named {
-                true => self.state.clone(),
-                false => with_suffix(&data, ".ha"),
+            state: if is_state_named {
+                self.state.clone()
+            } else {
+                with_suffix(&data, ".ha")
             },
             data,
             wal,
@@ -204,9 +206,10 @@ impl Layout {
         let directory = self.configuration(side);
         files::rename(&directory.join(MAIN_FILE), &directory.join(DISABLED_FILE))?;
         let server = self.server(side);
-        match server.is_running() {
-            true => server.stop(),
-            false => Ok(()),
+        if server.is_running() {
+            server.stop()
+        } else {
+            Ok(())
         }
     }
 

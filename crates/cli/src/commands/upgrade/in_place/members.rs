@@ -93,12 +93,13 @@ impl Members {
             })?;
             let is = |column| rows.iter().any(|row| row.text(column) == "t");
             let (is_retired, is_primary) = (is("is_retired"), is("is_primary"));
-            let answer = match is("is_old") {
-                true => Answer::Old { is_retired },
-                false => Answer::New {
+            let answer = if is("is_old") {
+                Answer::Old { is_retired }
+            } else {
+                Answer::New {
                     is_retired,
                     is_primary,
-                },
+                }
             };
             Ok((answer, connection))
         });
@@ -151,11 +152,12 @@ impl Members {
 
 /// Fails if another host has gone back to the old version, or has begun to.
 pub(super) fn refuse_after_return(contacts: &[Contact]) -> Result<()> {
-    match contacts.iter().any(|contact| contact.answer.shows_return()) {
-        false => Ok(()),
-        true => Err(Error::new("the upgrade has been given up on another host")
+    if !contacts.iter().any(|contact| contact.answer.shows_return()) {
+        Ok(())
+    } else {
+        Err(Error::new("the upgrade has been given up on another host")
             .detail(describe(contacts))
-            .hint("Run this command with --back here too.")),
+            .hint("Run this command with --back here too."))
     }
 }
 

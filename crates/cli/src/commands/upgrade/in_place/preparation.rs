@@ -203,9 +203,10 @@ fn plan(old: &OldMember, programs: &Programs, options: &UpgradeOptions) -> Resul
             .unwrap_or_default(),
         initdb: pg_upgrade::initdb_options(connection, programs.major)?,
         parameters: BTreeMap::from_iter(own.settings.iter().filter(|_| is_primary).cloned()),
-        backup_to: match is_primary {
-            true => backup_location(old, programs.major, own.backup_to.as_deref())?,
-            false => None,
+        backup_to: if is_primary {
+            backup_location(old, programs.major, own.backup_to.as_deref())?
+        } else {
+            None
         },
         unarchived: Vec::new(),
         session_options: pg_upgrade::session_options(connection)?,

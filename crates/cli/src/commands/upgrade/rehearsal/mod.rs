@@ -114,9 +114,10 @@ impl Rehearsal {
                     }
                 }
             } else if let Some(reason) = self.scratch.objection(name, value) {
-                let advice = match chosen.iter().any(|(given, _)| given == name) {
-                    true => "Check the value of --set.".to_owned(),
-                    false => removal(old, name)?,
+                let advice = if chosen.iter().any(|(given, _)| given == name) {
+                    "Check the value of --set.".to_owned()
+                } else {
+                    removal(old, name)?
                 };
                 problems.push(self.problem(&format!("Setting {name}"), &reason, &advice));
             } else if of_sessions.iter().any(|known| known == name) && !name.ends_with("_timeout")

@@ -71,9 +71,10 @@ impl Rehearsal {
                 Some(joiner) => self.try_as_join(joiner, trial, &lines, is_automatic)?,
                 None => None,
             };
-            let of_session = match self.trials.of_sessions {
-                true => self.try_as_owner(new, &mut session, trial, &lines)?,
-                false => None,
+            let of_session = if self.trials.of_sessions {
+                self.try_as_owner(new, &mut session, trial, &lines)?
+            } else {
+                None
             };
             problems.extend(of_session.or(of_join));
         }
