@@ -5,15 +5,17 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Parser, Subcommand};
 
 use crate::cluster::target::Target;
-use crate::commands::run::options::RunOptions;
 use crate::commands::server::LocalServer;
 use crate::commands::{
-    allow, backup, compare, config, database, events, import, init, part, restore, router, service, shard,
-    standby, status, tls, uninstall, upgrade,
+    allow, backup, compare, config, database, events, init, part, restore, router, service, shard, standby,
+    status, tls, uninstall,
 };
 use crate::host::directory::install_file;
+use crate::import::ImportOptions;
+use crate::run::options::RunOptions;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};
+use crate::upgrade::UpgradeOptions;
 
 /// Set up and operate PostgreSQL servers with failover and multi-master replication
 #[derive(Debug, Parser)]
@@ -234,14 +236,14 @@ pub(crate) enum ClientCommand {
     /// Upgrade a group to a new major version of PostgreSQL, online or in place
     Upgrade {
         #[command(flatten)]
-        options: upgrade::UpgradeOptions,
+        options: UpgradeOptions,
         #[command(flatten)]
         target: Target,
     },
     /// Move the databases of another server into this group, while they are in use
     Import {
         #[command(flatten)]
-        options: import::ImportOptions,
+        options: ImportOptions,
         #[command(flatten)]
         target: Target,
     },

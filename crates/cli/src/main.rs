@@ -9,7 +9,10 @@ mod cluster;
 mod commands;
 mod help;
 mod host;
+mod import;
+mod run;
 mod setup;
+mod upgrade;
 
 use std::io::Write;
 
@@ -21,9 +24,9 @@ use crate::cluster::session::Session;
 use crate::cluster::stopped_member::{Answered, ask_any};
 use crate::cluster::{operations, target};
 use crate::commands::{
-    allow, backup, compare, config, database, doctor, dry_run, events, group, import, init, join, part,
-    rejoin, restore, restore_point, rotate_password, router, run, server, service, shard, standby, status,
-    tls, uninstall, upgrade, witness,
+    allow, backup, compare, config, database, doctor, dry_run, events, group, init, join, part, rejoin,
+    restore, restore_point, rotate_password, router, server, service, shard, standby, status, tls, uninstall,
+    witness,
 };
 use crate::host::systemd::split;
 use crate::setup::options::ServerOptions;

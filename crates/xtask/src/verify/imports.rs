@@ -257,6 +257,9 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// The subcommands that are programs of their own, beside the layers.
+const PROGRAMS: [&str; 3] = ["import", "run", "upgrade"];
+
 const DDL: &str = "logical::ddl";
 
 /// The parts of replicated DDL from the bottom, each with its modules in order. The first part is what the others share,
@@ -426,6 +429,7 @@ fn check_proxy(module: &[String], text: &str) -> Vec<(usize, String)> {
 
 /// The place of a path's module in the command's order. All subcommands have the same, so none may import another.
 fn command_rank(path: &str) -> Option<usize> {
+    let path = program_of(path).map_or(path, |_| "commands");
     let modules = COMMAND_LAYERS
         .iter()
         .flat_map(|(layer, modules)| modules.iter().map(move |module| format!("{layer}::{module}")));
@@ -433,11 +437,16 @@ fn command_rank(path: &str) -> Option<usize> {
     modules.chain(top).position(|module| contains(&module, path))
 }
 
+fn program_of(path: &str) -> Option<&'static str> {
+    PROGRAMS.into_iter().find(|program| contains(program, path))
+}
+
 fn check_command(own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)> {
     let Some(rank) = command_rank(own) else {
         return without_row(own, paths);
     };
-    let subject = own.split("::").take(2).collect::<Vec<_>>().join("::");
+    let depth = if program_of(own).is_some() { 1 } else { 2 };
+    let subject = own.split("::").take(depth).collect::<Vec<_>>().join("::");
     paths
         .into_iter()
         .filter(|(_, path)| !contains(&subject, path) && command_rank(path).is_none_or(|other| other >= rank))
@@ -637,10 +646,12 @@ mod tests {
             ("host/server.rs", "crate::terminal::output", true),
             ("host/server.rs", "super::programs::Programs", true),
             ("host/programs.rs", "super::server::Server", false),
-            ("host/programs.rs", "crate::commands::run", false),
+            ("host/programs.rs", "crate::run", false),
             ("cluster/session.rs", "crate::setup::options", false),
-            ("commands/run/stop.rs", "super::peers", true),
-            ("commands/run/prune.rs", "crate::commands::part", false),
+            ("run/stop.rs", "super::peers", true),
+            ("run/prune.rs", "crate::commands::part", false),
+            ("run/prune.rs", "crate::upgrade::group", false),
+            ("commands/join.rs", "crate::upgrade::rehearse_join", false),
             ("commands/witness.rs", "super::standby", false),
             ("commands/init.rs", "crate::setup", false),
             ("arguments.rs", "crate::commands::init", true),

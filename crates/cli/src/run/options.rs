@@ -639,7 +639,7 @@ pub(super) mod tests {
     use super::*;
 
     /// The member on host `db-1.example.com` with these variables, a password and a data directory.
-    pub(in crate::commands::run) fn member(variables: &[(&str, &str)]) -> Result<Member> {
+    pub(in crate::run) fn member(variables: &[(&str, &str)]) -> Result<Member> {
         let environment = |name: &str| {
             let mut all = variables
                 .iter()

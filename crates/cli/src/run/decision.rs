@@ -280,7 +280,7 @@ pub(super) mod tests {
         Address::parse(host, 5432).unwrap()
     }
 
-    pub(in crate::commands::run) fn report(host: &str, stage: Stage) -> PeerState {
+    pub(in crate::run) fn report(host: &str, stage: Stage) -> PeerState {
         PeerState {
             address: address(host),
             founder: address("a"),
