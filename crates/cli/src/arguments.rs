@@ -11,7 +11,7 @@ use crate::commands::{
     status, tls, uninstall,
 };
 use crate::host::directory::install_file;
-use crate::import::ImportOptions;
+use crate::import::options::ImportOptions;
 use crate::run::options::RunOptions;
 use crate::setup::options::MemberOptions;
 use crate::terminal::error::{Context, Result};

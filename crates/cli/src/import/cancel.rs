@@ -4,17 +4,20 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use pg_ha_model::sql::quote_identifier;
 
-use super::group::{self, Group};
-use super::publication::Publication;
+use super::copy::{discard, stream};
+use super::group::Group;
+use super::options::ImportOptions;
 use super::record::{CopyState, Record, Stage};
-use super::selection::Selection;
-use super::source::Source;
-use super::{ImportOptions, access, lockout, login, sql, stream};
+use super::roles::access;
+use super::source::publication::Publication;
+use super::source::selection::Selection;
+use super::source::{Source, lockout, login};
+use super::sql;
 use crate::cluster::roles;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::{interrupt, output};
 
-pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
+pub(crate) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
     let Some(mut record) = Record::load(&group.first)? else {
         // A failover may have lost the record, and the source may have more than the group knows of.
         if let Some(from) = &options.from {
@@ -64,7 +67,7 @@ fn subscribed(group: &Group<'_>, record: &Record) -> Result<Vec<String>> {
 }
 
 /// The warning when `--force` has left the source as it is.
-pub(super) fn leftovers(group: &Group<'_>, error: &Error) -> String {
+pub(crate) fn leftovers(group: &Group<'_>, error: &Error) -> String {
     format!(
         "{}\n    If the source still exists, drop its publications and replication slots whose names contain {}. \
          Their comments list the import's other changes.",
@@ -92,7 +95,7 @@ fn restore_group(group: &Group<'_>, record: &mut Record) -> Result<()> {
             group.drop_database(name)?;
         } else if roles::has_database(first, name)? {
             let here = group.claim_database(name)?;
-            CopyState::load(&here)?.map_or(Ok(()), |_| group::discard_copy(&here))?;
+            CopyState::load(&here)?.map_or(Ok(()), |_| discard::run(&here))?;
         }
     }
     output::step("- remove the roles");

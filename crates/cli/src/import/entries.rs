@@ -6,27 +6,27 @@ use pg_ha_model::sql::lexer;
 use pg_ha_replication::dump_script::Part;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// pg_dump's comment, which names the object and its owner.
     heading: String,
     /// The settings that are in force for it, if it creates a table.
     access_method: String,
     statements: Vec<String>,
     /// These three are only in a verbose dump: its number, and those of the entries that it depends on.
-    pub(super) number: u32,
-    pub(super) dependencies: Vec<u32>,
+    pub(crate) number: u32,
+    pub(crate) dependencies: Vec<u32>,
     /// `None` for an entry that adds to another object, such as a comment.
-    pub(super) object: Option<Object>,
+    pub(crate) object: Option<Object>,
 }
 
 /// The OIDs of a catalog, and of a row in it.
-pub(super) type Object = (u32, u32);
+pub(crate) type Object = (u32, u32);
 
 #[derive(Debug, Default)]
-pub(super) struct Dump {
+pub(crate) struct Dump {
     /// The settings before the first entry.
     preamble: Vec<String>,
-    pub(super) entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
 }
 
 impl Entry {
@@ -56,7 +56,7 @@ impl Entry {
     }
 
     /// The partition or its index that it attaches, quoted. No dump lists that as a dependency.
-    pub(super) fn attached(&self) -> Option<String> {
+    pub(crate) fn attached(&self) -> Option<String> {
         let is_attachment = self.is_of_type("TABLE ATTACH") || self.is_of_type("INDEX ATTACH");
         let statement = self.statements.first().filter(|_| is_attachment)?;
         let mut tokens = lexer::tokens(statement.as_bytes(), true).skip_while(|token| !token.is("PARTITION"));
@@ -64,12 +64,12 @@ impl Entry {
         String::from_utf8(tokens.take(3).flat_map(|token| token.text).copied().collect()).ok()
     }
 
-    pub(super) fn statements(&self) -> &[String] {
+    pub(crate) fn statements(&self) -> &[String] {
         &self.statements
     }
 
     /// Such as `TABLE public.orders`.
-    pub(super) fn label(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         let fields = || {
             let (name, rest) = self.heading.strip_prefix("-- Name: ")?.rsplit_once("; Type: ")?;
             let (kind, rest) = rest.split_once("; Schema: ")?;
@@ -83,11 +83,11 @@ impl Entry {
         }
     }
 
-    pub(super) fn is_of_type(&self, kind: &str) -> bool {
+    pub(crate) fn is_of_type(&self, kind: &str) -> bool {
         self.heading.contains(&format!("; Type: {kind}; "))
     }
 
-    pub(super) fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         digest(
             [&self.heading, &self.access_method]
                 .into_iter()
@@ -129,7 +129,7 @@ impl Entry {
 }
 
 /// FNV-1a. Digests are stored, so they must not depend on the compiler's version.
-pub(super) fn digest<'t>(texts: impl IntoIterator<Item = &'t String>) -> u64 {
+pub(crate) fn digest<'t>(texts: impl IntoIterator<Item = &'t String>) -> u64 {
     let bytes = texts.into_iter().flat_map(|text| text.bytes().chain([0]));
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -138,7 +138,7 @@ pub(super) fn digest<'t>(texts: impl IntoIterator<Item = &'t String>) -> u64 {
 
 impl Dump {
     /// Reads a script of pg_dump's, without the statements that are `ignored`.
-    pub(super) fn parse(script: String, ignored: &[String]) -> Dump {
+    pub(crate) fn parse(script: String, ignored: &[String]) -> Dump {
         let whole = Part {
             text: script,
             ..Part::default()
@@ -171,19 +171,19 @@ impl Dump {
         dump
     }
 
-    pub(super) fn digests(&self) -> BTreeSet<u64> {
+    pub(crate) fn digests(&self) -> BTreeSet<u64> {
         self.entries.iter().map(Entry::digest).collect()
     }
 
     /// The entries that have none of these digests.
-    pub(super) fn beyond<'d>(&'d self, known: &'d BTreeSet<u64>) -> impl Iterator<Item = &'d Entry> {
+    pub(crate) fn beyond<'d>(&'d self, known: &'d BTreeSet<u64>) -> impl Iterator<Item = &'d Entry> {
         self.entries
             .iter()
             .filter(|entry| !known.contains(&entry.digest()))
     }
 
     /// A script for the entries that have none of these digests.
-    pub(super) fn script_beyond(&self, known: &BTreeSet<u64>) -> String {
+    pub(crate) fn script_beyond(&self, known: &BTreeSet<u64>) -> String {
         let mut lines: Vec<&str> = self.preamble.iter().map(String::as_str).collect();
         let mut access_method = "";
         let mut entries: Vec<&Entry> = self.beyond(known).collect();
@@ -205,7 +205,7 @@ impl Dump {
     }
 
     /// The objects of a database that would be in an import's way. A new database may have a changed schema `public`.
-    pub(super) fn objects(&self) -> Vec<String> {
+    pub(crate) fn objects(&self) -> Vec<String> {
         let is_of_public = |entry: &&Entry| {
             entry
                 .statements
@@ -225,7 +225,7 @@ impl Dump {
     }
 
     /// How a `copy` differs from this dump, with a line for each object.
-    pub(super) fn differences(&self, copy: &Dump) -> Vec<String> {
+    pub(crate) fn differences(&self, copy: &Dump) -> Vec<String> {
         let own = self.contents();
         let copied = copy.contents();
         let missing = self

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 
-use super::record::{CopyState, Record};
-use super::staleness::History;
-use super::{sql, stream};
+use super::record::{History, Record};
+use super::sql;
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::{access_rules, binding, dormancy, primary, roles, superuser};
@@ -16,7 +15,7 @@ use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
 /// It owns the subscriptions, and so runs the owners' checks and index functions. It is never a superuser meanwhile.
-pub(super) const ROLE: &str = "ha_import";
+pub(crate) const ROLE: &str = "ha_import";
 
 /// How often work is repeated after an outage in which the primary has stayed the same.
 const ATTEMPTS: u32 = 10;
@@ -25,16 +24,16 @@ const ATTEMPTS: u32 = 10;
 const RECORD_LOCK: i64 = 0x7067_6861_696d_7001;
 const COPY_LOCK: i64 = RECORD_LOCK + 1;
 
-pub(super) struct Group<'s> {
-    pub(super) session: &'s Session,
+pub(crate) struct Group<'s> {
+    pub(crate) session: &'s Session,
     /// In the first database of the primary.
-    pub(super) first: Connection,
+    pub(crate) first: Connection,
     /// The system identifier, which tells this group's objects on the source from another one's.
-    pub(super) id: String,
+    pub(crate) id: String,
 }
 
 /// Does `work` on the primary, and again on the next one if a failover interrupts it.
-pub(super) fn on_primary<T>(
+pub(crate) fn on_primary<T>(
     session: &mut Session,
     mut work: impl FnMut(&Group<'_>) -> Result<T>,
 ) -> Result<T> {
@@ -57,7 +56,7 @@ pub(super) fn on_primary<T>(
 }
 
 /// A superuser's session in another database of the same server, with the settings of an import.
-pub(super) fn connect(base: &Connection, database: &str) -> Result<Connection> {
+pub(crate) fn connect(base: &Connection, database: &str) -> Result<Connection> {
     let options = sql::options(base.parameter("options"));
     let here = base.again_with(&[
         ("dbname", database),
@@ -94,7 +93,7 @@ fn lock(connection: &Connection, key: i64) -> Result<()> {
 }
 
 /// Keeps other runs from changing a database's copy during `work`.
-pub(super) fn with_copy_lock<T>(here: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn with_copy_lock<T>(here: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
     lock(here, COPY_LOCK)?;
     let outcome = work();
     let unlocked = here.execute(&format!("SELECT pg_advisory_unlock({COPY_LOCK})"), &[]);
@@ -103,13 +102,13 @@ pub(super) fn with_copy_lock<T>(here: &Connection, work: impl FnOnce() -> Result
 
 impl<'s> Group<'s> {
     /// `session` is on the primary.
-    pub(super) fn claim(session: &'s Session) -> Result<Group<'s>> {
+    pub(crate) fn claim(session: &'s Session) -> Result<Group<'s>> {
         let group = Group::watch(session)?;
         group.reclaim().map(|()| group)
     }
 
     /// The same without the lock, for a run that changes nothing.
-    pub(super) fn watch(session: &'s Session) -> Result<Group<'s>> {
+    pub(crate) fn watch(session: &'s Session) -> Result<Group<'s>> {
         let first = connect(&session.connection, &session.connection.database())?;
         let id = first.value("SELECT system_identifier FROM pg_control_system()", &[])?;
         Ok(Group {
@@ -119,31 +118,31 @@ impl<'s> Group<'s> {
         })
     }
 
-    pub(super) fn reclaim(&self) -> Result<()> {
+    pub(crate) fn reclaim(&self) -> Result<()> {
         lock(&self.first, RECORD_LOCK)
     }
 
     /// Lets other runs work, while this one only watches.
-    pub(super) fn release(&self) -> Result<()> {
+    pub(crate) fn release(&self) -> Result<()> {
         self.first.execute("SELECT pg_advisory_unlock_all()", &[])
     }
 
-    pub(super) fn connect(&self, database: &str) -> Result<Connection> {
+    pub(crate) fn connect(&self, database: &str) -> Result<Connection> {
         connect(&self.session.connection, database)
     }
 
     /// A session for changes to a database's copy.
-    pub(super) fn claim_database(&self, database: &str) -> Result<Connection> {
+    pub(crate) fn claim_database(&self, database: &str) -> Result<Connection> {
         let here = self.connect(database)?;
         lock(&here, COPY_LOCK).map(|()| here)
     }
 
-    pub(super) fn history(&self) -> Result<History> {
+    pub(crate) fn history(&self) -> Result<History> {
         sql::row(&self.first, History::QUERY, &[])
     }
 
     /// Fails unless the rows of a native subscription reach every member.
-    pub(super) fn require_plain(&self) -> Result<()> {
+    pub(crate) fn require_plain(&self) -> Result<()> {
         let state = self
             .first
             .value("SELECT ha.cluster_state()", &[])?
@@ -157,7 +156,7 @@ impl<'s> Group<'s> {
     }
 
     /// Stores a new record, and creates [`ROLE`] with it.
-    pub(super) fn begin(&self, record: &Record) -> Result<()> {
+    pub(crate) fn begin(&self, record: &Record) -> Result<()> {
         let settings = sql::SETTINGS.iter().chain(&[
             ("session_replication_role", "replica"),
             ("default_transaction_isolation", "read committed"),
@@ -175,7 +174,7 @@ impl<'s> Group<'s> {
     }
 
     /// Does what `pg_ha database add` does, with the encoding and locale of the database that `there` is connected to.
-    pub(super) fn add_database(&self, there: &Connection) -> Result<()> {
+    pub(crate) fn add_database(&self, there: &Connection) -> Result<()> {
         let name = there.database();
         access_rules::admit_database(self.session, &name)?;
         roles::create_database_like(&self.first, there)?;
@@ -191,7 +190,7 @@ impl<'s> Group<'s> {
         )
     }
 
-    pub(super) fn drop_database(&self, name: &str) -> Result<()> {
+    pub(crate) fn drop_database(&self, name: &str) -> Result<()> {
         if !roles::has_database(&self.first, name)? {
             return Ok(());
         }
@@ -215,7 +214,7 @@ impl<'s> Group<'s> {
     }
 
     /// Gives [`ROLE`] a new password, and returns it.
-    pub(super) fn new_login(&self) -> Result<String> {
+    pub(crate) fn new_login(&self) -> Result<String> {
         let password = password::generate()?;
         let verifier = quote_literal(&self.first.verifier(ROLE, &password)?);
         self.first
@@ -224,7 +223,7 @@ impl<'s> Group<'s> {
     }
 
     /// A session of [`ROLE`]. A function can undo `SET ROLE`, but not a login.
-    pub(super) fn log_in_as_role(&self, database: &str, password: &str) -> Result<Connection> {
+    pub(crate) fn log_in_as_role(&self, database: &str, password: &str) -> Result<Connection> {
         let node = self.session.node(&self.session.name)?;
         let login = [("user", ROLE), ("password", password), ("dbname", database)];
         let address = [
@@ -240,7 +239,7 @@ impl<'s> Group<'s> {
     }
 
     /// Removes [`ROLE`] from these databases, and then from the server, together with the last step on the record.
-    pub(super) fn drop_role(
+    pub(crate) fn drop_role(
         &self,
         databases: &[String],
         last_step: impl FnOnce() -> Result<()>,
@@ -259,50 +258,12 @@ impl<'s> Group<'s> {
 }
 
 /// Runs a statement with a superuser's rights, and the expressions that it evaluates with those of their author.
-pub(super) fn as_restore(here: &Connection, statement: &str, owner: Option<&str>) -> Result<()> {
+pub(crate) fn as_restore(here: &Connection, statement: &str, owner: Option<&str>) -> Result<()> {
     here.execute("SELECT ha.restore_statement($1, $2)", &[&statement, &owner])
 }
 
-/// Makes a database that has a copy as empty as it was found.
-pub(super) fn discard_copy(here: &Connection) -> Result<()> {
-    // From here on, a run that finds this copy discards it too.
-    sql::transaction(here, || {
-        stream::unsubscribe(here)?;
-        CopyState::default().save(here)
-    })?;
-    remove_large_objects(here)?;
-    // One transaction for all tables could overflow the lock table.
-    let tables = "SELECT format('DROP TABLE IF EXISTS %s CASCADE', oid::regclass) FROM pg_class c \
-                   WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
-                     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))";
-    for batch in here.column(tables, &[])?.chunks(100) {
-        as_restore(here, &batch.join("; "), None)?;
-    }
-    sql::transaction(here, || {
-        let defaults = format!(
-            "SELECT removal FROM ({}) all_rows",
-            include_str!("default_privileges.sql")
-        );
-        for statement in [
-            here.column(&defaults, &[])?,
-            here.column(include_str!("discard.sql"), &[])?,
-        ]
-        .concat()
-        {
-            as_restore(here, &statement, None)?;
-        }
-        let public = [
-            "CREATE SCHEMA public AUTHORIZATION pg_database_owner",
-            "GRANT USAGE ON SCHEMA public TO PUBLIC",
-            "COMMENT ON SCHEMA public IS 'standard public schema'",
-        ];
-        sql::execute_all(here, public)?;
-        CopyState::remove(here)
-    })
-}
-
 /// Outside a transaction, since each takes a lock.
-pub(super) fn remove_large_objects(here: &Connection) -> Result<()> {
+pub(crate) fn remove_large_objects(here: &Connection) -> Result<()> {
     while here.exists(
         "SELECT lo_unlink(oid) FROM (SELECT oid FROM pg_largeobject_metadata LIMIT 1000) some_objects",
         &[],

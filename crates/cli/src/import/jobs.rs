@@ -10,13 +10,13 @@ use crate::terminal::error::{Error, Result};
 use crate::terminal::output::Progress;
 
 /// How many workers there are for this many items. The host is most likely a member, or like one.
-pub(super) fn workers(items: usize) -> usize {
+pub(crate) fn workers(items: usize) -> usize {
     let processors = thread::available_parallelism().map_or(1, usize::from);
     processors.clamp(2, 4).min(items)
 }
 
 /// Gives each item, in order, to the next free worker. After an error no further item is begun.
-pub(super) fn run<W: Send, T: Sync>(
+pub(crate) fn run<W: Send, T: Sync>(
     label: &str,
     workers: &mut [W],
     items: &[T],
@@ -26,7 +26,7 @@ pub(super) fn run<W: Send, T: Sync>(
 }
 
 /// The same, and the progress ends with `detail`.
-pub(super) fn run_with_detail<W: Send, T: Sync>(
+pub(crate) fn run_with_detail<W: Send, T: Sync>(
     label: &str,
     workers: &mut [W],
     items: &[T],

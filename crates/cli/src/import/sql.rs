@@ -8,17 +8,17 @@ use crate::cluster::connection::{Connection, Parameter};
 use crate::terminal::error::{Context, Error, Result};
 
 /// The SQLSTATE of a full lock table.
-pub(super) const OUT_OF_MEMORY: &str = "53200";
-pub(super) const DEADLOCK: &str = "40P01";
+pub(crate) const OUT_OF_MEMORY: &str = "53200";
+pub(crate) const DEADLOCK: &str = "40P01";
 /// Those of the command's own errors: a change cannot be carried over; the subscription cannot apply a transaction.
-pub(super) const UNSUPPORTED: &str = "0A000";
-pub(super) const APPLY_FAILS: &str = "55000";
+pub(crate) const UNSUPPORTED: &str = "0A000";
+pub(crate) const APPLY_FAILS: &str = "55000";
 
-pub(super) const APPLICATION: &str = "pg_ha import";
+pub(crate) const APPLICATION: &str = "pg_ha import";
 
 /// With these, both servers write a value as the same text and read it back, and no long step is cut short. A row that a
 /// policy would hide is an error, and the planner evaluates no check.
-pub(super) const SETTINGS: [(&str, &str); 14] = [
+pub(crate) const SETTINGS: [(&str, &str); 14] = [
     ("row_security", "off"),
     ("constraint_exclusion", "off"),
     ("TimeZone", "UTC"),
@@ -36,7 +36,7 @@ pub(super) const SETTINGS: [(&str, &str); 14] = [
 ];
 
 /// libpq's `options`: the user's own, and then [`SETTINGS`].
-pub(super) fn options(own: Option<&str>) -> String {
+pub(crate) fn options(own: Option<&str>) -> String {
     let ours: String = SETTINGS
         .iter()
         .map(|(name, value)| session::option(name, value))
@@ -47,13 +47,13 @@ pub(super) fn options(own: Option<&str>) -> String {
 }
 
 /// The user's own part of [`options`].
-pub(super) fn own_options(all: &str) -> &str {
+pub(crate) fn own_options(all: &str) -> &str {
     let (name, value) = SETTINGS[0];
     let first = session::option(name, value);
     all.split_once(first.trim_start()).map_or(all, |(own, _)| own)
 }
 
-pub(super) fn execute_all<S: AsRef<str>>(
+pub(crate) fn execute_all<S: AsRef<str>>(
     connection: &Connection,
     statements: impl IntoIterator<Item = S>,
 ) -> Result<()> {
@@ -62,14 +62,14 @@ pub(super) fn execute_all<S: AsRef<str>>(
         .try_for_each(|statement| connection.execute(statement.as_ref(), &[]))
 }
 
-pub(super) fn transaction<T>(connection: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn transaction<T>(connection: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
     connection.execute("BEGIN", &[])?;
     let value = work().inspect_err(|_| _ = connection.execute("ROLLBACK", &[]))?;
     connection.execute("COMMIT", &[]).map(|()| value)
 }
 
 /// Runs `work` within a transaction that outlives its failure. Returns the error, unless the server has gone away.
-pub(super) fn attempt(connection: &Connection, work: impl FnOnce() -> Result<()>) -> Result<Option<Error>> {
+pub(crate) fn attempt(connection: &Connection, work: impl FnOnce() -> Result<()>) -> Result<Option<Error>> {
     connection.execute("SAVEPOINT attempt", &[])?;
     let error = failure(work())?;
     if error.is_some() {
@@ -79,7 +79,7 @@ pub(super) fn attempt(connection: &Connection, work: impl FnOnce() -> Result<()>
 }
 
 /// The error of a statement, unless the server has gone away.
-pub(super) fn failure(outcome: Result<()>) -> Result<Option<Error>> {
+pub(crate) fn failure(outcome: Result<()>) -> Result<Option<Error>> {
     match outcome {
         Err(error) if error.is_transient() => Err(error),
         outcome => Ok(outcome.err()),
@@ -87,7 +87,7 @@ pub(super) fn failure(outcome: Result<()>) -> Result<Option<Error>> {
 }
 
 /// An error of the command's own, by whose SQLSTATE a caller decides.
-pub(super) fn error(sqlstate: &str, message: String) -> Error {
+pub(crate) fn error(sqlstate: &str, message: String) -> Error {
     Error {
         of_server: Some(Box::new([sqlstate.to_owned(), String::new()])),
         ..Error::new(message)
@@ -95,7 +95,7 @@ pub(super) fn error(sqlstate: &str, message: String) -> Error {
 }
 
 /// The rows of a query, with a field for each column.
-pub(super) fn rows<T: DeserializeOwned>(
+pub(crate) fn rows<T: DeserializeOwned>(
     connection: &Connection,
     sql: &str,
     parameters: &[&dyn Parameter],
@@ -105,7 +105,7 @@ pub(super) fn rows<T: DeserializeOwned>(
 }
 
 /// The only row of a query.
-pub(super) fn row<T: DeserializeOwned>(
+pub(crate) fn row<T: DeserializeOwned>(
     connection: &Connection,
     sql: &str,
     parameters: &[&dyn Parameter],
@@ -114,17 +114,17 @@ pub(super) fn row<T: DeserializeOwned>(
     found.ok_or_else(|| Error::new("could not read the server's answer: it has no row"))
 }
 
-pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
+pub(crate) fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
     serde_json::from_str(json).context(|| "could not read the server's answer".to_owned())
 }
 
 /// A value as JSON. A list becomes a parameter for `json_array_elements_text()`.
-pub(super) fn json<T: Serialize + ?Sized>(value: &T) -> String {
+pub(crate) fn json<T: Serialize + ?Sized>(value: &T) -> String {
     // Only a map whose keys are no strings could fail.
     serde_json::to_string(value).unwrap_or_default()
 }
 
 /// Says in which database an error has happened.
-pub(super) fn in_database<T>(name: &str, outcome: Result<T>) -> Result<T> {
+pub(crate) fn in_database<T>(name: &str, outcome: Result<T>) -> Result<T> {
     outcome.map_err(|error| error.within(&format!("database \"{name}\"")))
 }

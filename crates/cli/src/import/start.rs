@@ -4,33 +4,32 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use pg_ha_model::text::count;
 
-use super::database::Database;
+use super::checks::survey;
+use super::copy::database::Database;
+use super::copy::rehearsal;
 use super::group::Group;
-use super::passwords::Passwords;
+use super::options::{ImportOptions, STAYS_OPEN};
 use super::record::{Choices, Record, Stage};
-use super::selection::{self, Selection};
+use super::roles::access;
+use super::roles::passwords::Passwords;
 use super::source::Source;
-use super::{ImportOptions, access, rehearsal, renames, sql, status, survey};
+use super::source::selection::{self, Selection};
+use super::{sql, status};
 use crate::cluster::roles;
-use crate::host::programs::Programs;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::report::Report;
 use crate::terminal::{interrupt, output};
 
-pub(super) fn programs(group: &Group<'_>, options: &ImportOptions) -> Result<Programs> {
-    Programs::find(options.bindir.as_deref(), Some(group.first.major()))
-}
-
-pub(super) fn no_import() -> Error {
+pub(crate) fn no_import() -> Error {
     Error::new("no import is under way").hint("Begin one with \"pg_ha import --from DSN\".")
 }
 
-pub(super) fn load(group: &Group<'_>) -> Result<Record> {
+pub(crate) fn load(group: &Group<'_>) -> Result<Record> {
     Record::load(&group.first)?.ok_or_else(no_import)
 }
 
 /// Fails unless the import is still copying, and these options are those that it began with. Adds their trusted roles.
-pub(super) fn resume(record: &mut Record, options: &ImportOptions) -> Result<()> {
+pub(crate) fn resume(record: &mut Record, options: &ImportOptions) -> Result<()> {
     let fixed = |choices: &Choices| Choices {
         trusted_roles: Vec::new(),
         ..choices.clone()
@@ -49,23 +48,6 @@ pub(super) fn resume(record: &mut Record, options: &ImportOptions) -> Result<()>
         }
         _ => Err(Error::new("the cut-over is decided").hint("Run \"pg_ha import --finish\" to complete it.")),
     }
-}
-
-/// Without a login to the source, the command cannot see whether the application has gone back.
-pub(super) fn say_finished_earlier(record: &Record) {
-    for (address, databases) in record.moved() {
-        say_moved(&databases, &address);
-    }
-    say!("What was written on the source after that cut-over is not here. To import again, pass --from.");
-}
-
-pub(super) fn say_finished(record: &Record) {
-    say_moved(&record.databases, &record.address);
-}
-
-fn say_moved(databases: &[String], address: &str) {
-    let names = output::printable(&databases.join(", "));
-    say!("The import of {names} from {address} is finished.");
 }
 
 /// The record of a new import, with the databases that are still to be moved. It has none if there is nothing to do.
@@ -116,7 +98,7 @@ fn plan(
     report: &mut Report,
 ) -> Result<()> {
     group.require_plain()?;
-    let programs = programs(group, options)?;
+    let programs = options.programs(group)?;
     output::step(&output::printable(&format!(
         "- check {} at {}",
         record.databases.join(", "),
@@ -127,7 +109,7 @@ fn plan(
             record.created_databases.push(name.clone());
         }
     }
-    renames::require_valid(&source.connect_first()?, &group.first, &record.choices)?;
+    access::require_valid_renames(&source.connect_first()?, &group.first, &record.choices)?;
     survey::before_start(group, source, record, &programs, report)?;
     rehearsal::run(group, source, record, &programs, options.dry_run, report)?;
     let file = options.passwords.as_deref();
@@ -138,7 +120,7 @@ fn plan(
     passwords.report(report)
 }
 
-pub(super) fn dry_run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
+pub(crate) fn dry_run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
     let earlier = Record::load(&group.first)?;
     if let Some(record) = earlier.as_ref().filter(|record| record.stage != Stage::Finished) {
         return Err(
@@ -187,7 +169,7 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         if !selection::is_covered(group, &finished, None, &options.choices)? {
             return Err(no_import());
         }
-        say_finished_earlier(&finished);
+        status::say_finished_earlier(&finished);
         return Ok(None);
     };
     let source = Source::log_in(from, &options.choices)?;
@@ -198,13 +180,13 @@ fn begin(group: &Group<'_>, options: &ImportOptions) -> Result<Option<(Record, S
         return Ok(None);
     }
     plan(group, &source, &mut record, options, &mut report)?;
-    report.require_none("import", super::STAYS_OPEN)?;
+    report.require_none("import", STAYS_OPEN)?;
     source.store(&group.first, &mut record)?;
     group.begin(&record).map(|()| Some((record, source)))
 }
 
 /// Gives the group the source's roles and privileges as they are now, and saves the record. Returns the differences.
-pub(super) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Record) -> Result<Vec<String>> {
+pub(crate) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Record) -> Result<Vec<String>> {
     let (first, there) = (&group.first, source.connect_first()?);
     let differences = sql::transaction(first, || {
         let differences = access::synchronize(&there, first, first, record)?;
@@ -213,7 +195,7 @@ pub(super) fn copy_access(group: &Group<'_>, source: &Source, record: &mut Recor
     access::end_sessions(first, &record.databases).map(|()| differences)
 }
 
-pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
+pub(crate) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<()> {
     while !copy(group, options)? {
         group.reclaim()?;
         // Another run may have canceled the import, and this one must not begin a new one.
@@ -228,7 +210,7 @@ fn copy(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
         return Ok(true);
     };
     interrupt::RESUMABLE.store(true, SeqCst);
-    let programs = programs(group, options)?;
+    let programs = options.programs(group)?;
     if !record.is_prepared {
         for name in &record.databases {
             output::step(&output::printable(&format!("- {name}: add the database")));

@@ -1,10 +1,13 @@
 //! `pg_ha import --status`: the progress, and what is in the way of the cut-over. It takes no lock and changes nothing.
 
-use super::database::Database;
+use super::checks::survey;
+use super::copy::database::Database;
+use super::copy::{deferred, keys, schema, server_log, stream};
 use super::group::Group;
+use super::options::ImportOptions;
 use super::record::{CopyState, Record, Stage};
-use super::source::Source;
-use super::{ImportOptions, deferred, keys, lockout, schema, server_log, sql, start, stream, survey};
+use super::source::{Source, lockout};
+use super::sql;
 use crate::terminal::error::Result;
 use crate::terminal::output;
 use crate::terminal::report::Report;
@@ -19,13 +22,13 @@ const HEADINGS: [&str; 5] = [
 const CONTINUE: &str = "\"pg_ha import\" continues it.";
 
 /// Returns false if something is in the way.
-pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
+pub(crate) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
     let Some(record) = Record::load(&group.first)? else {
         say!("No import is under way.");
         return Ok(true);
     };
     match record.stage {
-        Stage::Finished => start::say_finished_earlier(&record),
+        Stage::Finished => say_finished_earlier(&record),
         Stage::Canceling => say!("The import is being canceled. Run \"pg_ha import --cancel\" again."),
         Stage::Decided | Stage::Opened => {
             say!("The cut-over is decided. \"pg_ha import --finish\" completes it.")
@@ -40,7 +43,7 @@ pub(super) fn run(group: &Group<'_>, options: &ImportOptions) -> Result<bool> {
 
 fn show_copy(group: &Group<'_>, record: &Record, options: &ImportOptions) -> Result<bool> {
     let source = Source::read(&group.first, record, options.from.as_deref())?;
-    let programs = start::programs(group, options)?;
+    let programs = options.programs(group)?;
     let mut databases = Vec::new();
     for name in &record.databases {
         databases.push(Database::open(
@@ -75,7 +78,7 @@ fn state(database: &Database<'_>) -> Result<Option<stream::State>> {
 }
 
 /// Returns whether all tables of the subscriptions are copied.
-pub(super) fn print_progress(databases: &[Database<'_>]) -> Result<bool> {
+pub(crate) fn print_progress(databases: &[Database<'_>]) -> Result<bool> {
     let mut is_copied = true;
     let mut lines = Vec::new();
     for database in databases {
@@ -151,4 +154,21 @@ fn check(group: &Group<'_>, database: &Database<'_>, report: &mut Report) -> Res
     survey::database(group, there, &database.choices, report)?;
     schema::check_reach(there, &database.here, &database.choices, report)?;
     lockout::check(there, report)
+}
+
+/// Without a login to the source, the command cannot see whether the application has gone back.
+pub(crate) fn say_finished_earlier(record: &Record) {
+    for (address, databases) in record.moved() {
+        say_moved(&databases, &address);
+    }
+    say!("What was written on the source after that cut-over is not here. To import again, pass --from.");
+}
+
+pub(crate) fn say_finished(record: &Record) {
+    say_moved(&record.databases, &record.address);
+}
+
+fn say_moved(databases: &[String], address: &str) {
+    let names = output::printable(&databases.join(", "));
+    say!("The import of {names} from {address} is finished.");
 }

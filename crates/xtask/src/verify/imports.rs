@@ -1,6 +1,6 @@
 //! The import rules. In `src/` each subject names the subjects that it may use, and everything else is an error. In the
-//! command, in replicated DDL, in the failover policy, in the proxy and in its sessions each module may use those
-//! that come before it.
+//! command, its import, the backup program, replicated DDL, the failover policy, the proxy and its sessions each module
+//! may use those that come before it.
 
 use super::source_text::mask;
 
@@ -260,6 +260,20 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
 /// The subcommands that are programs of their own, beside the layers.
 const PROGRAMS: [&str; 3] = ["import", "run", "upgrade"];
 
+/// The stages of an import from the bottom, each with its modules in order.
+const IMPORT_LAYERS: &[&str] = &[
+    // What all stages share.
+    "sql jobs entries record group options",
+    "roles::settings roles::renames roles::access roles::rights roles::passwords roles",
+    "source::login source source::seal source::selection source::tables source::reopening source::publication \
+     source::lockout",
+    "copy::staleness copy::schema copy::deferred copy::keys copy::server_log copy::stream copy::discard copy::views \
+     copy::remainder copy::model copy::rehearsal copy::realign copy::database copy",
+    "checks::role_names checks::existing checks::members checks::survey checks",
+    // What the options ask for.
+    "status start cancel cutover::pause cutover::opening cutover::finish cutover",
+];
+
 const DDL: &str = "logical::ddl";
 
 /// The parts of replicated DDL from the bottom, each with its modules in order. The first part is what the others share,
@@ -336,7 +350,11 @@ pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
         let (own, paths) = (module.join("::"), paths(&module, text));
         [check_ddl(&own, &paths), check_extension(&own, paths)].concat()
     } else if let Some(module) = module_of(name, "crates/cli/src/") {
-        check_command(&module.join("::"), paths(&module, text))
+        let mut found = check_command(&module.join("::"), paths(&module, text));
+        if module.len() > 1 && module[0] == "import" {
+            found.extend(check_order(IMPORT_LAYERS, &module, text));
+        }
+        found
     } else if let Some(module) = module_of(name, "crates/failover/src/") {
         check_failover(&module, text)
     } else if let Some(module) =
@@ -652,6 +670,9 @@ mod tests {
             ("run/prune.rs", "crate::commands::part", false),
             ("run/prune.rs", "crate::upgrade::group", false),
             ("commands/join.rs", "crate::upgrade::rehearse_join", false),
+            ("import/copy/stream.rs", "crate::import::record::Record", true),
+            ("import/record.rs", "super::copy::deferred", false),
+            ("import/copy/realign.rs", "super::database::Database", false),
             ("commands/witness.rs", "super::standby", false),
             ("commands/init.rs", "crate::setup", false),
             ("arguments.rs", "crate::commands::init", true),

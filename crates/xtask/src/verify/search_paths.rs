@@ -40,17 +40,17 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/replication/src/dump_script/mod.rs", "text.contains("),
     ("crates/cli/src/upgrade/checks.rs", "ALTER FUNCTION"),
     ("crates/cli/src/upgrade/rehearsal/mod.rs", "ALTER FUNCTION"),
-    ("crates/cli/src/import/rehearsal.rs", "ALTER FUNCTION"),
+    ("crates/cli/src/import/copy/rehearsal.rs", "ALTER FUNCTION"),
     // It passes a user's own path to the shards, for that user's statements.
     ("src/shard/session.rs", "SEARCH_PATH"),
     // During an import a function has the path of its owner's sessions, followed by `pg_temp`.
-    ("crates/cli/src/import/relax.sql", "= %s, pg_temp'"),
-    ("crates/cli/src/import/relax.sql", "RESET"),
-    ("crates/cli/src/import/relax.sql", "'search_path='"),
+    ("crates/cli/src/import/copy/relax.sql", "= %s, pg_temp'"),
+    ("crates/cli/src/import/copy/relax.sql", "RESET"),
+    ("crates/cli/src/import/copy/relax.sql", "'search_path='"),
     // An event trigger of an import's source gets the path of the role's ordinary sessions, if it fails without.
-    ("crates/cli/src/import/publication.rs", "'search_path"),
+    ("crates/cli/src/import/source/publication.rs", "'search_path"),
     // A name in the list of the settings that an imported database gets from the source's server.
-    ("crates/cli/src/import/settings.rs", "\"search_path\","),
+    ("crates/cli/src/import/roles/settings.rs", "\"search_path\","),
     // It looks up the name that the user has typed, in a new session and with a statement that qualifies all others.
     ("crates/cli/src/commands/compare.rs", "TO DEFAULT"),
     // An owner's own session.

@@ -1,0 +1,5 @@
+//! The cut-over: the pause, the decision and the opening.
+
+pub(super) mod finish;
+pub(super) mod opening;
+pub(super) mod pause;
