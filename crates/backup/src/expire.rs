@@ -10,9 +10,9 @@ use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::{Backup, Inventory};
 use pg_ha_backup_policy::restore_point::{self, KEEP_FROM_FILE};
 
-use crate::driver::Store;
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
+use crate::store::Store;
 use crate::{process, survey, timeline};
 
 /// The time of the newest restore point that all groups of a sharded cluster have archived. However old it is, it must

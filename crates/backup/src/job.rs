@@ -6,11 +6,11 @@ use pg_ha_backup_policy::config::{DOCUMENT_FILE, Driver, MAX_REPOS, STATE_VARIAB
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::Inventory;
 
-use crate::driver::{self, Order, Store};
 use crate::error::{Context, Error, Result};
 use crate::progress::{self, Progress};
+use crate::store::{Order, Store};
 use crate::survey::{self, Archive};
-use crate::{config_files, expire, owner, process, timeline, verify};
+use crate::{claim, config_files, driver, expire, owner, process, timeline, verify};
 
 /// Runs a job and prints its outcome. An interrupted job has none.
 pub(crate) fn run(request: &str) -> Result<bool> {
@@ -60,7 +60,7 @@ fn initialize(request: &Request) -> Result<Outcome> {
             if member.spares_backups && !is_known {
                 require_no_backups(&*store, location, &member)?;
             }
-            owner::require(&*store, location, &member)
+            claim::require(&*store, location, &member)
         });
         if repos.len() > 1 {
             result = result.context(|| format!("repo{repo}"));
@@ -93,7 +93,7 @@ fn perform(request: &Request) -> Result<Outcome> {
     let (store, member) = (driver::open(&request.repository)?, &request.member);
     let (history, progress) = (&member.history, Progress::new(true));
     let data = Path::new(&member.data_directory);
-    let require_own = || owner::require(&*store, &request.repository.location, member);
+    let require_own = || claim::require(&*store, &request.repository.location, member);
     match &request.action {
         Action::Initialize => initialize(request),
         Action::ListRepos => Ok(Outcome::Repos(store.repos())),

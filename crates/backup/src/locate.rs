@@ -6,9 +6,10 @@ use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::succession::{self, Span};
 use pg_ha_backup_policy::wal;
 
-use crate::driver::{self, Store};
+use crate::driver;
 use crate::error::{Context, Result};
 use crate::files;
+use crate::store::Store;
 
 fn last_commit(store: &dyn Store) -> Result<Option<i64>> {
     let names = store.archived()?.unwrap_or_default();

@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
 mod choice;
+mod claim;
 mod config_files;
 mod driver;
 mod error;
@@ -16,6 +17,7 @@ mod process;
 mod progress;
 mod recovery;
 mod restore;
+mod store;
 mod survey;
 mod timeline;
 mod unpack;
@@ -61,7 +63,7 @@ impl Place {
         }
     }
 
-    fn open(self) -> Result<Box<dyn driver::Store>> {
+    fn open(self) -> Result<Box<dyn store::Store>> {
         driver::open(&self.repository())
     }
 }

@@ -26,10 +26,10 @@ use self::fetch::Journal;
 use self::restore_point::THIS_GROUP_ONLY;
 use self::server::{Control, Server};
 use self::successor::Successor;
-use crate::driver::{Destination, Store};
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
 use crate::progress::Progress;
+use crate::store::{Destination, Store};
 use crate::timeline::{self, no_backup};
 use crate::{config_files, process, survey};
 

@@ -11,9 +11,9 @@ use pg_ha_backup_policy::wal::{self, History, Segment};
 use pg_ha_model::Lsn;
 use serde_json::{Value, json};
 
-use crate::driver::Store;
 use crate::error::Result;
 use crate::files::Temporary;
+use crate::store::Store;
 use crate::timeline;
 
 /// The part of the archive that must be there.

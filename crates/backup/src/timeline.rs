@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use pg_ha_backup_policy::plan::{Backup, NoBackup};
 use pg_ha_backup_policy::wal::{self, History};
 
-use crate::driver::Store;
 use crate::error::{Error, Result};
+use crate::store::Store;
 
 /// The error for a target that no backup leads to.
 pub(crate) fn no_backup(reason: NoBackup) -> Error {

@@ -6,11 +6,11 @@ use clap::Args;
 use pg_ha_backup_policy::config::{Driver, Repository};
 use pg_ha_backup_policy::plan::Target;
 
-use crate::driver::{self, Destination};
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::Recovery;
-use crate::{choice, config_files, files, process};
+use crate::store::Destination;
+use crate::{choice, config_files, driver, files, process};
 
 #[derive(Args)]
 pub(crate) struct Options {

@@ -6,12 +6,12 @@ use pg_ha_backup_policy::job::{Outcome, Request};
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::restore_point::SHARDED_FILE;
 
-use crate::driver::Destination;
 use crate::error::{Context, Error, Result};
 use crate::files::{self, Temporary};
 use crate::progress::{Progress, megabytes};
 use crate::recovery::server::Server;
 use crate::recovery::{Goal, Recovery};
+use crate::store::Destination;
 use crate::{driver, process};
 
 /// Without a target it replays to the backup's end.

@@ -9,11 +9,11 @@ use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::time::{self, Written};
 use pg_ha_model::Lsn;
 
-use super::{Destination, Order, Store};
 use crate::error::{Error, Result};
 use crate::files::Temporary;
 use crate::owner::Owner;
 use crate::progress::{Progress, megabytes};
+use crate::store::{self, Destination, Order, Store};
 use crate::{files, process};
 
 /// Names the owner. A history file is what every tool accepts and keeps, and no recovery asks for timeline 0.
@@ -86,7 +86,7 @@ impl Store for Program {
     fn claim(&self, owner: &Owner, _member: &Member) -> Result<()> {
         // A program need not have wal-push if archive_command is the user's. If it is not, the archiver fails too.
         let _tried_again_by_the_next_job =
-            super::as_wal_file(OWNER_FILE, &owner.text()?, |path| self.push(path));
+            store::as_wal_file(OWNER_FILE, &owner.text()?, |path| self.push(path));
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Store for Program {
     }
 
     fn push(&self, path: &Path) -> Result<()> {
-        process::run(self.command("wal-push").arg(path).arg(super::file_name(path)?)).map(drop)
+        process::run(self.command("wal-push").arg(path).arg(store::file_name(path)?)).map(drop)
     }
 
     fn fetch(&self, _data: &Path, name: &str, path: &Path) -> Result<bool> {

@@ -21,14 +21,13 @@ use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::wal::Segment;
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, Order, Store};
+use super::signs::{MARKER, is_pgbackrest};
 use crate::error::{Context, Error, Result};
 use crate::owner::{self, Owner};
 use crate::progress::Progress;
+use crate::store::{self, Destination, Order, Store};
 use crate::{files, process};
 
-/// The file that marks a directory as a repository.
-pub(super) const MARKER: &str = "pg_ha_backup.json";
 /// The version of the layout and of its JSON files.
 const FORMAT: u32 = 1;
 
@@ -63,7 +62,7 @@ impl Directory {
     }
 
     fn marker(&self) -> Result<Marker> {
-        super::require_directory(&self.root)?;
+        store::require_directory(&self.root)?;
         let path = self.root.join(MARKER);
         let content = files::if_exists(fs::read(&path))?.ok_or_else(|| {
             Error::new(format!(
@@ -92,7 +91,7 @@ impl Directory {
 
 impl Store for Directory {
     fn initialize(&self, member: &Member) -> Result<bool> {
-        super::require_directory(&self.root)?;
+        store::require_directory(&self.root)?;
         if fs::canonicalize(&self.root)?.starts_with(fs::canonicalize(&member.data_directory)?) {
             let message = format!(
                 "location \"{}\" is inside the data directory",
@@ -105,7 +104,7 @@ impl Store for Directory {
             self.marker()?
                 .owner()
                 .admit(&self.root.to_string_lossy(), member)?;
-        } else if super::pgbackrest::is_repository(&self.root) {
+        } else if is_pgbackrest(&self.root) {
             // A restore would take it for this driver's from then on.
             return Err(self.foreign("pgBackRest"));
         } else if let Some(name) = ["base", "wal"].iter().find(|name| self.root.join(name).exists()) {

@@ -25,11 +25,12 @@ use pg_ha_model::Lsn;
 use pg_ha_model::session::{self, SESSION};
 use serde_json::Value;
 
-use super::{Destination, Order, Store};
+use super::signs::{MARKER, is_pgbackrest};
 use crate::error::{Error, Result};
 use crate::owner::{self, Owner};
 use crate::process::Output;
 use crate::progress::{Progress, megabytes};
+use crate::store::{self, Destination, Order, Store};
 use crate::{files, process};
 
 const DEFAULT_STANZA: &str = "pg_ha";
@@ -53,11 +54,6 @@ pub(super) struct PgBackRest {
     /// The location, if it is a directory.
     directory: Option<String>,
     archive: OnceCell<String>,
-}
-
-/// Whether a directory has pgBackRest's layout.
-pub(super) fn is_repository(path: &Path) -> bool {
-    path.join("archive").is_dir() && path.join("backup").is_dir()
 }
 
 /// The file and the stanza of a location that names a configuration file.
@@ -89,7 +85,7 @@ impl PgBackRest {
                 )?
             }
             None => {
-                super::require_directory(Path::new(location))?;
+                store::require_directory(Path::new(location))?;
                 directory = Some(location.to_owned());
                 // Locks are named after the stanza, which all such repositories share.
                 let mut hasher = DefaultHasher::new();
@@ -220,7 +216,7 @@ impl PgBackRest {
     fn replace_file(&self, name: &str, text: &str, member: &Member) -> Result<()> {
         let data = Path::new(&member.data_directory);
         let others = [self.other_repos(), self.missing.clone()].concat();
-        super::as_wal_file(name, text, |path| several::push_except(self, data, path, &others))
+        store::as_wal_file(name, text, |path| several::push_except(self, data, path, &others))
     }
 
     /// The entries of a path within the repository.
@@ -317,8 +313,8 @@ impl Store for PgBackRest {
             self.refuse_queue_limit()?;
         }
         if let Some(location) = &self.directory
-            && Path::new(location).join(super::directory::MARKER).exists()
-            && !is_repository(Path::new(location))
+            && Path::new(location).join(MARKER).exists()
+            && !is_pgbackrest(Path::new(location))
         {
             return Err(owner::foreign(location, "the driver directory"));
         }

@@ -15,9 +15,9 @@ use pg_ha_backup_policy::wal::{History, Segment};
 use pg_ha_model::Lsn;
 use serde::{Deserialize, Serialize};
 
-use crate::driver::Store;
 use crate::error::{Error, Result};
 use crate::files;
+use crate::store::Store;
 
 /// The file through which a recovery and its `restore_command` communicate.
 #[derive(Serialize, Deserialize)]

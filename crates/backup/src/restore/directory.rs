@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use fs_err as fs;
 
-use crate::driver::Destination;
 use crate::error::{Error, Result};
+use crate::store::Destination;
 use crate::{files, process};
 
 /// Has one subdirectory for each attempt, since the programs of a killed one may still write.

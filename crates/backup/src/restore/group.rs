@@ -20,14 +20,14 @@ use pg_ha_model::wal::RESERVED_HISTORY;
 use serde_json::{Value, json};
 
 use super::{check_databases, parse_time, rows};
-use crate::driver::{self, Destination, Store};
 use crate::error::{Context, Error, Result};
 use crate::progress::{Progress, megabytes};
 use crate::recovery::server::{Control, Server};
 use crate::recovery::successor::Successor;
 use crate::recovery::{Goal, Recovery};
+use crate::store::{Destination, Store};
 use crate::survey::{self, Archive};
-use crate::{choice, files, process, timeline};
+use crate::{choice, driver, files, process, timeline};
 
 /// The copy's timeline is this far beyond the group's, which may fail over while the copy is restored.
 const MARGIN: u32 = 8;

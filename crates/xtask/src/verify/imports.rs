@@ -274,6 +274,17 @@ const IMPORT_LAYERS: &[&str] = &[
     "status start cancel cutover::pause cutover::opening cutover::finish cutover",
 ];
 
+/// The layers of the backup program from the bottom, each with its modules in order. A module includes those of its
+/// children that are not named.
+const BACKUP_LAYERS: &[&str] = &[
+    "error progress process files config_files",
+    // A repository, through any driver.
+    "owner store timeline claim survey expire",
+    "driver::signs driver::command driver::directory driver::pgbackrest driver",
+    // What the subcommands do.
+    "locate choice recovery verify unpack restore job main",
+];
+
 const DDL: &str = "logical::ddl";
 
 /// The parts of replicated DDL from the bottom, each with its modules in order. The first part is what the others share,
@@ -355,6 +366,8 @@ pub(super) fn check(name: &str, text: &str) -> Vec<(usize, String)> {
             found.extend(check_order(IMPORT_LAYERS, &module, text));
         }
         found
+    } else if let Some(module) = module_of(name, "crates/backup/src/") {
+        check_ranks(BACKUP_LAYERS, &module.join("::"), paths(&module, text))
     } else if let Some(module) = module_of(name, "crates/failover/src/") {
         check_failover(&module, text)
     } else if let Some(module) =
@@ -383,6 +396,18 @@ fn rank_in(layers: &[&str], path: &str) -> Option<usize> {
         .map(|(rank, _)| rank)
 }
 
+/// A module's imports from later modules of its crate.
+fn check_ranks(layers: &[&str], own: &str, paths: Vec<(usize, String)>) -> Vec<(usize, String)> {
+    let Some(rank) = rank_in(layers, own) else {
+        return without_row(own, paths);
+    };
+    paths
+        .into_iter()
+        .filter(|(_, path)| rank_in(layers, path).is_none_or(|other| other > rank))
+        .map(|(line, path)| (line, format!("{own} may not import {path}")))
+        .collect()
+}
+
 /// Tests may import anything. Methods of the view in another file would be a dependency that no import shows.
 fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
     if module.last().is_some_and(|name| name == "tests") {
@@ -390,14 +415,7 @@ fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
     }
     let own = module.join("::");
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    let paths = paths(module, code);
-    let Some(rank) = rank_in(FAILOVER_LAYERS, &own) else {
-        return without_row(&own, paths);
-    };
-    let imports = paths
-        .into_iter()
-        .filter(|(_, path)| rank_in(FAILOVER_LAYERS, path).is_none_or(|other| other > rank))
-        .map(|(line, path)| (line, format!("{own} may not import {path}")));
+    let mut found = check_ranks(FAILOVER_LAYERS, &own, paths(module, code));
     let owners = [
         ("impl MemberView", "view"),
         ("impl FailoverView", "candidate"),
@@ -409,7 +427,8 @@ fn check_failover(module: &[String], text: &str) -> Vec<(usize, String)> {
             .find(|(words, owner)| code.contains(words) && !contains(owner, &own))?;
         Some((line, format!("\"{words}\" belongs in {owner}")))
     });
-    imports.chain(uses).collect()
+    found.extend(uses);
+    found
 }
 
 /// The imports of a module's child from its later siblings.
@@ -717,6 +736,21 @@ mod tests {
         ] {
             let found = messages(&format!("crates/failover/src/{file}"), text);
             assert_eq!(found.is_empty(), is_allowed, "{text} in {file}");
+        }
+    }
+
+    #[test]
+    fn a_module_of_the_backup_program_imports_only_earlier_ones() {
+        for (file, path, is_allowed) in [
+            ("driver/directory/base.rs", "crate::store::Order", true),
+            ("driver/directory/base.rs", "super::Directory", true),
+            ("driver/directory.rs", "super::pgbackrest", false),
+            ("driver/command.rs", "super::open", false),
+            ("owner.rs", "crate::store::Store", false),
+            ("unlisted.rs", "crate::error::Result", false),
+        ] {
+            let found = messages(&format!("crates/backup/src/{file}"), &format!("use {path};"));
+            assert_eq!(found.is_empty(), is_allowed, "{path} in {file}");
         }
     }
 

@@ -10,6 +10,7 @@ use pg_ha_backup_policy::wal::{self, History, Segment};
 use super::Directory;
 use crate::error::{Context, Error, Result};
 use crate::files;
+use crate::store;
 
 /// The fastest level: the archiver is one process, and has to keep up with a bulk load.
 const LEVEL: i32 = 1;
@@ -39,7 +40,7 @@ pub(super) fn read(directory: &Directory, name: &str) -> Result<Option<Vec<u8>>>
 }
 
 pub(super) fn push(directory: &Directory, source: &Path) -> Result<()> {
-    let (marker, name) = (directory.marker()?, crate::driver::file_name(source)?);
+    let (marker, name) = (directory.marker()?, store::file_name(source)?);
     let content = fs::read(source)?;
     let own_identifier = marker.system_identifier.to_ne_bytes();
     if wal::is_segment_name(name) && content.get(24..32) != Some(&own_identifier[..]) {

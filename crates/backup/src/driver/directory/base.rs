@@ -10,11 +10,11 @@ use pg_ha_model::Lsn;
 use serde::Deserialize;
 
 use super::Directory;
-use crate::driver::{Destination, Order};
 use crate::error::{Context, Error, Result};
 use crate::files::{self, Temporary};
 use crate::process;
 use crate::progress::{Progress, megabytes};
+use crate::store::{Destination, Order};
 
 /// What `pg_basebackup` says if it was built without Zstandard. It runs in the C locale.
 const NO_COMPRESSION: &str = "does not support compression";

@@ -4,8 +4,8 @@
 use pg_ha_backup_policy::plan::Backup;
 
 use super::{PgBackRest, current};
-use crate::driver::Store;
 use crate::error::{Error, Result};
+use crate::store::Store;
 
 /// So many segments make room for the list of backups.
 const SPARE_SEGMENTS: usize = 16;

@@ -11,12 +11,12 @@ use pg_ha_model::auto_conf;
 
 use super::{fill_histories, last_archived_timeline, own_history, read_text};
 use crate::config_files::{GROUP_PARAMETERS, SAVED};
-use crate::driver::Store;
 use crate::error::{Error, Result};
 use crate::recovery::Recovery;
 use crate::recovery::server::Server;
 use crate::recovery::successor::Successor;
 use crate::restore::{DATABASES, rows};
+use crate::store::Store;
 use crate::{files, process, timeline};
 
 /// The files that may have the lost member's settings, in the order in which they override each other.
