@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use pg_ha_backup_policy::scan::Scanner;
 use pg_ha_backup_policy::wal::History;
+use pg_ha_durable as durable;
 use pg_ha_failover::returning::Divergence;
 use pg_ha_model::group::WalEnd;
 use pg_ha_model::wire::{Reader, WireError, Writer};
@@ -17,7 +18,6 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::membership;
-use crate::node::durable;
 use crate::node::state_dir::{self, Error};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;

@@ -3,7 +3,6 @@
 pub(crate) mod capacity;
 pub(crate) mod catalog;
 pub(crate) mod catalog_access;
-pub(crate) mod durable;
 pub(crate) mod entries;
 pub(crate) mod events;
 pub(crate) mod group_members;

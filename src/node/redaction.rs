@@ -22,22 +22,38 @@ pub(super) fn reads_all_rows(role: Oid) -> bool {
 
 /// An error's text as the caller may see it.
 pub(crate) fn error(text: String) -> String {
-    if shows_data() { text } else { redaction::error(&text).into_owned() }
+    if shows_data() {
+        text
+    } else {
+        redaction::error(&text).into_owned()
+    }
 }
 
 /// The same for a message whose SQLSTATE is stored beside it.
 pub(crate) fn message(text: String, sqlstate: &str) -> String {
-    if shows_data() { text } else { redaction::message(&text, sqlstate).into_owned() }
+    if shows_data() {
+        text
+    } else {
+        redaction::message(&text, sqlstate).into_owned()
+    }
 }
 
 /// The same for the failure of a job of Citus.
 pub(crate) fn citus_error(text: String) -> String {
-    if shows_data() { text } else { redaction::citus_error(&text).to_owned() }
+    if shows_data() {
+        text
+    } else {
+        redaction::citus_error(&text).to_owned()
+    }
 }
 
 /// A statement as the caller may see it.
 pub(crate) fn statement(text: String) -> String {
-    if shows_data() { text } else { redaction::statement(&text) }
+    if shows_data() {
+        text
+    } else {
+        redaction::statement(&text)
+    }
 }
 
 /// The error of a join as the caller may see it.

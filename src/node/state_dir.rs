@@ -8,11 +8,11 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use pg_ha_durable as durable;
 use pg_ha_model::record;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
-use super::durable;
 use crate::guc;
 use crate::pg::error::{Report, sentence};
 use crate::pg::server;

@@ -5,7 +5,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
+use fs_err as fs;
+use pg_ha_durable as durable;
 
 use crate::error::{Context, Result};
 use crate::process;
@@ -27,27 +28,14 @@ pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Flushes the directory entry of `path`.
 pub(crate) fn sync_parent(path: &Path) -> Result<()> {
-    Ok(fs::File::open(path.parent().unwrap_or(path))?.sync_all()?)
+    durable::sync_parent(path).context(|| format!("could not flush the directory of \"{}\"", path.display()))
 }
 
 /// Replaces a file atomically and durably. Several hosts may write the same file at once.
 pub(crate) fn write_durably(path: &Path, content: &[u8]) -> Result<()> {
     let temporary = with_suffix(path, &format!(".{}-{}.tmp", std::process::id(), process::now()));
-    let write = || {
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    if let Err(error) = write() {
-        let _best_effort = fs::remove_file(&temporary);
-        return Err(error.into());
-    }
-    sync_parent(path)
+    durable::replace(path, &temporary, durable::PRIVATE, |file| file.write_all(content))
+        .context(|| format!("could not store file \"{}\"", path.display()))
 }
 
 /// Creates a directory for the owner alone. Fails if it exists.

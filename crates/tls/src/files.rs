@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
-use fs_err::os::unix::fs::OpenOptionsExt;
+use pg_ha_durable as durable;
 
 use crate::authority::{MEMBER_LIFETIME, key_in};
 use crate::{Authority, Certificate, Error, is_valid_name};
@@ -121,24 +121,23 @@ impl Files {
 
 /// After a crash the file has the old content or the new. Only the server's user can read it.
 fn replace(path: &Path, content: &str) -> io::Result<()> {
+    let named = |error: io::Error| {
+        io::Error::new(
+            error.kind(),
+            format!("could not store file \"{}\": {error}", path.display()),
+        )
+    };
     let directory = path.parent().unwrap_or(path);
     if !directory.is_dir() {
         fs::create_dir_all(directory)?;
         fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700))?;
-        fs::File::open(directory.parent().unwrap_or(directory))?.sync_all()?;
+        durable::sync_parent(directory).map_err(named)?;
     }
     let temporary = path.with_extension("new");
-    let mut options = fs::OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(content.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    fs::File::open(directory)?.sync_all()
+    durable::replace(path, &temporary, durable::PRIVATE, |file| {
+        file.write_all(content.as_bytes())
+    })
+    .map_err(named)
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use pg_ha_config::access::{ENTRY, Rule, file, rules};
+use pg_ha_durable as durable;
 use pg_ha_model::raw_text;
 
 use super::View;
 use crate::group::{access, restart};
-use crate::node::durable;
 use crate::node::events::{self, Severity};
 use crate::pg::hba;
 

@@ -7,10 +7,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
+use pg_ha_durable as durable;
 use pgrx::pg_sys;
 
 use super::journal;
-use crate::node::durable;
 use crate::pg::{postmaster, server};
 
 pub(super) const WAL: &str = "pg_wal";

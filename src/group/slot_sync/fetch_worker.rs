@@ -6,12 +6,12 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use pg_ha_durable as durable;
 use pg_ha_failover::slots::archive::{FileStatus, WalFile};
 use pg_ha_failover::slots::wal::SegmentRun;
 use pg_ha_model::{Conninfo, Lsn};
 
 use crate::group::{rejoin, settings};
-use crate::node::durable;
 use crate::pg::error::Report;
 use crate::pg::slot::logical::{self, LogicalSlot};
 use crate::pg::wal::files::archiver;

@@ -93,9 +93,13 @@ fn look_up(host: &str) -> Answer {
     match (host, 0).to_socket_addrs() {
         Ok(addresses) => {
             let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();
-            if addresses.is_empty() { Err(LookupError::NoAddresses {
-                host: host.to_owned(),
-            }) } else { Ok(addresses) }
+            if addresses.is_empty() {
+                Err(LookupError::NoAddresses {
+                    host: host.to_owned(),
+                })
+            } else {
+                Ok(addresses)
+            }
         }
         Err(error) => Err(LookupError::Unresolved {
             host: host.to_owned(),

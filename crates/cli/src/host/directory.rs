@@ -11,14 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
+use pg_ha_durable::{self as durable, PRIVATE};
 use pg_ha_model::raw_text;
 
 use super::{machine, rights};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::poll::Poll;
 
-/// The mode of a new file.
-const PRIVATE: u32 = 0o600;
 const STAGING: &str = "pg_ha_incomplete";
 const COMMITTED: &str = "pg_ha_complete";
 /// A file beside [`STAGING`]. While it exists, `DIR.tablespaces` has only what an unfinished attempt has put there.
@@ -231,12 +230,12 @@ fn finish_tablespaces(committed: &Path) -> io::Result<()> {
         for entry in fs::read_dir(&target)?.collect::<io::Result<Vec<_>>>()? {
             fs::rename(entry.path(), location.join(entry.file_name()))?;
         }
-        File::open(location)?.sync_all()?;
+        durable::sync(location)?;
         let new = committed.join("pg_ha_new_link");
         unless_missing(fs::remove_file(&new))?;
         std::os::unix::fs::symlink(location, &new)?;
         fs::rename(&new, link.path())?;
-        File::open(&links)?.sync_all()?;
+        durable::sync(&links)?;
         fs::remove_dir(&target)?;
     }
     Ok(())
@@ -255,7 +254,7 @@ pub(crate) fn finish_commit(directory: &Path) -> Result<()> {
             fs::rename(committed.join(&name), directory.join(&name))?;
         }
         fs::remove_dir(&committed)?;
-        File::open(directory)?.sync_all()
+        durable::sync(directory)
     };
     move_up().context(|| format!("could not move the files out of \"{}\"", committed.display()))
 }
@@ -318,28 +317,18 @@ fn read_entry(path: &Path) -> io::Result<Option<(Vec<u8>, Metadata)>> {
 /// Puts a new file in the place of a directory's entry, with the owner of `old`. It follows no link in that directory.
 fn replace(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> Result<()> {
     let temporary = with_suffix(path, ".pg_ha_new");
-    let write = || {
-        unless_missing(fs::remove_file(&temporary))?;
-        let mut options = OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create_new(true)
-            .mode(PRIVATE)
-            .open(&temporary)?;
+    let replaced = durable::replace_entry(path, &temporary, PRIVATE, |file| {
         if let Some(old) = old {
             // Only root can give a file away, and it must not take one from its user.
-            _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
+            _ = std::os::unix::fs::fchown(&*file, Some(old.uid()), Some(old.gid()));
         }
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        path.parent()
-            .and_then(|parent| File::open(parent).ok())
-            .map_or(Ok(()), |parent| parent.sync_all())
-    };
-    write()
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+        file.write_all(contents)
+    });
+    // A user may be able to write a directory, and not to open it.
+    let parent = path.parent().and_then(|parent| File::open(parent).ok());
+    replaced
+        .and_then(|()| parent.map_or(Ok(()), |parent| parent.sync_all()))
         .context(|| format!("could not write \"{}\"", path.display()))
 }
 

@@ -324,7 +324,7 @@ fn finish_removal(path: &Path, outcome: std::io::Result<()>) -> Result<()> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed
-            .and_then(|()| File::open(path.parent().unwrap_or(path))?.sync_all())
+            .and_then(|()| pg_ha_durable::sync_parent(path))
             .context(|| format!("could not remove \"{}\"", path.display())),
     }
 }

@@ -21,8 +21,9 @@ const IMPURE: &[&str] = &[
     "std::time::SystemTime",
     "Instant::now",
     "SystemTime::now",
-    "UtcDateTime::now",
-    "now_utc",
+    "Timestamp::now",
+    "ZonedDateTime::now",
+    "TimeZone",
     "RandomState",
 ];
 
@@ -197,7 +198,7 @@ fn is_pure(name: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next());
     folder.is_some_and(|folder| {
-        !["simulation", "tls", "watchdog"].contains(&folder)
+        !["durable", "simulation", "tls", "watchdog"].contains(&folder)
             && !devkit::programs::TOOLS.contains(&folder)
             && !devkit::programs::is_program(&devkit::layout::repository(), folder)
     })

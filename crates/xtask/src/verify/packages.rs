@@ -29,7 +29,9 @@ const PURE_MAY_USE: &[&str] = &[
     "md-5",
     "sha2",
     "stringprep",
-    "time",
+    "jiff",
+    "ipnet",
+    "data-encoding",
     "zstd",
 ];
 

@@ -7,10 +7,10 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
+use pg_ha_durable as durable;
 use pg_ha_model::Lsn;
 
 use super::super::transport::packet::{SnapshotChunk, to_hex};
-use crate::node::durable;
 use crate::pg::server;
 
 /// The most bytes of a snapshot in one packet.

@@ -1,9 +1,10 @@
-//! Durable operations on files and directories. Each can be repeated.
+//! An upgrade's operations on files and directories. Each is durable, and can be repeated.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
+
+use pg_ha_durable as durable;
 
 use crate::terminal::error::{Context, Result};
 
@@ -28,15 +29,8 @@ pub(super) fn name(path: &Path) -> String {
         .into_owned()
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent()
-        .map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
 pub(super) fn create_directory(path: &Path, mode: u32) -> Result<()> {
-    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
-    created
-        .and_then(|()| sync_parent(path))
+    durable::create_directory(path, mode)
         .context(|| format!("could not create directory \"{}\"", path.display()))
 }
 
@@ -45,53 +39,24 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
     if !exists(from) {
         return Ok(());
     }
-    fs::rename(from, to)
-        .and_then(|()| sync_parent(to))
+    durable::rename(from, to)
         .context(|| format!("could not rename \"{}\" to \"{}\"", from.display(), to.display()))
 }
 
 /// Removes a file, a link, or a directory with its contents.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    let removed = match path.symlink_metadata() {
-        Err(_) => return Ok(()),
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-    };
-    removed
-        .and_then(|()| sync_parent(path))
-        .context(|| format!("could not remove \"{}\"", path.display()))
+    durable::remove(path).context(|| format!("could not remove \"{}\"", path.display()))
 }
 
 /// Replaces `to` by a copy of a file, a link or a directory. Sockets are left out.
 pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
-    fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
-        let found = from.symlink_metadata()?;
-        if found.is_symlink() {
-            return symlink(fs::read_link(from)?, to);
-        } else if found.is_dir() {
-            fs::create_dir(to)?;
-            for entry in fs::read_dir(from)? {
-                let name = entry?.file_name();
-                copy_all(&from.join(&name), &to.join(&name))?;
-            }
-            fs::set_permissions(to, found.permissions())?;
-        } else if found.is_file() {
-            fs::copy(from, to)?;
-        } else {
-            return Ok(());
-        }
-        File::open(to)?.sync_all()
-    }
     remove(to)?;
-    copy_all(from, to)
-        .and_then(|()| sync_parent(to))
+    durable::copy(from, to)
         .context(|| format!("could not copy \"{}\" to \"{}\"", from.display(), to.display()))
 }
 
 /// Replaces `link` by a symbolic link to `target`.
 pub(super) fn link(target: &Path, link: &Path) -> Result<()> {
     remove(link)?;
-    symlink(target, link)
-        .and_then(|()| sync_parent(link))
-        .context(|| format!("could not create link \"{}\"", link.display()))
+    durable::link(target, link).context(|| format!("could not create link \"{}\"", link.display()))
 }
