@@ -13,11 +13,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
+use jiff::Timestamp;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use pg_ha_backup_policy::config::Driver;
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::time::{self, SECOND, Written};
 use pg_ha_model::text::shell_word;
-use pg_ha_model::{Lsn, Release};
+use pg_ha_model::{Lsn, Release, calendar};
 
 use self::directory::NewDirectory;
 use self::group::founder::Founder;
@@ -84,17 +86,22 @@ pub(crate) struct Options {
 pub(crate) fn parse_time(text: &str) -> std::result::Result<i64, String> {
     match time::parse(text) {
         Some(Written::Absolute(time)) => Ok(time),
-        Some(Written::Local(time)) => {
-            let local = time::format(time);
-            let output =
-                process::run(Command::new("date").args(["+%s", "-d", local.get(..19).unwrap_or_default()]));
-            let seconds = output.ok().and_then(|seconds| seconds.trim().parse::<i64>().ok());
-            let seconds = seconds
-                .ok_or("this time does not exist in the local time zone; add an offset such as +01")?;
-            Ok(seconds * SECOND + time.rem_euclid(SECOND))
-        }
+        Some(Written::Local(time)) => in_zone(time, &TimeZone::system()).ok_or_else(|| {
+            "this time does not exist in the local time zone; add an offset such as +01".to_owned()
+        }),
         None => Err("write it as \"2026-03-01 14:05:00+01\", with a numeric offset or none".to_owned()),
     }
+}
+
+/// The time at which a zone's clocks show `local`. None if they skip it. If they show it twice, the offset is the one in
+/// force when UTC's clocks show it, as for GNU date.
+fn in_zone(local: i64, zone: &TimeZone) -> Option<i64> {
+    let offset = match zone.to_ambiguous_timestamp(calendar::date_time(local)?).offset() {
+        AmbiguousOffset::Unambiguous { offset } => offset,
+        AmbiguousOffset::Fold { .. } => zone.to_offset(Timestamp::from_microsecond(local).ok()?),
+        AmbiguousOffset::Gap { .. } => return None,
+    };
+    Some(local - i64::from(offset.seconds()) * SECOND)
 }
 
 fn is_free(port: u16) -> bool {
@@ -395,4 +402,30 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
         shell_word(&data.to_string_lossy())
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_local_time_has_the_offset_of_its_day() {
+        let berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
+        let new_york = "EST5EDT,M3.2.0,M11.1.0";
+        for (zone, text, offset) in [
+            (berlin, "2025-01-10 12:00:00.25", Some("+01")),
+            (berlin, "2025-07-10 12:00", Some("+02")),
+            (berlin, "2025-03-30 02:30", None),
+            (berlin, "2025-10-26 02:30", Some("+01")),
+            (new_york, "2025-11-02 01:30", Some("-04")),
+        ] {
+            let local = parse_time(&format!("{text}Z")).unwrap();
+            let expected = offset.map(|offset| parse_time(&format!("{text}{offset}")).unwrap());
+            assert_eq!(
+                in_zone(local, &TimeZone::posix(zone).unwrap()),
+                expected,
+                "{text}"
+            );
+        }
+    }
 }

@@ -5,6 +5,8 @@
 
 pub mod choice;
 
+use pg_ha_model::calendar;
+
 use crate::time::{self, Written};
 
 /// In the data directory of a sharded group's member, and so in its backups. It keeps a copy isolated.
@@ -18,8 +20,8 @@ const PREFIX: &str = "pg_ha_";
 
 /// For example `2026-03-01T14:05:09.250Z`.
 fn rfc_3339(unix_millis: i64) -> String {
-    let text = time::format(unix_millis.saturating_mul(1000)).replace(' ', "T");
-    format!("{}Z", text.strip_suffix("000+00").unwrap_or(&text))
+    let text = calendar::format(unix_millis.saturating_mul(1000), 'T');
+    format!("{}Z", text.strip_suffix("000").unwrap_or(&text))
 }
 
 /// The label of a point, for example `pg_ha_20260301T140509.250Z`. Labels sort as their times do.

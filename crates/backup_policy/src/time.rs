@@ -1,5 +1,6 @@
 //! Times as microseconds since 1970, and their ISO 8601 form.
 
+use jiff::civil::DateTime;
 use pg_ha_model::calendar;
 
 /// A second, in microseconds.
@@ -31,22 +32,17 @@ fn number(digits: &str, length: usize, below: i64) -> Option<i64> {
 #[must_use]
 pub fn parse(text: &str) -> Option<Written> {
     let (date, rest) = text.trim().split_once([' ', 'T'])?;
-    let [year, month, day] = date.split('-').collect::<Vec<_>>().try_into().ok()?;
-    let days = calendar::days(
-        number(year, 4, 10_000)?,
-        number(month, 2, 13)?,
-        number(day, 2, 32)?,
-    )?;
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != ':' && c != '.');
     let (clock, zone) = rest.split_at(end.unwrap_or(rest.len()));
     let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {
-        [hour, minute] => (hour, minute, "00"),
-        [hour, minute, second] => (hour, minute, second),
-        _ => return None,
-    };
-    let seconds = number(hour, 2, 24)? * 3600 + number(minute, 2, 60)? * 60 + number(second, 2, 60)?;
-    let time = days * DAY + seconds * SECOND + number(&format!("{fraction:0<6.6}"), 6, SECOND)?;
+    // jiff reads more: a date alone, digits without separators, and a leap second.
+    let civil = format!("{date}T{clock}");
+    let shape = civil.replace(|c: char| c.is_ascii_digit(), "0");
+    if !["0000-00-00T00:00", "0000-00-00T00:00:00"].contains(&shape.as_str()) || clock.ends_with(":60") {
+        return None;
+    }
+    let time =
+        calendar::micros(civil.parse::<DateTime>().ok()?) + number(&format!("{fraction:0<6.6}"), 6, SECOND)?;
     Some(match zone.trim() {
         "" => Written::Local(time),
         "Z" | "UTC" | "GMT" => Written::Absolute(time),
@@ -88,6 +84,9 @@ pub(crate) mod tests {
             "2024-02-29 17:30:00+05:30",
             "2024-02-29 04:00:00.000 -0800",
             "2024-02-29 12:00:00 UTC",
+            " 2024-02-29 12:00 GMT\n",
+            "2024-02-29 12:00:00.0000009999Z",
+            "2024-03-01 03:59+1559",
         ] {
             assert_eq!(parse(text), Some(Written::Absolute(noon)), "{text}");
         }
@@ -101,6 +100,13 @@ pub(crate) mod tests {
             "2024-02-29",
             "2024-02-29 24:00",
             "2024-02-29 12:00 CET",
+            "2024-02-29 23:59:60",
+            "2024-02-29 12",
+            "2024-02-29 1200",
+            "20240229T12:00",
+            "2024-2-29 12:00",
+            "2024-02-29 12:00+16",
+            "2024-02-29 12:00+01[Europe/Paris]",
         ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }

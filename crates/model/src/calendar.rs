@@ -1,32 +1,35 @@
 //! Calendar dates in UTC, for days and microseconds since 1970.
 
-use time::{Date, Duration, Month, OffsetDateTime, Time};
+use jiff::SignedDuration;
+use jiff::civil::{self, DateTime, Time};
 
-const EPOCH: Date = OffsetDateTime::UNIX_EPOCH.date();
+const EPOCH: DateTime = civil::date(1970, 1, 1).at(0, 0, 0, 0);
 const MICROS_PER_DAY: i64 = 86_400_000_000;
 const DAYS_IN_400_YEARS: i64 = 146_097;
 
 /// Year, month and day of a day since 1970.
 pub fn date(days: i64) -> (i64, i64, i64) {
-    // `Date` ends with the year 9999, long before PostgreSQL's timestamps. The calendar repeats every 400 years.
-    let (year, month, day) = (EPOCH + Duration::days(days % DAYS_IN_400_YEARS)).to_calendar_date();
-    let year = i64::from(year) + days / DAYS_IN_400_YEARS * 400;
-    (year, u8::from(month).into(), day.into())
+    // `DateTime` ends with the year 9999, long before PostgreSQL's timestamps. The calendar repeats every 400 years.
+    let date = EPOCH + SignedDuration::from_hours(days % DAYS_IN_400_YEARS * 24);
+    let year = i64::from(date.year()) + days / DAYS_IN_400_YEARS * 400;
+    (year, date.month().into(), date.day().into())
 }
 
-/// The days from 1970 to a date. None if there is no such date up to the year 9999.
-pub fn days(year: i64, month: i64, day: i64) -> Option<i64> {
-    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
-    let date = Date::from_calendar_date(year.try_into().ok()?, month, day.try_into().ok()?).ok()?;
-    Some((date - EPOCH).whole_days())
+/// The microseconds from 1970 to a date and time in UTC.
+pub fn micros(time: DateTime) -> i64 {
+    time.duration_since(EPOCH).as_micros() as i64
+}
+
+/// The inverse of [`micros`]. None after the year 9999.
+pub fn date_time(micros: i64) -> Option<DateTime> {
+    EPOCH.checked_add(SignedDuration::from_micros(micros)).ok()
 }
 
 /// A time in ISO 8601, without a zone. `separator` stands between the date and the time of day.
 pub fn format(micros: i64, separator: char) -> String {
     let (year, month, day) = date(micros.div_euclid(MICROS_PER_DAY));
-    let of_day = Time::MIDNIGHT + Duration::microseconds(micros.rem_euclid(MICROS_PER_DAY));
-    let (hour, minute, second, fraction) = of_day.as_hms_micro();
-    format!("{year:04}-{month:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}.{fraction:06}")
+    let of_day = Time::MIN + SignedDuration::from_micros(micros.rem_euclid(MICROS_PER_DAY));
+    format!("{year:04}-{month:02}-{day:02}{separator}{of_day:.6}")
 }
 
 #[cfg(test)]

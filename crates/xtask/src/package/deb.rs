@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use devkit::extension::Profile;
 use devkit::process::trimmed_output;
 use devkit::server::Major;
+use jiff::Timestamp;
 
 use super::{Tree, copy, copy_manual, normalize_modes, notices, put};
 use crate::arm64::{self, Arm64};
@@ -198,16 +199,15 @@ fn add_documentation(release: &Release<'_>, tree: &Tree, package: &Package) -> R
     if package.name == "pg-ha" {
         copy_manual(&tree.root, &directory)?;
     }
-    let mut date = Command::new("date");
-    date.args(["--utc", "--rfc-email"]);
-    if let Ok(epoch) = std::env::var("SOURCE_DATE_EPOCH") {
-        date.arg(format!("--date=@{epoch}"));
-    }
+    let date = match std::env::var("SOURCE_DATE_EPOCH") {
+        Ok(epoch) => Timestamp::from_second(epoch.parse().context("invalid SOURCE_DATE_EPOCH")?)?,
+        Err(_) => Timestamp::now(),
+    };
     let entry = format!(
         "pg-ha ({}) unstable; urgency=medium\n\n  * Built from the upstream source.\n\n -- {}  {}\n",
         release.version,
         maintainer(),
-        trimmed_output(&mut date)?
+        date.strftime("%a, %d %b %Y %H:%M:%S +0000")
     );
     put(&directory.join("changelog.Debian"), &entry)?;
     compress(&directory.join("changelog"))?;
