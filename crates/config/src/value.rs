@@ -1,5 +1,7 @@
 //! Values: which spellings mean the same, and the spelling that a document has.
 
+use pg_ha_model::units::amount;
+
 const SECOND: i64 = 1_000_000;
 const DURATIONS: [(&str, i64); 6] = [
     ("day", 86_400 * SECOND),
@@ -8,21 +10,6 @@ const DURATIONS: [(&str, i64); 6] = [
     ("second", SECOND),
     ("millisecond", 1000),
     ("microsecond", 1),
-];
-
-/// The units of parameters, in bytes and in microseconds.
-const UNITS: [(&str, f64); 11] = [
-    ("B", 1.0),
-    ("kB", 1024.0),
-    ("MB", 1_048_576.0),
-    ("GB", 1_073_741_824.0),
-    ("TB", 1_099_511_627_776.0),
-    ("us", 1.0),
-    ("ms", 1e3),
-    ("s", 1e6),
-    ("min", 6e7),
-    ("h", 3.6e9),
-    ("d", 8.64e10),
 ];
 
 /// A length of time in microseconds, as an SQL interval.
@@ -45,19 +32,6 @@ pub fn boolean(text: &str) -> Option<bool> {
         "off" | "false" | "f" | "no" | "n" | "0" => Some(false),
         _ => None,
     }
-}
-
-/// A number with its unit, or else with `default_unit`. None for an octal or hexadecimal one.
-fn amount(text: &str, default_unit: f64) -> Option<f64> {
-    let text = text.trim();
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let unit = match &text[digits.len()..] {
-        "" => default_unit,
-        given => UNITS.iter().find(|(name, _)| *name == given)?.1,
-    };
-    let number = digits.trim().trim_start_matches(['+', '-']);
-    let is_octal = number.starts_with('0') && number.len() > 1 && !number.starts_with("0.");
-    Some(digits.trim().parse::<f64>().ok().filter(|_| !is_octal)? * unit)
 }
 
 /// Whether two valid values of a parameter mean the same. `kind` and `unit` are its columns in `pg_settings`.

@@ -2,6 +2,7 @@
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{GroupState, SettingError, SettingInfo};
+use pg_ha_model::units::{self, UP_TO_HOURS};
 
 /// Its row in `ha.config`.
 pub const SETTING: SettingInfo = SettingInfo {
@@ -14,8 +15,6 @@ pub const KEY: &str = "settings.isolated_start_delay";
 
 const FOR_EVER: &str = "-1";
 const LONGEST: u64 = 24 * 3_600_000;
-/// The largest first. A bare number counts the last.
-const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)];
 
 /// Its value, as it is shown.
 pub fn shown(state: &GroupState) -> &str {
@@ -24,22 +23,16 @@ pub fn shown(state: &GroupState) -> &str {
 
 /// None: there is no end.
 pub(crate) fn of(state: &GroupState) -> Option<Millis> {
-    millis(shown(state)).map(Millis)
+    units::read(shown(state), UP_TO_HOURS).map(Millis)
 }
 
 /// The entry's value for what a user has given.
 pub fn parse(given: &str) -> Result<String, SettingError> {
     let (name, value) = (SETTING.name, given.to_owned());
-    let shown = match millis(given) {
+    let shown = match units::read(given, UP_TO_HOURS) {
         _ if given.trim() == FOR_EVER => FOR_EVER.to_owned(),
         Some(0) => "0".to_owned(),
-        Some(time @ ..=LONGEST) => {
-            let (unit, size) = UNITS
-                .into_iter()
-                .find(|(_, size)| time.is_multiple_of(*size))
-                .unwrap_or(("ms", 1));
-            format!("{}{unit}", time / size)
-        }
+        Some(time @ ..=LONGEST) => units::show(time, UP_TO_HOURS),
         Some(_) => {
             return Err(SettingError::OutOfRange {
                 name,
@@ -58,16 +51,6 @@ pub fn parse(given: &str) -> Result<String, SettingError> {
     Ok(shown)
 }
 
-fn millis(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let size = match unit.trim() {
-        "" => 1,
-        unit => UNITS.iter().find(|(name, _)| *name == unit)?.1,
-    };
-    number.parse::<u64>().ok()?.checked_mul(size)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,7 +67,7 @@ mod tests {
             ("24h", "24h"),
         ] {
             assert_eq!(parse(given), Ok(stored.to_owned()));
-            assert_eq!(millis(stored), millis(given));
+            assert_eq!(units::read(stored, UP_TO_HOURS), units::read(given, UP_TO_HOURS));
         }
         for given in [
             "",

@@ -27,6 +27,7 @@ pub mod text;
 pub mod time;
 pub mod too_old;
 pub mod uid;
+pub mod units;
 pub mod verdict;
 pub mod wal;
 pub mod wire;

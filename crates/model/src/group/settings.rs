@@ -6,6 +6,7 @@ use thiserror::Error;
 
 use super::{FailoverScope, SyncRegion};
 use crate::Millis;
+use crate::units::{self, SIZES, UP_TO_MINUTES};
 
 /// Whether commits wait for standbys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,9 +168,9 @@ impl GroupSettings {
             "sync_policy" => self.sync_policy.as_str().to_owned(),
             "sync_count" => self.sync_count.to_string(),
             "sync_strict" => if self.sync_strict { "on" } else { "off" }.to_owned(),
-            "maximum_lag_on_failover" => shown(self.maximum_lag, &SIZES),
-            "lease_duration" => shown(self.lease_duration.0, &TIMES),
-            "heartbeat_interval" => shown(self.heartbeat_interval.0, &TIMES),
+            "maximum_lag_on_failover" => units::show(self.maximum_lag, SIZES),
+            "lease_duration" => units::show(self.lease_duration.0, UP_TO_MINUTES),
+            "heartbeat_interval" => units::show(self.heartbeat_interval.0, UP_TO_MINUTES),
             "failover_scope" => self.failover_scope.as_str().to_owned(),
             "sync_region" => self.sync_region.as_str().to_owned(),
             _ => return None,
@@ -206,7 +207,7 @@ impl GroupSettings {
                 }
             }
             "maximum_lag_on_failover" => {
-                changed.maximum_lag = read(value, &SIZES).ok_or_else(|| {
+                changed.maximum_lag = units::read(value, SIZES).ok_or_else(|| {
                     unreadable(
                         "maximum_lag_on_failover",
                         "a size such as 1MB, or a number of bytes",
@@ -214,12 +215,12 @@ impl GroupSettings {
                 })?;
             }
             "lease_duration" => {
-                changed.lease_duration = Millis(read(value, &TIMES).ok_or_else(|| {
+                changed.lease_duration = Millis(units::read(value, UP_TO_MINUTES).ok_or_else(|| {
                     unreadable("lease_duration", "a time such as 2s, or a number of milliseconds")
                 })?);
             }
             "heartbeat_interval" => {
-                changed.heartbeat_interval = Millis(read(value, &TIMES).ok_or_else(|| {
+                changed.heartbeat_interval = Millis(units::read(value, UP_TO_MINUTES).ok_or_else(|| {
                     unreadable(
                         "heartbeat_interval",
                         "a time such as 200ms, or a number of milliseconds",
@@ -281,39 +282,6 @@ impl fmt::Display for SyncPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
-}
-
-/// Units, the largest first; the last one is what a bare number counts.
-const SIZES: [(&str, u64); 5] = [
-    ("TB", 1 << 40),
-    ("GB", 1 << 30),
-    ("MB", 1 << 20),
-    ("kB", 1 << 10),
-    ("B", 1),
-];
-const TIMES: [(&str, u64); 3] = [("min", 60_000), ("s", 1000), ("ms", 1)];
-
-fn shown(value: u64, units: &[(&str, u64)]) -> String {
-    units
-        .iter()
-        .find(|(_, size)| value != 0 && value.is_multiple_of(*size))
-        .or(units.last())
-        .map_or_else(
-            || value.to_string(),
-            |(unit, size)| format!("{}{unit}", value / size),
-        )
-}
-
-fn read(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let unit = text.get(digits.len()..)?.trim();
-    let number: u64 = digits.parse().ok()?;
-    let size = match unit {
-        "" => 1,
-        unit => units.iter().find(|(name, _)| *name == unit)?.1,
-    };
-    number.checked_mul(size)
 }
 
 #[cfg(test)]

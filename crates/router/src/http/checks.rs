@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pg_ha_model::units::read_loose_size;
+
 use super::observed::Snapshot;
 use super::patroni;
 use super::request::Request;
@@ -27,7 +29,7 @@ pub(super) fn probe(request: &Request, snapshot: &Snapshot) -> Option<u16> {
         "/readiness" => {
             let limit = request
                 .parameter("lag")
-                .and_then(bytes)
+                .and_then(read_loose_size)
                 .unwrap_or(DEFAULT_READINESS_LAG);
             let lag = match request.parameter("mode") {
                 Some("write") => patroni::receive_lag(&snapshot.local),
@@ -71,7 +73,10 @@ fn is_good_replica(request: &Request, snapshot: &Snapshot) -> bool {
     let in_state = |state: &str| state == "streaming" && snapshot.is_streaming();
     snapshot.is_replica()
         && !snapshot.local.noloadbalance
-        && request.parameter("lag").and_then(bytes).is_none_or(within)
+        && request
+            .parameter("lag")
+            .and_then(read_loose_size)
+            .is_none_or(within)
         && request.parameter("replication_state").is_none_or(in_state)
 }
 
@@ -85,22 +90,6 @@ fn has_tags(request: &Request, snapshot: &Snapshot) -> bool {
             None => false,
         })
     })
-}
-
-/// A size with an optional unit of PostgreSQL's.
-fn bytes(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let shift = match unit.to_ascii_uppercase().as_str() {
-        "" | "B" => 0,
-        "KB" => 10,
-        "MB" => 20,
-        "GB" => 30,
-        "TB" => 40,
-        _ => return None,
-    };
-    let number: f64 = number.trim().parse().ok()?;
-    Some((number * (1_u64 << shift) as f64) as u64)
 }
 
 #[cfg(test)]
