@@ -2,6 +2,8 @@
 
 use core::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
+
 use crate::wire::SqlError;
 
 const TEXT: &[u8] = b"PROXY ";
@@ -11,16 +13,11 @@ const MAX_BINARY: usize = 4096;
 
 /// Whether an address is in a network such as `10.0.0.0/8` or `::1`. None if the text is no network.
 pub fn is_in_network(address: IpAddr, network: &str) -> Option<bool> {
-    let bits = |address| match address {
-        IpAddr::V4(address) => (u128::from(address.to_bits()), 32u32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
+    let network = match network.split_once('/') {
+        Some((base, prefix)) => IpNet::new(base.parse().ok()?, prefix.parse().ok()?).ok()?,
+        None => network.parse::<IpAddr>().ok()?.into(),
     };
-    let (base, prefix) = network
-        .split_once('/')
-        .map_or((network, None), |(base, prefix)| (base, Some(prefix)));
-    let ((base, width), (address, address_width)) = (bits(base.parse().ok()?), bits(address));
-    let free = width.checked_sub(prefix.map_or(Some(width), |prefix| prefix.parse().ok())?)?;
-    Some(width == address_width && (base ^ address).checked_shr(free).unwrap_or(0) == 0)
+    Some(network.contains(&address))
 }
 
 /// Reads the header once it is complete: the client's address, unless the balancer connects for itself, and the length.

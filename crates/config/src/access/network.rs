@@ -1,38 +1,28 @@
 //! Networks: the ranges of addresses that `pg_hba.conf` admits.
 
-use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use core::net::IpAddr;
 use std::fmt;
+
+use ipnet::IpNet;
 
 /// A range of addresses in CIDR notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    prefix: u32,
-}
+pub struct Network(IpNet);
 
 impl Network {
     /// The network of this size that has `address`.
     pub fn around(address: IpAddr, prefix: u32) -> Option<Network> {
-        let address = match address {
-            IpAddr::V4(address) => {
-                let mask = u32::MAX.checked_shl(32u32.checked_sub(prefix)?).unwrap_or(0);
-                Ipv4Addr::from(address.to_bits() & mask).into()
-            }
-            IpAddr::V6(address) => {
-                let mask = u128::MAX.checked_shl(128u32.checked_sub(prefix)?).unwrap_or(0);
-                Ipv6Addr::from(address.to_bits() & mask).into()
-            }
-        };
-        Some(Network { address, prefix })
+        let network = IpNet::new(address, prefix.try_into().ok()?).ok()?;
+        Some(Network(network.trunc()))
     }
 
     pub fn only(address: IpAddr) -> Network {
-        let prefix = if address.is_ipv4() { 32 } else { 128 };
-        Network { address, prefix }
+        Network(address.into())
     }
 
     /// Reads `10.1.0.0/16` or a single address.
     pub fn parse(text: &str) -> Result<Network, String> {
+        // ipnet's own parser would take an octet such as 010, which the server reads as octal.
         let network = match text.split_once('/') {
             Some((address, prefix)) => {
                 let parts = address.parse().ok().zip(prefix.parse().ok());
@@ -45,17 +35,17 @@ impl Network {
 
     pub fn is_loopback(self) -> bool {
         // The bits beyond the prefix are zero, so a wider network has no such address.
-        self.address.is_loopback()
+        self.0.addr().is_loopback()
     }
 
     pub fn contains(self, other: Network) -> bool {
-        other.prefix >= self.prefix && Network::around(other.address, self.prefix) == Some(self)
+        self.0.contains(&other.0)
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -77,6 +67,8 @@ mod tests {
             "10.0.0.0/33",
             "10.0.0.0/",
             "::/129",
+            "10.0.0.0/264",
+            "010.0.0.0/8",
             "10.0.0.0/8 trust",
         ] {
             assert!(Network::parse(bad).is_err(), "{bad}");

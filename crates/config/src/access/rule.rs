@@ -118,11 +118,8 @@ fn one_field(what: &str, text: &str) -> Result<String, String> {
 
 /// An address with its mask in CIDR notation, if the mask has such a form.
 fn with_mask(address: IpAddr, mask: &str) -> Option<Network> {
-    let (ones, prefix) = match mask.parse().ok()? {
-        IpAddr::V4(mask) => (mask.to_bits().count_ones(), mask.to_bits().leading_ones()),
-        IpAddr::V6(mask) => (mask.to_bits().count_ones(), mask.to_bits().leading_ones()),
-    };
-    Network::around(address, prefix).filter(|_| ones == prefix)
+    let prefix = ipnet::ip_mask_to_prefix(mask.parse().ok()?).ok()?;
+    Network::around(address, prefix.into())
 }
 
 impl Rule {
