@@ -1,9 +1,9 @@
 //! File operations: durable writes, listings, and directories that are removed again.
 
+use std::fs::Permissions;
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use fs_err as fs;
 use pg_ha_durable as durable;
@@ -96,15 +96,13 @@ pub(crate) struct Temporary(PathBuf);
 impl Temporary {
     /// In the system's directory for temporary files, where a path is short enough for a socket.
     pub(crate) fn new() -> Result<Temporary> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!(
-            "pg_ha_{}_{}_{count}",
-            std::process::id(),
-            process::now() % 1_000_000
-        );
         let directory = Some(std::env::temp_dir()).filter(|path| path.as_os_str().len() < 60);
-        Temporary::at(directory.unwrap_or_else(|| "/tmp".into()).join(name))
+        let created = tempfile::Builder::new()
+            .prefix("pg_ha_")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(directory.unwrap_or_else(|| "/tmp".into()))
+            .context(|| "could not create directory".to_owned())?;
+        Ok(Temporary(created.keep()))
     }
 
     pub(crate) fn at(path: PathBuf) -> Result<Temporary> {

@@ -27,8 +27,8 @@ fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> Result<T, 
 #[test]
 fn a_hanging_driver_ends_with_the_program() {
     for signal in [Signal::SIGKILL, Signal::SIGTERM] {
-        let directory = std::env::temp_dir().join(format!("pg_ha_children_{}_{signal}", std::process::id()));
-        std::fs::create_dir(&directory).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().to_owned();
         let driver = directory.join("driver");
         std::fs::write(&driver, DRIVER).unwrap();
         std::fs::set_permissions(&driver, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -52,6 +52,5 @@ fn a_hanging_driver_ends_with_the_program() {
             std::fs::read(&line).unwrap_or_default().is_empty().then_some(())
         })
         .unwrap();
-        std::fs::remove_dir_all(&directory).unwrap();
     }
 }

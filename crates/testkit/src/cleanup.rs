@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn a_guard_removes_its_resource_unless_it_is_disarmed() {
-        let path = std::env::temp_dir().join(format!("testkit-guard-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("path");
         fs::create_dir_all(path.join("inner")).unwrap();
         guard(Resource::Directory(path.clone())).disarm();
         assert!(path.exists());
@@ -234,7 +235,8 @@ mod tests {
 
     #[test]
     fn only_directories_of_ended_runs_are_abandoned() {
-        let parent = std::env::temp_dir().join(format!("testkit-abandoned-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let parent = temporary.path().to_owned();
         // Linux has no process ids above 2^22.
         let names = [
             format!("run-{}", std::process::id()),
@@ -249,6 +251,5 @@ mod tests {
         fs::write(paths[2].join(KEEP), "").unwrap();
         remove_abandoned(&parent, "run-");
         assert_eq!(paths.map(|path| path.exists()), [true, false, true, true]);
-        fs::remove_dir_all(parent).unwrap();
     }
 }

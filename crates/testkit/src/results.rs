@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_cut_anywhere_loses_only_its_last_entry() {
-        let file = ResultsFile(std::env::temp_dir().join(format!("testkit-results-{}", std::process::id())));
+        let temporary = tempfile::tempdir().unwrap();
+        let file = ResultsFile(temporary.path().join("file"));
         let entries = [Passed, Failed, Skipped].map(|outcome| Entry::Attempt(attempt(outcome, "a", 1)));
         file.append(&entries[0]).unwrap();
         let first = fs::read(&file.0).unwrap().len();
@@ -239,6 +240,5 @@ mod tests {
         }
         file.trim(1).unwrap();
         assert_eq!(file.read(), [entries[2].clone()]);
-        fs::remove_file(&file.0).unwrap();
     }
 }

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn a_certificate_is_renewed_for_each_reason_and_for_no_other() {
-        let state = std::env::temp_dir().join(format!("pg_ha_tls_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let state = temporary.path().to_owned();
         let files = Files {
             data_directory: state.join("data"),
             state_directory: state.join("data.ha"),
@@ -194,6 +195,5 @@ mod tests {
 
         fs::write(files.authority_file(), "").unwrap();
         assert!(matches!(files.authority(), Err(Error::Damaged { .. })));
-        fs::remove_dir_all(state).unwrap();
     }
 }

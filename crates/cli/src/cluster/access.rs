@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn the_shell_command_writes_what_a_local_edit_would() {
-        let path = std::env::temp_dir().join(format!("pg_ha's $hba {}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("pg_ha's $hba");
         let mut text = "local all all peer".to_owned();
         std::fs::write(&path, &text).unwrap();
         let run = |filter: &str| {
@@ -217,6 +218,5 @@ mod tests {
             run(ADMIT_MD5),
             text.replace("all  10.0.0.1/32  scram-sha-256", "all  10.0.0.1/32  md5")
         );
-        std::fs::remove_file(path).unwrap();
     }
 }

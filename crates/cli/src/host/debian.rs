@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn the_data_directory_is_found_in_included_files() {
-        let root = std::env::temp_dir().join(format!("pg_ha_debian_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().to_owned();
         fs::create_dir_all(root.join("conf.d")).unwrap();
         let with = |file: &str, text: &str| {
             fs::write(root.join(file), text).unwrap();
@@ -157,6 +158,5 @@ mod tests {
             Some("/b")
         );
         assert_eq!(with("postgresql.conf", "include 'postgresql.conf'"), None);
-        fs::remove_dir_all(root).unwrap();
     }
 }

@@ -344,7 +344,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_commit_is_finished_and_foreign_files_are_refused() {
-        let root = std::env::temp_dir().join(format!("pg_ha_directory_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().to_owned();
         fs::create_dir_all(root.join(STAGING)).unwrap();
         assert_eq!(inspect(&root).unwrap(), Contents::Nothing);
         drop(NewDirectory::claim(&root).unwrap());
@@ -358,24 +359,23 @@ mod tests {
         assert_eq!(inspect(&root).unwrap(), Contents::Committed);
         finish_commit(&root).unwrap();
         assert_eq!(inspect(&root).unwrap(), Contents::DataDirectory);
-        fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
     fn a_link_at_the_temporary_name_is_not_followed() {
-        let root = std::env::temp_dir().join(format!("pg_ha_temporary_{}", std::process::id()));
-        fs::create_dir_all(&root).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().to_owned();
         fs::write(root.join("other"), "kept").unwrap();
         std::os::unix::fs::symlink("other", root.join("file.pg_ha_new")).unwrap();
         write_file(&root.join("file"), "new").unwrap();
         assert_eq!(fs::read_to_string(root.join("other")).unwrap(), "kept");
         assert_eq!(fs::read_to_string(root.join("file")).unwrap(), "new");
-        fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
     fn tablespaces_beside_go_only_with_the_attempt_that_has_found_none() {
-        let root = std::env::temp_dir().join(format!("pg_ha_beside_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().to_owned();
         let fill = |directory: &NewDirectory| {
             let tablespace = directory.claim_tablespaces_beside().unwrap().join("16384");
             fs::create_dir_all(&tablespace).unwrap();
@@ -394,6 +394,5 @@ mod tests {
         // They are those of an earlier server now.
         fill(&NewDirectory::claim(&data).unwrap());
         assert!(tablespace.exists());
-        fs::remove_dir_all(root).unwrap();
     }
 }

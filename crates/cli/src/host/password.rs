@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_password_is_not_saved_where_others_can_read_it() {
-        let file = std::env::temp_dir().join(format!("pg_ha_pgpass_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let file = temporary.path().join("file");
         fs::write(&file, "").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(add_to(&file, &[entry("h", "a", "new")]).is_ok());

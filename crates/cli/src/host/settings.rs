@@ -230,8 +230,8 @@ mod tests {
 
     #[test]
     fn an_administrators_file_of_the_same_name_is_not_lost() {
-        let directory = std::env::temp_dir().join(format!("pg_ha_settings_{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().to_owned();
         let main = directory.join("postgresql.conf");
         let read = |name: &str| std::fs::read_to_string(directory.join(name)).unwrap();
         let write_twice = |main_text: &str| {
@@ -247,7 +247,6 @@ mod tests {
         );
         assert_eq!(write_twice(""), format!("{HEADING}b = '2'\n"));
         assert_eq!(read("pg_ha.conf.orig"), "a = 1");
-        std::fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]

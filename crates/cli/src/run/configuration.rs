@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn a_configuration_file_supplies_settings_that_others_override() {
-        let directory = std::env::temp_dir().join(format!("pg_ha_config_file_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().to_owned();
         std::fs::create_dir_all(directory.join("conf.d")).unwrap();
         std::fs::write(directory.join("conf.d/1.conf"), "jit off\r\n").unwrap();
         let parsed = |text: &str| {
@@ -133,7 +134,6 @@ mod tests {
         ] {
             assert!(parsed(text).unwrap_err().to_string().contains(expected), "{text}");
         }
-        std::fs::remove_dir_all(directory).unwrap();
     }
 
     #[test]

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn data_is_found_in_the_layouts_of_other_images() {
-        let volume = std::env::temp_dir().join(format!("pg_ha_remains_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let volume = temporary.path().join("volume");
         for (own, old) in [
             ("data", "pgdata"),
             ("data", "18/docker"),

@@ -405,7 +405,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_gone_counts_as_removed_and_other_errors_do_not() {
-        let directory = std::env::temp_dir().join(format!("pg_ha_volume_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().join("directory");
         let file = directory.join("member");
         fs::create_dir_all(&directory).unwrap();
         fs::write(&file, "").unwrap();

@@ -1,6 +1,7 @@
 //! The scratch server: a server for a rehearsal that only this user can reach, and that ends with this process.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -47,23 +48,25 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn create(programs: &Programs, superuser: String) -> Result<Scratch> {
-        let template = directory::absolute(&std::env::temp_dir())?.join("pg_ha_rehearsal.XXXXXX");
-        let directory = PathBuf::from(programs::run(
-            programs::command(Path::new("mktemp")).arg("-d").arg(template),
-        )?);
+        let temporary = tempfile::Builder::new()
+            .prefix("pg_ha_rehearsal.")
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir_in(directory::absolute(&std::env::temp_dir())?)
+            .context(|| "could not create a directory for the rehearsal".to_owned())?;
         let mut shell = programs::command(Path::new("/bin/sh"));
         shell
             .args(["-c", CLEANER, "sh"])
             .arg(programs.bindir.join("pg_ctl"))
-            .arg(&directory);
+            .arg(temporary.path());
         shell
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        let cleaner = shell.spawn().inspect_err(|_| _ = fs::remove_dir(&directory));
+        let cleaner = shell.spawn().context(|| "could not run /bin/sh".to_owned())?;
+        let directory = temporary.keep();
         let scratch = Scratch {
-            cleaner: cleaner.context(|| "could not run /bin/sh".to_owned())?,
+            cleaner,
             server: Server {
                 programs: programs.clone(),
                 data_directory: directory.join("data"),

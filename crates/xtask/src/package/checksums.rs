@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn the_list_has_neither_itself_nor_subdirectories() {
-        let directory = std::env::temp_dir().join(format!("pg_ha-checksums-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = temporary.path().to_owned();
         put(&directory.join("a.deb"), "abc").unwrap();
         put(&directory.join("debug/b.deb"), "").unwrap();
         write(&directory).unwrap();

@@ -357,7 +357,8 @@ mod tests {
 
     #[test]
     fn a_shared_place_is_never_taken_for_the_other_servers() {
-        let root = std::env::temp_dir().join(format!("pg_ha_layout_{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().to_owned();
         let old = place(&root.join("data"));
         let layout = Layout {
             new: old.successor(&programs(), false),
@@ -393,6 +394,5 @@ mod tests {
         discard_new().and_then(|()| discard_new()).unwrap();
         assert_eq!(files::list(&root).unwrap(), [root.join("data")]);
         assert_eq!(version(Side::Old).as_deref(), Some("15"));
-        fs::remove_dir_all(root).unwrap();
     }
 }
