@@ -4,6 +4,8 @@
 use std::ffi::CStr;
 use std::fmt;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+
 /// The name of the ParameterStatus message that carries an [`Answer`].
 pub const ANSWER: &str = "ha.router_outcome";
 /// How a [`Tag`] begins. The last byte is the version of its format.
@@ -307,7 +309,7 @@ impl Answer {
     pub fn encode(&self) -> String {
         match self {
             Answer::Committed(tag, position) => {
-                let digits: String = tag.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+                let digits = HEXLOWER.encode(&tag.encode());
                 format!("committed {digits} {position:x}")
             }
             Answer::NotCommitted(Evidence::NoTag) => "not_committed no_tag".to_owned(),
@@ -323,13 +325,7 @@ impl Answer {
         Some(match text.split_once(' ').unwrap_or((text, "")) {
             ("committed", rest) => {
                 let mut words = rest.split(' ');
-                let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-                let bytes: Vec<u8> = words
-                    .next()?
-                    .as_bytes()
-                    .chunks(2)
-                    .map(byte)
-                    .collect::<Option<_>>()?;
+                let bytes = HEXLOWER_PERMISSIVE.decode(words.next()?.as_bytes()).ok()?;
                 Answer::Committed(Tag::decode(&bytes)?, u64::from_str_radix(words.next()?, 16).ok()?)
             }
             ("not_committed", rest) => Answer::NotCommitted(match rest.split(' ').next() {

@@ -1,5 +1,6 @@
 //! Password authentication: of a client by the router, and of the router by a server.
 
+use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 use pg_ha_router_api::login::{LoginVerdict, Method};
 
@@ -63,9 +64,7 @@ impl Credentials {
 
 fn md5(first: &[u8], second: &[u8]) -> String {
     let digest = Md5::new().chain_update(first).chain_update(second).finalize();
-    digest
-        .iter()
-        .fold("md5".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    format!("md5{}", HEXLOWER.encode(&digest))
 }
 
 fn put_request(out: &mut Vec<u8>, code: u32, data: &[u8]) {

@@ -1,5 +1,6 @@
 //! The certificate authority: a root certificate and its key.
 
+use data_encoding::HEXLOWER;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose,
@@ -58,8 +59,8 @@ impl Authority {
         let key = KeyPair::generate_for(KEY_TYPE)?;
         let mut root = CertificateParams::default();
         // Clients that trust several clusters find a root by its name, so part of the random key goes there.
-        let id = key.public_key_raw().iter().rev().take(6);
-        let id: String = id.map(|byte| format!("{byte:02x}")).collect();
+        let id: Vec<u8> = key.public_key_raw().iter().rev().take(6).copied().collect();
+        let id = HEXLOWER.encode(&id);
         root.distinguished_name = DistinguishedName::new();
         root.distinguished_name
             .push(DnType::OrganizationName, ORGANIZATION);

@@ -15,6 +15,7 @@
 
 use std::time::{Duration, Instant};
 
+use data_encoding::HEXLOWER;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
@@ -286,7 +287,11 @@ impl ToastFetcher {
                 break found;
             }
             if let Some(before) = &before {
-                let (mut found, seen) = if *before == query { (found, seen) } else { self.query_row(target, before, lacking)? };
+                let (mut found, seen) = if *before == query {
+                    (found, seen)
+                } else {
+                    self.query_row(target, before, lacking)?
+                };
                 // Whether there is a row, and what its version was.
                 let exists = found.pop().flatten().is_some();
                 found.truncate(target.columns.len());
@@ -528,7 +533,7 @@ fn query(target: &Target, row: &[Column<'_>]) -> Result<Option<String>, ToastFet
         || "NULL::bytea".to_owned(),
         |(_, key)| {
             let digests = key.all().map(|digest| {
-                let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                let hex = HEXLOWER.encode(digest);
                 format!("pg_catalog.decode('{hex}', 'hex')")
             });
             digests.collect::<Vec<_>>().join(", ")

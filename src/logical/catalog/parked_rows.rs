@@ -1,6 +1,7 @@
 //! `ha.waiting_row_entries`: bulk operations on parked rows. Single rows are written and read by
 //! [`crate::logical::conflict::parked_rows`].
 
+use data_encoding::HEXLOWER;
 use pgrx::pg_sys::Oid;
 
 use super::tombstones::{LaterGenerations, time};
@@ -98,11 +99,7 @@ pub(crate) fn keys(table: &ParkedTable) -> Result<Vec<Vec<Vec<u8>>>, Error> {
         &[table.relation.into(), names.into()],
         |row| row.get::<Vec<String>>(1),
     )?;
-    let bytes = |hex: &String| -> Vec<u8> {
-        (0..hex.len() / 2)
-            .filter_map(|index| u8::from_str_radix(hex.get(index * 2..index * 2 + 2)?, 16).ok())
-            .collect()
-    };
+    let bytes = |hex: &String| HEXLOWER.decode(hex.as_bytes()).unwrap_or_default();
     Ok(rows.iter().map(|row| row.iter().map(bytes).collect()).collect())
 }
 

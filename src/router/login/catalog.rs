@@ -6,6 +6,7 @@ use std::ptr::null_mut;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use data_encoding::HEXLOWER;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, Oid};
 
@@ -94,7 +95,11 @@ pub(super) unsafe fn role(name: &CStr) -> Result<Option<Role>, RowTooLarge> {
                 is_superuser,
                 can_log_in,
                 limit: limit.try_into().ok(),
-                password: if password.is_null() { String::new() } else { CStr::from_ptr(password).to_string_lossy().into_owned() },
+                password: if password.is_null() {
+                    String::new()
+                } else {
+                    CStr::from_ptr(password).to_string_lossy().into_owned()
+                },
                 valid_until: valid_until(name).filter(|_| !password.is_null()),
                 is_monitor: pg_sys::has_privs_of_role(oid, PG_MONITOR),
             }
@@ -142,7 +147,7 @@ pub(super) unsafe fn database(name: &CStr, role: &Role) -> Option<Database> {
 pub(super) fn mock_seed() -> String {
     // SAFETY: a field of 32 bytes in the control file's copy in shared memory, which never changes.
     let nonce = unsafe { std::slice::from_raw_parts(pg_sys::GetMockAuthenticationNonce().cast::<u8>(), 32) };
-    nonce.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(nonce)
 }
 
 /// Whether the server, and so the router, runs as the operating system user of this name.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use data_encoding::HEXLOWER;
 use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
 use nix::sys::signal::Signal;
 use pg_ha_model::auto_conf;
@@ -274,8 +275,7 @@ impl Server {
                 String::from_utf8_lossy(&output.stderr)
             ))
         })?;
-        let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-        self.superuser = String::from_utf8((0..digits.len()).step_by(2).filter_map(byte).collect())?;
+        self.superuser = String::from_utf8(HEXLOWER.decode(digits.as_bytes())?)?;
         self.launch(|| ())
     }
 

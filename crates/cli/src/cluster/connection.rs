@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use pg_ha_model::Conninfo;
 use pg_ha_model::conninfo::pasted::{self, Bare};
 use pq_sys as pq;
@@ -517,10 +518,9 @@ impl Connection {
     /// The bytes that [`Connection::value`] gives in hexadecimal. A file need not be in the server's encoding.
     pub(crate) fn bytes(&self, sql: &str, parameters: &[&dyn Parameter]) -> Result<Vec<u8>> {
         let hex = self.value(sql, parameters)?.unwrap_or_default();
-        let pairs = hex.as_bytes().chunks(2);
-        Ok(pairs
-            .filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
-            .collect())
+        HEXLOWER
+            .decode(hex.as_bytes())
+            .context(|| "could not read a file's bytes".to_owned())
     }
 
     /// Whether the query returns a row.

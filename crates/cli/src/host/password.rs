@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use pg_ha_model::raw_text;
 
 use super::{directory, machine};
@@ -17,7 +18,7 @@ pub(crate) fn generate() -> Result<String> {
     File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
         .context(|| "could not generate a password".to_owned())?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(HEXLOWER.encode(&bytes))
 }
 
 /// Asks on the terminal, without echo. `None` if there is nobody to ask.

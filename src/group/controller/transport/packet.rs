@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use pg_ha_compression::control::{self, PacketCodec};
 use pg_ha_failover::packet::{self, GenerationReport, PeerReport, RejectReason, Rejection};
 use pg_ha_failover::slots::protocol::{SlotCopies, SlotOffer, SlotReports};
@@ -314,7 +315,11 @@ impl Packet {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Packet, DecodeError> {
-        let packet: Packet = if control::is_compressed(bytes) { serde_json::from_slice(&with_codec(|codec| codec.decompress(bytes, MAX_MAIL_BYTES))?)? } else { serde_json::from_slice(bytes)? };
+        let packet: Packet = if control::is_compressed(bytes) {
+            serde_json::from_slice(&with_codec(|codec| codec.decompress(bytes, MAX_MAIL_BYTES))?)?
+        } else {
+            serde_json::from_slice(bytes)?
+        };
         if packet.version != VERSION {
             return Err(DecodeError::Version(packet.version));
         }
@@ -351,22 +356,10 @@ impl MemberStatus {
 
 /// Encodes bytes as hexadecimal digits.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |half: u8| char::from(DIGITS[usize::from(half & 15)]);
-    bytes
-        .iter()
-        .flat_map(|byte| [digit(byte >> 4), digit(*byte)])
-        .collect()
+    HEXLOWER.encode(bytes)
 }
 
 /// The inverse of [`to_hex`]; None for invalid input.
 pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let value = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
-    text.as_bytes()
-        .chunks(2)
-        .map(|pair| match pair {
-            [high, low] => Some(value(*high)? << 4 | value(*low)?),
-            _ => None,
-        })
-        .collect()
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }

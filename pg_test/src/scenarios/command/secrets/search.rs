@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use data_encoding::HEXLOWER;
 
 const PIECE: usize = 8;
 /// That much of a secret is searched for.
@@ -80,7 +81,7 @@ impl Secrets {
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(bytes)
 }
 
 fn excerpt(file: &Path, offset: u64) -> String {

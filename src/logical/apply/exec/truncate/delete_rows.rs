@@ -1,5 +1,6 @@
 //! Row deletion for table copies and TRUNCATE: removes all rows of a table, or only the older ones.
 
+use data_encoding::HEXLOWER;
 use pg_ha_replication::conflict::types::Version;
 
 use crate::logical::apply::exec::ApplyError;
@@ -167,7 +168,7 @@ impl RecordedVersions {
     /// Adds rows that are older than their `xmin` says, each with its key's digest and that `xmin`.
     pub(crate) fn with_older(mut self, rows: &[(Vec<u8>, u32)]) -> Self {
         for (digest, writer) in rows {
-            let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = HEXLOWER.encode(digest);
             self.older.push(format!("{hex}{writer}"));
         }
         self
@@ -243,7 +244,7 @@ pub(crate) fn delete_earlier_generations(
 ) -> Result<(), DeleteRowsError> {
     let rows = rows_of(qualified_name)?;
     let keys = later.keys.iter().map(|key| {
-        let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = HEXLOWER.encode(key);
         format!("'\\x{hex}'")
     });
     let keys: Vec<String> = keys.collect();
