@@ -262,18 +262,7 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(subscriptions.iter().map(slot_check));
     }
     if !pg_server::in_recovery() {
-        checks.push(outcomes::check()?);
-        checks.extend(join::checks()?);
-        checks.extend(import::checks(scope >= Scope::Connections)?);
-        checks.extend(replication::checks()?);
-        checks.extend(slots::checks());
-        checks.extend(decoding::checks());
-        checks.extend(compare::checks()?);
-        checks.extend(large_objects::check()?);
-        checks.extend(other_tools::checks(scope >= Scope::Connections)?);
-        checks.extend(consistency::checks(scope >= Scope::Connections)?);
-        checks.extend(shard::checks()?);
-        checks.extend(tables.run(|| schema::checks(scope >= Scope::Connections))?);
+        checks.extend(primary_checks(scope, tables)?);
         if scope == Scope::Group && !is_further && group::reaches_all(&checks) {
             checks.extend(databases::on_some_groups(&local)?);
         }
@@ -283,6 +272,23 @@ fn checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
         checks.extend(tombstone_checks()?);
         checks.extend(tables.run(|| run_and_unlock(foreign_keys::check))?);
     }
+    Ok(checks)
+}
+
+/// The checks of a node that is not in recovery.
+fn primary_checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check>> {
+    let mut checks = vec![outcomes::check()?];
+    checks.extend(join::checks()?);
+    checks.extend(import::checks(scope >= Scope::Connections)?);
+    checks.extend(replication::checks()?);
+    checks.extend(slots::checks());
+    checks.extend(decoding::checks());
+    checks.extend(compare::checks()?);
+    checks.extend(large_objects::check()?);
+    checks.extend(other_tools::checks(scope >= Scope::Connections)?);
+    checks.extend(consistency::checks(scope >= Scope::Connections)?);
+    checks.extend(shard::checks()?);
+    checks.extend(tables.run(|| schema::checks(scope >= Scope::Connections))?);
     Ok(checks)
 }
 

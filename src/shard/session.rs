@@ -88,7 +88,8 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         }
         // A delegated call would run without the settings.
         NodeTag::T_CallStmt if !xact::is_in_block() && !settings().is_empty() && citus::is_created() => {
-            if or_raise(citus::is_delegated(statement.called_procedure()?)) && xact::begin_implicit_block() {
+            let is_delegated = or_raise(citus::is_delegated(statement.called_procedure()?));
+            if is_delegated && xact::begin_implicit_block() {
                 return Some(AfterStep::new(xact::end_implicit_block));
             }
         }

@@ -134,7 +134,9 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
     };
     let no_copies = "Its groups hold different rows. \"pg_ha doctor\" checks the cluster.";
     match command {
-        ClientCommand::Status { options, .. } => drop(ask_any(parameters, |at| status::run(at, options))?),
+        ClientCommand::Status { options, .. } => {
+            ask_any(parameters, |at| status::run(at, options))?;
+        }
         ClientCommand::Doctor { all, json, .. } => {
             let answer = ask_any(parameters, |at| doctor::run(at, *all, *json))?;
             return Ok(matches!(answer, Answered::AsAsked(true)));

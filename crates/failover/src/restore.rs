@@ -3,7 +3,6 @@
 //! While an attempt stops writes, no primary accepts commits, and failovers go on as ever. Once it is finished, the restored
 //! member installs its copy and is chosen like any standby. The others report no WAL until they have been rebuilt.
 
-use pg_ha_model::Timeline;
 use pg_ha_model::group::{Command, RestoreAttempt, RestoreCommand, Restored};
 
 use crate::event::{FenceReason, Order};

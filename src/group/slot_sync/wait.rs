@@ -106,8 +106,8 @@ pub(crate) fn wrap() {
         (COPY_WITH_PLUGIN, create::<COPY_WITH_PLUGIN, 1>),
         (DROP, drop_slot),
     ];
-    // SAFETY: each wrapper passes its call on.
     if has_registry()
+        // SAFETY: each wrapper passes its call on.
         && let Err(error) = unsafe { builtin::wrap(&wrappers) }
     {
         pgrx::log!("pg_ha could not wrap the functions that create and drop slots: {error}");

@@ -131,8 +131,8 @@ pub(super) fn flush_corked() {
 
 /// As [`flush_if_writable`]. No hook runs for a replication command, but the client has not been answered yet here.
 unsafe extern "C-unwind" fn put_message(kind: c_char, content: *const c_char, length: usize) -> c_int {
-    // SAFETY: the caller's message of `length` bytes, which lives during the call.
     let starts_with = |tag: &[u8]| {
+        // SAFETY: the caller's message of `length` bytes, which lives during the call.
         length >= tag.len() && unsafe { core::slice::from_raw_parts(content.cast::<u8>(), tag.len()) } == tag
     };
     match kind {

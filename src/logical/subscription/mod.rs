@@ -90,6 +90,18 @@ fn rewind_progress(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
     Ok(())
 }
 
+fn require_some_set(sets: &[String]) -> SqlResult<()> {
+    if sets.is_empty() {
+        return Err(Report::new(
+            Code::ERRCODE_INVALID_PARAMETER_VALUE,
+            "argument \"replication_sets\" must not be empty",
+        )
+        .detail("A subscription without replication sets receives nothing.")
+        .hint("Name at least one of the provider's sets, or omit the argument."));
+    }
+    Ok(())
+}
+
 /// Creates a subscription and returns its id.
 pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
     let NewSubscription {
@@ -103,14 +115,7 @@ pub(crate) fn sub_create(new: NewSubscription) -> SqlResult<i32> {
         apply_delay,
         enabled,
     } = new;
-    if sets.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "argument \"replication_sets\" must not be empty",
-        )
-        .detail("A subscription without replication sets receives nothing.")
-        .hint("Name at least one of the provider's sets, or omit the argument."));
-    }
+    require_some_set(&sets)?;
     parse_dsn(&dsn)?;
 
     require_updated_primary("create a subscription")?;

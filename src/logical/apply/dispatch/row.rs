@@ -2,14 +2,14 @@
 
 use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation, VersionVector};
-use pg_ha_replication::conflict::{Outcome, WriteAction};
+use pg_ha_replication::conflict::{Outcome, Plan, WriteAction};
 use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
 use pg_ha_replication::protocol::codec::Prior;
 
 use super::state::{OpenTransaction, StreamState};
 use super::{ApplierError, Dispatcher, dedup, two_phase};
 use crate::logical::apply::exec::table::RowChange;
-use crate::logical::apply::exec::target::LookupKey;
+use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::{CausalContext, StreamResolver};
 use crate::shmem::watermarks;
@@ -118,12 +118,7 @@ impl Dispatcher {
             check_preparable().transpose()?;
             two_phase::require_applied_as_sent(target, operation, &outcome, &detected)?;
         }
-        let plan = match outcome {
-            Outcome::Execute(plan) => plan,
-            Outcome::NeedRow => return Err(two_phase::needs_toast_fetch(target)),
-            Outcome::Reject(refusal) => return Err(ApplierError::unresolvable(target, refusal)),
-            Outcome::CallResolver(kind) => return Err(ApplierError::resolver_unavailable(target, kind)),
-        };
+        let plan = plan_of(outcome, target)?;
         if let Some(dependency) = dependency.filter(|_| plan.conflict.is_some_and(is_missing)) {
             return Err(self.stream.causality.missing_row(dependency, &target.name));
         }
@@ -147,6 +142,16 @@ impl Dispatcher {
         }
         let table = self.tables.described(relation)?.1;
         Err(ApplierError::awaits_copy(&table.namespace, &table.name))
+    }
+}
+
+/// The plan of a resolved change. Any other outcome is an error.
+fn plan_of(outcome: Outcome, target: &Target) -> Result<Plan, ApplierError> {
+    match outcome {
+        Outcome::Execute(plan) => Ok(plan),
+        Outcome::NeedRow => Err(two_phase::needs_toast_fetch(target)),
+        Outcome::Reject(refusal) => Err(ApplierError::unresolvable(target, refusal)),
+        Outcome::CallResolver(kind) => Err(ApplierError::resolver_unavailable(target, kind)),
     }
 }
 
