@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::ServerRole;
 use crate::start_delay;
-use crate::sync_set::{STRICT_ADVICE, governs_commits, shortfall};
+use crate::sync_set::{STRICT_ADVICE, awaits_first_standby, governs_commits, shortfall};
 use crate::view::MemberView;
 
 /// What a setting does to commits.
@@ -47,7 +47,8 @@ pub fn notice(view: &MemberView) -> Option<CommitNotice> {
         votes && view.stall(node).is_none() && view.server.standbys.iter().any(|standby| standby.node == node)
     };
     let shortfall = shortfall(state, view.me, confirms)
-        .filter(|_| governs_commits(state) || !state.detached.is_empty())?;
+        .filter(|_| governs_commits(state) || !state.detached.is_empty())
+        .filter(|shortfall| !(shortfall.stops && awaits_first_standby(state, view.me)))?;
     let hint = if shortfall.stops {
         STRICT_ADVICE
     } else {

@@ -20,7 +20,9 @@ use crate::retirement::is_retired;
 use crate::stale_data::DataCheck;
 use crate::state_table::{AssignedRole, Condition, TargetAction};
 use crate::strictness::record_streams;
-use crate::sync_set::{SyncStep, desired, governs_commits, is_strict, is_well_placed, step, strict_enough};
+use crate::sync_set::{
+    SyncStep, awaits_first_standby, desired, is_strict, is_well_placed, step, strict_enough,
+};
 use crate::turn::leaving_sync_set;
 use crate::view::MemberView;
 
@@ -139,7 +141,7 @@ impl Primary {
             };
         }
         if let Some((rule, _)) = &self.active_rule
-            && governs_commits(state)
+            && !awaits_first_standby(state, view.me)
             && !strict_enough(state, rule)
         {
             return Err(FenceReason::TooFewStandbys);
@@ -564,10 +566,9 @@ mod tests {
     }
 
     #[test]
-    fn under_sync_strict_a_server_that_never_had_a_standby_commits() {
+    fn under_sync_strict_a_server_commits_until_its_first_standby_votes() {
         alone(|mut controller, _| {
             let mut state = Box::new(controller.view.state.clone().unwrap());
-            state.members.remove(&node(2));
             state.settings.sync_strict = true;
             let rule = SyncRule::alone(SyncPolicy::Quorum, node(1));
             state.coverage = vec![rule.clone()];

@@ -13,6 +13,7 @@ use pg_ha_model::group::{
 use pg_ha_model::marker::COMMITS_STOP;
 use pg_ha_model::{Lsn, NodeId, text};
 
+use crate::lease::is_sole_voter;
 use crate::retirement::is_retired;
 use crate::strictness::{Strictness, could_confirm, last_resort};
 
@@ -158,6 +159,14 @@ pub fn governs_commits(state: &GroupState) -> bool {
         || is_strict(state) && !state.detached.is_empty()
         || is_retired(state)
         || RestoreAttempt::last(state).stops_writes()
+}
+
+/// Whether the primary's standbys, if it has any, are still being added. That needs commits, also under `sync_strict`.
+pub(crate) fn awaits_first_standby(state: &GroupState, primary: NodeId) -> bool {
+    let mut others = state.members.keys().filter(|node| **node != primary);
+    is_sole_voter(state, primary)
+        && state.detached.is_empty()
+        && others.all(|node| !state.is_remote(*node) && !state.is_reporting(*node))
 }
 
 /// A primary has fewer standbys than the settings ask for.
