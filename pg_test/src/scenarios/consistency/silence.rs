@@ -92,7 +92,9 @@ const CUTS: [&[(usize, usize)]; 4] = [
 ];
 
 fn cut_links(stage: &Stage) -> Result<()> {
-    let cluster = synchronous(stage, Plan::nodes(3).in_namespaces(), "")?;
+    // The DDL of a group without a lease is to reach the others' locks.
+    let plan = Plan::nodes(3).in_namespaces().with("ha.stale_reads", "allow");
+    let cluster = synchronous(stage, plan, "")?;
     for (round, cuts) in CUTS.into_iter().enumerate() {
         let lock = |key: usize| format!("SELECT pg_try_advisory_xact_lock({round}, {key})");
         let lost_by = |node: &Node| -> Vec<&Node> {
