@@ -166,7 +166,16 @@ pub(crate) fn last_replayed_commit() -> i64 {
 /// Whether this server replays WAL as a standby, or to reach a target, rather than after a crash.
 pub(crate) fn is_standby() -> bool {
     // SAFETY: reads shared memory.
-    unsafe { pg_sys::GetRecoveryState() == pg_sys::RecoveryState::RECOVERY_STATE_ARCHIVE }
+    unsafe {
+        match pg_sys::GetRecoveryState() {
+            pg_sys::RecoveryState::RECOVERY_STATE_ARCHIVE => true,
+            // That is the state until the first checkpoint is read, which a rewound server may have to stream.
+            pg_sys::RecoveryState::RECOVERY_STATE_CRASH => {
+                pg_sys::GetWalRcvFlushRecPtr(std::ptr::null_mut(), std::ptr::null_mut()) != 0
+            }
+            _ => false,
+        }
+    }
 }
 
 /// Whether a standby accepts sessions, so that its data are consistent.

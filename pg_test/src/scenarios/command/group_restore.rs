@@ -232,8 +232,11 @@ fn and_undo(stage: &Stage) -> Result<()> {
     let shop = Shop::start(stage, &["n2"])?;
     let user = &shop.user;
     shop.order("n1", "kettle")?;
+    // At the undo, the standbys are rewound to this checkpoint, whose segment no member has then.
+    shop.sql("n1", "CHECKPOINT")?;
     let before = shop.now("n1")?;
     shop.write("n1", "DELETE FROM orders")?;
+    shop.sql("n1", "SELECT pg_switch_wal()")?;
     shop.order("n1", "late")?;
     // None of this may go back.
     user.add("standby", "n3", "n1")?;
