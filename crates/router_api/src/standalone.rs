@@ -67,6 +67,7 @@ pub fn public(topology: &Topology) -> Topology {
     Topology {
         group: topology.group.clone(),
         epoch: topology.epoch,
+        restored: topology.restored,
         local: topology.local,
         primary: topology.primary,
         home_region: topology.home_region.clone(),

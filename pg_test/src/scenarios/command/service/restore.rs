@@ -59,6 +59,10 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
 
     let mut writer = hosts.spawn(APPLICATION, &format!("{}{WRITER}", group.client), "writer")?;
     hosts.until(APPLICATION, "test -s beats")?;
+    let session = "(echo 'SELECT 1;'; until test -e ended; do sleep 0.2; done; echo 'SELECT 2;') \
+                   | psql -XAt >idle 2>&1 || true";
+    let mut idle = hosts.spawn(APPLICATION, &format!("{}{session}", group.client), "idle")?;
+    hosts.until(APPLICATION, "test -s idle")?;
     let guide = GUIDE.replace(
         &format!("main --target-time '{TIME}'"),
         &format!("main --target-time '{before}' --yes >said"),
@@ -68,6 +72,12 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
     hosts.run(2, POSTGRES, "pg_ha doctor")?;
     application("touch ended")?;
     writer.wait()?;
+    idle.wait()?;
+    let said = application("cat idle")?;
+    ensure!(
+        said.contains("was restored"),
+        "a session has outlived the restore: {said}"
+    );
     let size = application("psql -XAtc 'SELECT pg_size_pretty(pg_database_size(current_database()))'")?;
     stage.measured(format!("{size}: no writes for {} s", application(LONGEST_PAUSE)?));
     ensure_rows!(accounts()? == rows, "the rows are not back");
