@@ -74,6 +74,13 @@ pub extern "C-unwind" fn pg_ha_analyze_main(argument: pg_sys::Datum) {
 
 #[pg_guard]
 #[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_needs_main(_argument: pg_sys::Datum) {
+    initialize();
+    crate::doctor::as_primary::run();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_needs_check_main(argument: pg_sys::Datum) {
     initialize();
     separate_session::serve(argument.value() as u32, |()| crate::group::needs::of_database());

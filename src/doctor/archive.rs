@@ -146,7 +146,7 @@ fn takeover(state: &ArchiveState) -> Check {
     );
     let ok = found.is_empty();
     Check::new(
-        "archive: takeover",
+        pg_ha_model::marker::ARCHIVE_TAKEOVER,
         ok,
         if ok {
             "no obstacle".to_owned()

@@ -3,7 +3,7 @@
 
 mod access;
 mod archive;
-mod as_primary;
+pub(crate) mod as_primary;
 mod backup;
 mod catalog_update;
 mod clock;
@@ -299,7 +299,7 @@ fn member_checks(scope: Scope, local: &Node, known: &[Node]) -> SqlResult<Vec<Ch
     checks.extend(runtime::member());
     checks.extend(progress::own());
     checks.extend(forced_promotion::own());
-    if pg_server::in_recovery() && scope >= Scope::Server {
+    if local.kind != "witness" && scope >= Scope::Server {
         checks.push(as_primary::check(scope >= Scope::Connections)?);
     }
     // The primary would show them once for each member.

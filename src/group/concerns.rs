@@ -23,6 +23,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Concerns {
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) damaged_pages: u32,
+    /// On a standby: it would lack something as the primary.
+    #[serde(skip_serializing_if = "is_default")]
+    would_lack: bool,
     /// It refuses writes for lack of room.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_full: bool,
@@ -42,6 +45,10 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Concerns {
+    pub(crate) fn comes_last(&self) -> bool {
+        self.damaged_pages > 0 || self.would_lack
+    }
+
     /// The member's `last_error`, after any `other` one.
     pub(crate) fn error(&self, other: Option<&str>) -> Option<String> {
         let full = self.is_full.then_some(marker::DISK_FULL);
@@ -64,6 +71,7 @@ pub(crate) fn current() -> Concerns {
     });
     Concerns {
         damaged_pages: shmem::scrub::damaged_pages(),
+        would_lack: !is_primary && shmem::area().is_some_and(|area| area.would_lack.load(Relaxed)),
         is_full: is_primary && shmem::area().is_some_and(|area| area.is_disk_full.load(Relaxed)),
         is_closed: is_primary && databases::first().is_some_and(|first| first.is_closed.load(Acquire)),
         no_token: databases::all()

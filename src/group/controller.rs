@@ -589,7 +589,7 @@ impl Controller {
             wall: PgTimestamp(crate::pg::now()),
             server: self.view.status.clone(),
             impairment: self.observer.fault.clone().map(Into::into),
-            is_damaged: shmem::scrub::damaged_pages() > 0,
+            is_damaged: super::concerns::current().comes_last(),
             port_probes,
             routers_drained,
             shortest_lease: guc::min_lease_duration(),

@@ -1,4 +1,4 @@
-//! Upkeep: the controller starts the short-lived workers that look after this server's data, one at a time, and lets a
+//! Upkeep: the controller starts the short-lived workers that look after this server's data and needs, and lets a
 //! damaged primary give way.
 
 use std::path::PathBuf;
@@ -24,6 +24,8 @@ const START_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// A new primary's clients come first.
 const ANALYZE_DELAY: Duration = Duration::from_secs(5);
+/// Before a standby's first check of what it would need as the primary, and between two.
+const NEEDS_INTERVALS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(300));
 /// The shared catalogs, `template1` and `template0`.
 const NOT_ANALYZED: [u32; 3] = [0, 1, 4];
 
@@ -32,6 +34,8 @@ pub(super) struct Upkeep {
     worker: Option<StandbyWorker>,
     started_at: Option<Instant>,
     proposed_at: Option<Instant>,
+    needs_worker: Option<StandbyWorker>,
+    needs_due_at: Option<Instant>,
     /// Whether [`gave_way_path`] exists, once that is known.
     has_given_way: Option<bool>,
     promotion: Option<Promotion>,
@@ -64,7 +68,16 @@ impl Upkeep {
         }
         self.worker.take_if(|worker| !worker.is_alive());
         if self.worker.is_none() && is_older(self.started_at, START_INTERVAL) {
-            if self.is_scrub_due() {
+            let now = Instant::now();
+            if role == ServerRole::Standby && now >= *self.needs_due_at.get_or_insert(now + NEEDS_INTERVALS.0)
+            {
+                // It may wait for a hung share, so the scrub does not wait for it.
+                self.needs_worker.take_if(|worker| !worker.is_alive());
+                if self.needs_worker.is_none() {
+                    self.needs_worker = StandbyWorker::start("pg_ha needs", "pg_ha_needs_main", 0);
+                }
+                self.needs_due_at = Some(now + NEEDS_INTERVALS.1);
+            } else if self.is_scrub_due() {
                 self.worker = StandbyWorker::start("pg_ha scrub", "pg_ha_scrub_main", 0);
                 self.started_at = Some(Instant::now());
             } else if role == ServerRole::Primary {

@@ -64,6 +64,8 @@ pub(crate) struct Area {
     pub(crate) wal_rate: AtomicU64,
     /// Writes are refused for lack of room, see [`crate::group::wal_reserve`]. Written by the controller.
     pub(crate) is_disk_full: AtomicBool,
+    /// At its last check, this server lacked something that a primary needs.
+    pub(crate) would_lack: AtomicBool,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
     pub(crate) startup_detached: AtomicU32,
     /// The end of a stale member's WAL, at which its startup process is to release its locks. Written by the controller.

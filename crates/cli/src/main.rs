@@ -171,6 +171,9 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             ..
         } => {
             let session = session()?.into_named_group(group.as_deref())?;
+            if let Some(node) = node.as_deref().filter(|_| at.is_none()) {
+                dry_run::require_fit(&session, node)?;
+            }
             let change = |session| operations::switchover(session, node.as_deref(), at.as_deref());
             group::make_primary(session, node.as_deref(), *if_not_primary, change)?
         }

@@ -24,8 +24,8 @@ pub const AFTER_ANY_CHANGE: &str = "; if it becomes primary, ";
 pub const AFTER_FAILOVER: &str = "; if it replaces a lost primary, ";
 /// The part of the reason of an eligible member that could not continue all logical slots.
 pub const WITHOUT_SLOTS: &str = ", but would lose logical slots of which it has no complete copy";
-/// The part of the reason of an eligible member that has damaged pages.
-pub const COMES_LAST: &str = "; it has damaged pages, and comes last";
+/// The part of the reason of an eligible member that has damaged pages, or would lack something.
+const COMES_LAST: &str = "; it comes last";
 
 /// The last status received from a member.
 #[derive(Debug, Clone)]

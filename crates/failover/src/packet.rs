@@ -45,7 +45,7 @@ pub struct Packet {
 pub struct PeerReport {
     /// The fault that it has found in itself.
     pub impairment: Option<Impairment>,
-    /// It has damaged pages.
+    /// It has damaged pages, or would lack something as the primary.
     pub is_damaged: bool,
     /// Whether it could connect to each other member's port.
     pub port_probes: BTreeMap<NodeId, bool>,

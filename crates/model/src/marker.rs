@@ -53,3 +53,6 @@ pub const UNCHECKED: &str = "nothing is checked, since data checksums are off";
 
 /// The `blocked_by` of a write set whose token is here, while the group does not know that it is still a member.
 pub const FIRST_CONTACT: &str = "its first contact with the other groups since it started";
+
+/// The doctor's check whether every standby could go on with the archive.
+pub const ARCHIVE_TAKEOVER: &str = "archive: takeover";

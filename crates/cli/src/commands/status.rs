@@ -51,7 +51,8 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
     let verdict = status::verdict::judge(&report);
     if !options.json {
         let clear = options.watch.is_some() && std::io::stdout().is_terminal();
-        let line = [Some(verdict.summary().as_str()), verdict.advice()]
+        let findings = (!report.findings.is_empty()).then_some("See the findings below.");
+        let line = [Some(verdict.summary().as_str()), verdict.advice().or(findings)]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()

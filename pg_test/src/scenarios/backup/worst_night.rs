@@ -26,6 +26,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         standby_lacks,
     )
     .full_only(),
+    Scenario::new(
+        "group_lacking_standby",
+        "a standby without a slot's plugin is promoted before a complete one, or the finding goes once it is the primary",
+        lacking_comes_last,
+    )
+    .full_only(),
 ];
 
 const WRITE: &str = "INSERT INTO t DEFAULT VALUES";
@@ -125,14 +131,45 @@ fn standby_lacks(stage: &Stage) -> Result<()> {
         "{found}"
     );
 
-    let mut dry_run = one.install.command("pg_ha", None);
-    let printed = dry_run
-        .args(["switchover", "n2", "--dry-run", "-d", &one.dsn()])
-        .output()?;
-    let text = String::from_utf8_lossy(&printed.stdout);
-    ensure!(
-        !printed.status.success() && text.contains("citext") && text.contains("share"),
-        "{printed:?}"
-    );
+    for options in [&["--dry-run"][..], &[]] {
+        let mut switchover = one.install.command("pg_ha", None);
+        let printed = switchover
+            .args(["switchover", "n2", "-d", &one.dsn()])
+            .args(options)
+            .output()?;
+        let text = String::from_utf8_lossy(&[&printed.stdout[..], &printed.stderr].concat()).into_owned();
+        ensure!(
+            !printed.status.success() && text.contains("citext") && text.contains("share"),
+            "{printed:?}"
+        );
+    }
     Ok(())
+}
+
+fn lacking_comes_last(stage: &Stage) -> Result<()> {
+    let cluster = group::start(stage, group::plan(3).private_copies(None))?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("SELECT ha.node_set('n2', 'priority', '200')")?;
+    one.exec("SELECT pg_create_logical_replication_slot('feed', 'test_decoding')")?;
+    one.eventually(
+        "SELECT cardinality(copied_to) FROM ha.status_slots WHERE slot_name = 'feed'",
+        "2",
+    )?;
+    let libdir = two.text("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?;
+    fs::remove_file(format!("{libdir}/test_decoding.so"))?;
+    let reason = "SELECT reason ~ 'comes last.*\"test_decoding\" of slot' FROM ha.explain_failover() WHERE node_name = 'n2'";
+    one.eventually(reason, "t")?;
+    one.kill_server()?;
+    ensure_rows!(
+        group::other_primary(&cluster, one)?.number == 3,
+        "the standby without the plugin was promoted"
+    );
+
+    one.start()?;
+    group::wait_complete(&cluster)?;
+    group::switch_over(three, two)?;
+    group::other_primary(&cluster, three)?.eventually(
+        "SELECT found FROM ha.doctor() WHERE NOT ok AND check_name = 'as the primary'",
+        "it lacks library \"test_decoding\" of slot \"feed\"",
+    )
 }

@@ -64,7 +64,7 @@ fn night(stage: &Stage) -> Result<()> {
     )?);
     let said = trimmed_output(user.setup("standby", "n4", Some("n1"))?.arg("--reporting"))?;
     ensure!(said.contains("reporting") && !said.contains("voters"), "{said}");
-    await_verdict(&user, "n2", "Writes are accepted.\n")?;
+    await_verdict(&user, "n2", "Writes are accepted.")?;
     let status = user.run("n2", &["status"])?;
     ensure!(
         status.contains("Votes  Priority") && status.ends_with("No findings."),
@@ -115,7 +115,7 @@ fn night(stage: &Stage) -> Result<()> {
     user.run("n2", &["resume"])?;
     await_verdict(&user, "n2", "Writes are accepted, but n1 is ")?;
     trimmed_output(user.program("pg_ha").args(["start", "-D", "n1"]))?;
-    await_verdict(&user, "n2", "Writes are accepted.\n")?;
+    await_verdict(&user, "n2", "Writes are accepted.")?;
     let events: Vec<Value> = serde_json::from_str(&user.run("n3", &["events", "--json", "-n", "1000"])?)?;
     ensure!(events.is_sorted_by_key(|event| event["epoch"].as_f64()));
     for name in ["n1", "n2", "n3", "n4"] {

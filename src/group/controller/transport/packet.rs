@@ -333,7 +333,7 @@ impl MemberStatus {
         PeerReport {
             stop: self.stop.as_ref().map(StopReport::stage),
             impairment: self.fault.clone().map(Into::into),
-            is_damaged: self.concerns.as_ref().is_some_and(|it| it.damaged_pages > 0),
+            is_damaged: self.concerns.as_ref().is_some_and(Concerns::comes_last),
             port_probes: probes
                 .filter_map(|(node, result)| Some((NodeId::new(u32::from(*node)).ok()?, *result)))
                 .collect(),

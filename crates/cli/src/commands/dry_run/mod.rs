@@ -99,6 +99,27 @@ fn member<'a>(group: &'a GroupView, name: &str) -> Result<&'a MemberStatus> {
         .ok_or_else(|| Error::new(format!("node \"{name}\" is not a member of the group")))
 }
 
+/// Refuses a switchover to a standby that would be a bad primary. One that cannot be judged is the group's to refuse.
+pub(crate) fn require_fit(session: &Session, target: &str) -> Result<()> {
+    let judge = || {
+        let group = GroupView::read(&session.connection).ok()?;
+        let primary = session.move_to(session.node(&group.primary()?.name).ok()?).ok()?;
+        let all = candidates(&primary.connection).ok()?;
+        planned::unfitness(group.member(target)?, all.iter().find(|row| row.name == target)?)
+    };
+    judge().map_or(Ok(()), |why| {
+        let call = format!(
+            "SELECT ha.switchover({})",
+            pg_ha_model::sql::quote_literal(target)
+        );
+        Err(Error::new(format!("cannot switch over to \"{target}\""))
+            .detail(why)
+            .hint(format!(
+                "Repair that, or choose another standby. To do it all the same: {call}"
+            )))
+    })
+}
+
 /// Without a name, the target is the best standby. Returns whether the switchover could be done.
 pub(crate) fn switchover(session: Session, target: Option<&str>) -> Result<bool> {
     Ok(planned::plan(session.into_group_of(target)?, target)?.print())

@@ -56,24 +56,46 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
             plan.effects.push(unlogged);
         }
         if let Some(target) = target.or_else(|| facts.best()) {
-            plan.effects
-                .extend(differences_for_clients(connection, &target.name)?);
+            plan.effects.extend(differences(connection, &target.name)?);
         }
     }
     Ok(plan)
 }
 
-/// The settings and access rules in which the doctor finds the target different.
-fn differences_for_clients(primary: &Connection, target: &str) -> Result<Option<(&'static str, String)>> {
+/// Why a standby would be a bad primary.
+pub(super) fn unfitness(member: &MemberStatus, candidate: &Candidate) -> Option<String> {
+    let name = &member.name;
+    if let Some((_, list)) = candidate.reason.split_once(marker::WOULD_LACK) {
+        return Some(format!("As the primary, \"{name}\" would lack {list}."));
+    }
+    let is_damaged = member.role == "standby" && member.last_error.contains(marker::DAMAGED);
+    is_damaged.then(|| format!("\"{name}\" has damaged pages."))
+}
+
+/// The settings and access rules in which the doctor finds the target different, and the WAL that it could not archive.
+fn differences(primary: &Connection, target: &str) -> Result<Vec<(&'static str, String)>> {
     if !primary.exists(
         "SELECT WHERE has_function_privilege('ha.doctor()', 'EXECUTE')",
         &[],
     )? {
-        return Ok(None);
+        return Ok(Vec::new());
     }
-    let sql = "SELECT format('On \"%s\", %s. See \"pg_ha doctor\".', $1::text, found) FROM ha.doctor() \
-                WHERE NOT ok AND check_name = format('member \"%s\": same for clients', $1::text)";
-    Ok(primary.value(sql, &[&target])?.map(|text| ("Clients", text)))
+    let sql = "SELECT check_name, found FROM ha.doctor() \
+                WHERE NOT ok AND (check_name = format('member \"%s\": same for clients', $1::text) \
+                                  OR check_name = $2 AND strpos(found, format('\"%s\"', $1::text)) > 0)";
+    let rows = primary.query(sql, &[&target, &marker::ARCHIVE_TAKEOVER])?;
+    let effects = rows.iter().map(|row| {
+        let found = row.text("found");
+        if row.text("check_name") == marker::ARCHIVE_TAKEOVER {
+            ("Archive", format!("It would have a gap, since {found}."))
+        } else {
+            (
+                "Clients",
+                format!("On \"{target}\", {found}. See \"pg_ha doctor\"."),
+            )
+        }
+    });
+    Ok(effects.collect())
 }
 
 impl Facts {
@@ -98,7 +120,7 @@ impl Facts {
             let candidate = self.candidate(member);
             (
                 !member.streams() && !candidate.is_eligible,
-                member.last_error.contains(marker::DAMAGED),
+                unfitness(member, &candidate).is_some(),
                 self.missing_slots(member).is_some(),
                 -candidate.priority,
                 home != Some(&member.region),
@@ -130,15 +152,7 @@ impl Facts {
             Some(primary) => self.hand_over(primary, target, &mut plan),
             None => self.fail_over(target, &mut plan),
         }
-        let reason = self.candidate(target).reason;
-        if let Some((_, list)) = reason.split_once(marker::WOULD_LACK) {
-            plan.obstacles
-                .push(format!("As the primary, \"{name}\" would lack {list}."));
-        }
-        if target.last_error.contains(marker::DAMAGED) {
-            plan.effects
-                .push(("Warning", format!("\"{name}\" has damaged pages.")));
-        }
+        plan.obstacles.extend(unfitness(target, &self.candidate(target)));
         plan
     }
 
