@@ -30,7 +30,8 @@ fn sources<'a>(view: &'a MemberView, state: &'a GroupState, node: NodeId) -> imp
 }
 
 fn standbys_beside(state: &GroupState, node: NodeId, are_wanted: bool) -> impl Iterator<Item = NodeId> {
-    let region = state.region_of(node).filter(|_| are_wanted);
+    // Members without a region are beside each other too.
+    let region = are_wanted.then(|| state.region_of(node).unwrap_or_default());
     let members = region.into_iter().flat_map(|region| data_members(state, region));
     let others = members
         .map(|member| member.id.node)
@@ -41,7 +42,7 @@ fn standbys_beside(state: &GroupState, node: NodeId, are_wanted: bool) -> impl I
 /// The neighbour from which a member should take a base backup: the relay if possible. None: the primary.
 pub fn nearby_source(view: &MemberView, node: NodeId, may_use: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let state = view.state.as_ref().filter(|state| state.confirmed().is_some())?;
-    let relay = state.relay_of(state.region_of(node)?);
+    let relay = state.region_of(node).and_then(|region| state.relay_of(region));
     let is_fit = |other: &NodeId| {
         sound_standby(view, *other).is_some() && !view.impairments.contains_key(other) && may_use(*other)
     };

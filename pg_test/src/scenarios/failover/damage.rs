@@ -165,6 +165,11 @@ fn primary(stage: &Stage) -> Result<()> {
         })
     };
     stays()?;
+    await_known(cluster.node(3)?, 1)?;
+    let announced = one.text("SELECT ha.reinit('n3')")?;
+    ensure!(announced.contains("base backup of \"n2\""), "{announced}");
+    one.eventually("SELECT state FROM ha.status_restart", "done")?;
+    cluster.node(3)?.expect(READ, "500500")?;
     one.exec("SELECT ha.resume()")?;
     ensure!(group::other_primary(&cluster, one)?.number == 2);
     two.expect(READ, "500500")?;
