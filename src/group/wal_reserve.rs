@@ -18,6 +18,7 @@ use serde_json::json;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::Report;
+use crate::pg::slot::holders;
 use crate::pg::thread::Job;
 use crate::pg::wal::files::archiver;
 use crate::pg::{disk, server, wal};
@@ -132,6 +133,8 @@ impl Keeper {
             self.building = Job::start(move || drop(disk::allocate(&path, reserve.size))).ok();
         } else if is_refusing() && is_primary && is_due(&mut self.tried_at, RETRY_INTERVAL) {
             make_room(status.end.lsn, reserve.shortfall(file));
+        } else if !is_primary && reserve.is_low() && is_due(&mut self.tried_at, RETRY_INTERVAL) {
+            remove_archived(status.checkpoint);
         }
     }
 }
@@ -156,6 +159,21 @@ fn make_room(end: Lsn, shortfall: u64) {
         spare.filter(|file| matches!(file, WalFile::Segment { number, .. } if *number > end.0 / size + 2));
     for file in spare.take(shortfall.div_ceil(size) as usize) {
         let _recycled_meanwhile = fs::remove_file(archiver::wal_path(file));
+    }
+}
+
+/// Does on a standby what its next restartpoint would. That needs a new checkpoint record, which a full disk cannot take.
+fn remove_archived(redo: Lsn) {
+    let needed = holders::all()
+        .iter()
+        .map(|slot| slot.restart)
+        .fold(redo, Lsn::min);
+    let first_needed = needed.0 / wal::segment_size();
+    for (file, status) in archiver::files().unwrap_or_default() {
+        let is_old = matches!(file, WalFile::Segment { number, .. } if number < first_needed);
+        if is_old && status == FileStatus::Done && fs::remove_file(archiver::wal_path(file)).is_ok() {
+            let _removed_meanwhile = fs::remove_file(archiver::ready_path(file).with_extension("done"));
+        }
     }
 }
 

@@ -21,6 +21,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .needs(&[Need::Root])
     .full_only(),
     Scenario::new(
+        "backup_full_former_primary",
+        "a standby whose disk has filled with the last copy of some WAL stays full once that is archived",
+        full_former_primary,
+    )
+    .needs(&[Need::Root])
+    .full_only(),
+    Scenario::new(
         "backup_standby_lacks",
         "a standby lacks the backups' mount, or a library of another database, and the doctor passes",
         standby_lacks,
@@ -101,6 +108,35 @@ fn full_disks(stage: &Stage) -> Result<()> {
         &format!("{} | 0", written + 1),
     )?;
     test.verify("NULL")
+}
+
+fn full_former_primary(stage: &Stage) -> Result<()> {
+    let plan = plan(3)
+        .with("wal_keep_size", "0")
+        .with("min_wal_size", "8MB")
+        .with("ha.max_archive_retained", "16MB")
+        .node(1, |spec| spec.whole_disk_megabytes = Some(260));
+    let test = Backed::with_backup(stage, DIRECTORY, plan)?;
+    let (one, two) = (test.cluster.node(1)?, test.cluster.node(2)?);
+    let away = test.work.join("away");
+    fs::rename(&test.repository, &away)?;
+    let written = write_until_refused(one)?;
+    group::switch_over(one, two)?;
+    group::other_primary(&test.cluster, one)?;
+    group::wait_complete(&test.cluster)?;
+    two.exec("CHECKPOINT")?;
+    let more = 100;
+    for _ in 0..more {
+        two.exec(WRITE)?;
+        two.exec("SELECT pg_switch_wal()")?;
+    }
+    let has_stopped = "SELECT state <> 'streaming' FROM ha.status WHERE node_name = 'n1'";
+    two.eventually(has_stopped, "t")?;
+    fs::rename(&away, &test.repository)?;
+    wait::until("n1 has caught up", 2 * TIMEOUT, || {
+        one.expect("SELECT count(*) FROM t", &(written + more).to_string())
+            .map(Probe::Ready)
+    })
 }
 
 fn standby_lacks(stage: &Stage) -> Result<()> {
