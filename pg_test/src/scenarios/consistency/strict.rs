@@ -528,7 +528,7 @@ fn refusals(stage: &Stage) -> Result<()> {
     for call in [
         "repset_remove_table('default', 'users')",
         "repset_alter('default', replicate_update => false)",
-        "sub_remove_repset('from_n2', 'default')",
+        "sub_remove_repset(subscription_name, 'default') FROM ha.subscriptions",
     ] {
         one.rejects(&format!("SELECT ha.{call}"), &["0A000"], &["strict table"])?;
     }
