@@ -119,7 +119,13 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         ],
     ),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
-    ("logical::residency", &[BASE, &[CATALOG, REPSET, "logical::ddl"]]),
+    (
+        "logical::residency",
+        &[
+            BASE,
+            &[CATALOG, REPSET, "logical::ddl", "logical::subscription::native"],
+        ],
+    ),
     (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),
     (
         SUBSCRIPTION,
@@ -162,7 +168,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("doctor", &[BASE, FEATURES]),
     ("api", &[BASE, FEATURES, &["configuration", "doctor"]]),
     ("hooks", &[BASE, FEATURES]),
-    ("workers", &[BASE, FEATURES]),
+    ("workers", &[BASE, FEATURES, &["doctor"]]),
     ("init", &[BASE, FEATURES, &["hooks", "workers"]]),
 ];
 
