@@ -8,7 +8,7 @@ use crate::runner::scenario::{Scenario, Stage};
 
 /// Each scenario with its subcommands.
 const COVERED: &[(&str, &str)] = &[
-    ("command_dropped_hba_line", "init standby allow switchover doctor"),
+    ("command_access_damaged", "init standby allow config doctor"),
     (
         "command_maintenance",
         "witness status restart history events reinit part",
@@ -25,6 +25,7 @@ const COVERED: &[(&str, &str)] = &[
     ("in_place_pair", "upgrade"),
     ("router_standalone_logins", "router"),
     ("shard_commands", "shard restore-point"),
+    ("tutorials_failover", "switchover"),
     ("tutorials_restore", "backup restore"),
 ];
 
