@@ -275,7 +275,8 @@ impl Round {
         if self.freeze {
             let mut session = sites.primary(self.other)?.session()?;
             session.exec(TOLERATE_SKEW)?;
-            session.exec("VACUUM FREEZE t")?;
+            // A prepared TRUNCATE may have lost its session.
+            session.exec("VACUUM (FREEZE, SKIP_LOCKED) t")?;
         }
         Ok(())
     }

@@ -80,7 +80,8 @@ pub(super) fn work(stage: &Stage, setup: Setup, node: usize, session: usize) -> 
         } else {
             "COMMIT"
         };
-        if setup.unfinished && stage.random(0..3) == 0 {
+        // A subscriber that looks for a row in all partitions would wait for the end of a prepared TRUNCATE of one.
+        if setup.unfinished && stage.random(0..3) == 0 && !text.contains("_low") {
             work.push(format!("{text}PREPARE TRANSACTION 'it {session}'"));
             // The first one may be refused.
             work.extend([end, "ROLLBACK"].map(|end| format!("{end} PREPARED 'it {session}'")));
