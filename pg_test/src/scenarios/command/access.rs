@@ -26,7 +26,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "command_access_missed",
         "a member that was down when rules changed or a database was added has the old rules as the primary",
         missed_change,
-    ),
+    )
+    .full_only(),
     Scenario::new(
         "command_access_damaged",
         "a change of rules cuts members off, or a member hides that it lacks them, fights a tool, or cannot be repaired",

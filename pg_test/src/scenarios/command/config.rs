@@ -22,7 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "command_config_copy",
         "one group's document gives a new group another one, or does not reach the backup repository",
         copy,
-    ),
+    )
+    .full_only(),
 ];
 
 fn show(user: &Operator<'_>, name: &str) -> Result<String> {
