@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn slices_cover_all_pairs_with_few_spare_steps() {
         let wanted = Coverage::default().missing();
-        assert_eq!(wanted, 20 * 19 + 8 * 3);
+        assert_eq!(wanted, 21 * 20 + 8 * 3);
         let mut pairs = String::new();
         let slices = (0..).zip(VARIANTS.into_iter().cycle());
         for (seed, variant) in slices.take(wanted * 3 / 2 / 30) {
