@@ -44,7 +44,8 @@ fn make_tables(deployment: &mut Deployment<'_>, members: &[Member]) -> Result<()
             "SET ROLE shop; CREATE TABLE {table} (id int PRIMARY KEY, n int) WITH (autovacuum_enabled = off);
              INSERT INTO {table} SELECT i, i FROM generate_series(1, 1000) i"
         ))?;
-        on_primary(&format!("VACUUM FREEZE {table}"))?;
+        // The standbys get its hint bits too. Otherwise a new primary's first read would send them the page again.
+        on_primary(&format!("VACUUM FULL {table}"))?;
     }
     let position = on_primary("CHECKPOINT; SELECT pg_current_wal_lsn()")?;
     for standby in deployment.group.with_data().skip(1) {
