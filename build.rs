@@ -13,10 +13,7 @@ mod function_order;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-#[cfg(not(feature = "next_pgrx"))]
 use pgrx_pg_config::{PgConfig, Pgrx};
-#[cfg(feature = "next_pgrx")]
-use pgrx_pg_config_next::{PgConfig, Pgrx};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=src");

@@ -1,9 +1,6 @@
 //! pg_ha: PostgreSQL high availability and multi-master replication inside the server.
 #![deny(unsafe_code)]
 
-#[cfg(feature = "next_pgrx")]
-extern crate pgrx_next as pgrx;
-
 mod api;
 mod backup;
 mod configuration;

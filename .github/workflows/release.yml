@@ -32,7 +32,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The oldest system that the packages are for.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # podman needs the privileges, and storage that is not itself an overlay.
       options: --privileged --init --volume /var/lib/containers
     env:

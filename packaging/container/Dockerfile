@@ -6,7 +6,7 @@
 
 # A Debian system. The programs must be built against its C library or an older one.
 ARG BASE_IMAGE=debian:12-slim
-ARG RUST_IMAGE=rust:1-slim-bookworm
+ARG RUST_IMAGE=rust:1.100-slim-bookworm
 ARG PG_MAJOR=15
 ARG FILES=compiled
 

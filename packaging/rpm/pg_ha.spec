@@ -2,7 +2,7 @@
 #
 #     rpmbuild -tb --define 'pgmajorversion 17' pg_ha-VERSION.tar.gz
 #
-# The build needs Rust 1.95 in the path, from any source, and downloads the crates of Cargo.lock.
+# The build needs Rust 1.100 in the path, from any source, and downloads the crates of Cargo.lock.
 
 %{!?pgmajorversion:%global pgmajorversion 18}
 %{!?revision:%global revision 1}

@@ -1,7 +1,7 @@
 //! Comparing and repairing tables.
 #![allow(unsafe_code)]
 
-use pgrx::itemptr::item_pointer_get_block_number_no_check;
+use pgrx::itemptr::item_pointer_get_both;
 use pgrx::iter::{SetOfIterator, TableIterator};
 use pgrx::pg_sys::ItemPointerData;
 use pgrx::pg_sys::Oid;
@@ -90,8 +90,7 @@ fn compare_rows(relation: Option<Text>, request: Option<Text>) -> SetOfIterator<
 #[pg_extern(sql = false)]
 fn compare_pace(place: Option<ItemPointerData>) -> bool {
     if let Some(place) = place {
-        // SAFETY: it only reads the fields of the value.
-        compare::pace::reached(unsafe { item_pointer_get_block_number_no_check(place) });
+        compare::pace::reached(item_pointer_get_both(place).0);
     }
     true
 }

@@ -119,7 +119,7 @@ fn filter_accepts(table: Option<Oid>, filter: Option<Text>, call: FunctionCallIn
                 FilterReporter::default(),
             )
         });
-        let (accepts, error) = or_raise(prepared.evaluate(pgrx::pg_getarg_datum(call, 2)?));
+        let (accepts, error) = or_raise(prepared.evaluate(pgrx::pg_getarg(call, 2)?));
         // Any role may call this function, with any filter.
         if let Some(error) = error.filter(|_| copy_guard::is_copy_session()) {
             reporter.report(table, error);

@@ -303,7 +303,7 @@ pub(crate) fn handle_interrupts(code: i32) {
             pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP);
         }
     }
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// How many reloads this worker has handled. Unlike the server's reload time, it counts those that found an error in

@@ -109,12 +109,12 @@ impl Plain {
                 unsafe { copy(bytes, pg_sys::palloc(16).cast()) }
             }
             Plain::Text | Plain::Bytea => {
-                let size = bytes.len() + pg_sys::VARHDRSZ;
+                let size = bytes.len() + pg_sys::VARHDRSZ as usize;
                 // SAFETY: palloc gives `size` writable, aligned bytes: header, then content.
                 unsafe {
                     let value: *mut pg_sys::varlena = pg_sys::palloc(size).cast();
-                    pgrx::set_varsize_4b(value, size as i32);
-                    copy(bytes, value.cast::<u8>().add(pg_sys::VARHDRSZ));
+                    pg_sys::SET_VARSIZE_4B!(value, size as i32).get();
+                    copy(bytes, value.cast::<u8>().add(pg_sys::VARHDRSZ as usize));
                     pg_sys::Datum::from(value)
                 }
             }
@@ -150,7 +150,7 @@ pub(crate) unsafe fn is_external_ondisk(datum: pg_sys::Datum) -> bool {
     // SAFETY: the first bytes of every varlena give its kind (postgres.h: VARATT_IS_EXTERNAL_ONDISK).
     unsafe {
         let value = datum.cast_mut_ptr::<pg_sys::varlena>();
-        pgrx::varatt_is_1b_e(value)
+        pg_sys::VARATT_IS_1B_E!(value)
             && (*value.cast::<pg_sys::varattrib_1b_e>()).va_tag as u32
                 == pg_sys::vartag_external::VARTAG_ONDISK
     }
@@ -242,7 +242,7 @@ pub(crate) fn has_binary_form(type_oid: pg_sys::Oid) -> bool {
         if tuple.is_null() {
             return false;
         }
-        let form: *const pg_sys::FormData_pg_type = pg_sys::GETSTRUCT(tuple).cast();
+        let form: *const pg_sys::FormData_pg_type = pg_sys::GETSTRUCT!(tuple).get().cast();
         let both = (*form).typsend != pg_sys::InvalidOid && (*form).typreceive != pg_sys::InvalidOid;
         let is_composite = (*form).typtype as u8 == pg_sys::TYPTYPE_COMPOSITE;
         pg_sys::ReleaseSysCache(tuple);
@@ -325,4 +325,14 @@ pub(crate) unsafe fn same_image(
     }
     // SAFETY: both datums point to values of this length.
     unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| datum_image_eq(first, second, false, i32::from(length))) }
+}
+
+/// The place of a row.
+pub(crate) fn item_pointer(
+    block: pg_sys::BlockNumber,
+    offset: pg_sys::OffsetNumber,
+) -> pg_sys::ItemPointerData {
+    let mut place = pg_sys::ItemPointerData::default();
+    pgrx::itemptr::u64_to_item_pointer(u64::from(block) << 32 | u64::from(offset), &mut place);
+    place
 }

@@ -244,7 +244,7 @@ pub(crate) fn sqlstate_text(code: PgSqlErrorCode) -> String {
     }
 }
 
-/// Emits a message below ERROR, under a guard that pgrx lacks here. Emitting can raise an ERROR (a character that the
+/// Emits a message below ERROR, in the database's encoding and under a guard. Emitting can raise an ERROR (a character that the
 /// client's encoding lacks, a cancel request), which would skip destructors, and crash the server after a commit.
 fn emit(level: PgLogLevel, code: PgSqlErrorCode, message: &str, detail: Option<&str>, hint: Option<&str>) {
     unsafe extern "C-unwind" {

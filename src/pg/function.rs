@@ -52,7 +52,7 @@ impl Function {
             if tuple.is_null() {
                 return None;
             }
-            let form = &*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_proc>();
+            let form = &*pg_sys::GETSTRUCT!(tuple).get().cast::<pg_sys::FormData_pg_proc>();
             let settings = pg_sys::Anum_pg_proc_proconfig as i32;
             let function = Function {
                 oid,

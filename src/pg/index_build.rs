@@ -72,7 +72,7 @@ pub(crate) fn rebuilt_since(command: pg_sys::CommandId) -> Vec<Rebuilt> {
     unsafe {
         each_version(pg_sys::IndexRelationId, None, |row| {
             let (index, header) = (
-                &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_index>(row),
+                &*pg_sys::GETSTRUCT!(row).get().cast::<pg_sys::FormData_pg_index>(),
                 (*row).t_data,
             );
             let is_no_writer = pg_sys::HEAP_XMAX_INVALID | pg_sys::HEAP_XMAX_IS_MULTI;
@@ -106,7 +106,7 @@ fn successor(dropped: Oid, table: Oid) -> Option<Oid> {
     unsafe {
         each_version(pg_sys::RelationRelationId, Some(dropped), |row| {
             if pg_sys::TransactionIdIsCurrentTransactionId((*(*row).t_data).t_choice.t_heap.t_xmax) {
-                let class = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_class>(row);
+                let class = &*pg_sys::GETSTRUCT!(row).get().cast::<pg_sys::FormData_pg_class>();
                 name = Some(datum::identifier(class.relname.data.as_ptr()));
             }
         });

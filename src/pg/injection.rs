@@ -72,6 +72,6 @@ pub(crate) mod enabled {
         // The waits may have consumed a wake-up that was meant for the caller.
         // SAFETY: MyLatch is this process's own latch, valid for its life.
         unsafe { pg_sys::SetLatch(pg_sys::MyLatch) };
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }

@@ -92,7 +92,7 @@ fn signal(pid: i32, signal: i32) {
 /// raises what CHECK_FOR_INTERRUPTS raises.
 pub(crate) fn wait(timeout: Duration) {
     wait_quietly(timeout, pg_sys::PG_WAIT_EXTENSION);
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// As [`wait`], but leaves interrupts pending. `what` is the wait event.

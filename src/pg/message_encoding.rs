@@ -1,12 +1,10 @@
 //! Errors and log lines in databases whose encoding is not UTF-8.
 //!
-//! pgrx passes Rust's UTF-8 to `ereport` as it is. It also reads a server's error as UTF-8 when that unwinds through Rust
-//! code, and raises it again with U+FFFD in place of the other bytes. Our hooks wrap every utility statement, so that
-//! would spoil errors that have nothing to do with pg_ha.
+//! pgrx passes Rust's UTF-8 to `ereport` as it is. It also gives a handler the server's error as UTF-8, with U+FFFD in
+//! place of the other bytes.
 //!
 //! Both are repaired in one place: an error context callback at the bottom of the server's stack, which sees every
-//! message as it is finished. It converts ours, saves the bytes of errors, and puts them back when pgrx raises its
-//! copy.
+//! message as it is finished. It converts ours, and saves the bytes of errors for those that catch them.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -130,8 +128,8 @@ unsafe extern "C-unwind" fn on_message(_argument: *mut c_void) {
             let Some(found) = text(field).filter(|found| !found.to_bytes().is_ascii()) else {
                 continue;
             };
-            let converted = || encoding::c_string(found.to_str().ok().filter(|_| is_ours)?).ok();
-            let right = saved_original(found.to_bytes()).or_else(converted);
+            let ours = found.to_str().ok().filter(|_| is_ours);
+            let right = ours.and_then(|text| encoding::c_string(text).ok());
             if let Some(right) = &right {
                 replace(c"%s".as_ptr(), right.as_ptr());
             }

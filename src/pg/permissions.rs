@@ -111,7 +111,10 @@ impl Access {
             if tuple.is_null() {
                 return false;
             }
-            let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+            let owner = (*pg_sys::GETSTRUCT!(tuple)
+                .get()
+                .cast::<pg_sys::FormData_pg_class>())
+            .relowner;
             let mut is_null = true;
             let acl =
                 pg_sys::SysCacheGetAttr(cache, tuple, pg_sys::Anum_pg_class_relacl as _, &raw mut is_null);
@@ -133,7 +136,10 @@ fn owner_of(relation: Oid) -> Option<Oid> {
         if tuple.is_null() {
             return None;
         }
-        let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+        let owner = (*pg_sys::GETSTRUCT!(tuple)
+            .get()
+            .cast::<pg_sys::FormData_pg_class>())
+        .relowner;
         pg_sys::ReleaseSysCache(tuple);
         Some(owner)
     }
@@ -175,7 +181,7 @@ pub(crate) fn is_owner(relation: Oid) -> bool {
     // SAFETY: in a transaction; the relation is open while its owner is read.
     unsafe {
         let open = pgrx::PgRelation::with_lock(relation, pg_sys::AccessShareLock as i32);
-        pg_sys::has_privs_of_role(pg_sys::GetUserId(), (*open.rd_rel).relowner)
+        pg_sys::has_privs_of_role(pg_sys::GetUserId(), (*(*open.as_ptr()).rd_rel).relowner)
     }
 }
 

@@ -245,7 +245,10 @@ pub(crate) fn owner(relation: Oid) -> Option<Oid> {
         if tuple.is_null() {
             return None;
         }
-        let owner = (*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_class>()).relowner;
+        let owner = (*pg_sys::GETSTRUCT!(tuple)
+            .get()
+            .cast::<pg_sys::FormData_pg_class>())
+        .relowner;
         pg_sys::ReleaseSysCache(tuple);
         Some(owner)
     }
@@ -333,7 +336,7 @@ pub(crate) fn has_user_triggers(relation: Oid) -> bool {
     // SAFETY: the lock keeps the relation; its descriptor is null or has as many triggers as it says.
     unsafe {
         let opened = pgrx::PgRelation::open(relation);
-        opened.trigdesc.as_ref().is_some_and(|all| {
+        (*opened.as_ptr()).trigdesc.as_ref().is_some_and(|all| {
             let triggers = std::slice::from_raw_parts(all.triggers, all.numtriggers as usize);
             triggers.iter().any(|trigger| !trigger.tgisinternal)
         })

@@ -124,7 +124,7 @@ pub(crate) fn position(sequence: pg_sys::Oid) -> Position {
     }
     let mut unused = None;
     systable::each(sequence, |row| {
-        unused = Some(row.bigint(c"last_value")).filter(|_| !row.boolean(c"is_called"));
+        unused = (!row.boolean(c"is_called")).then(|| row.bigint(c"last_value"));
     });
     match unused {
         Some(value) => Position {

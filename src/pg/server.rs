@@ -545,7 +545,7 @@ impl SettingsLevel {
 
 /// Raises if the user asked to cancel or the server is stopping.
 pub(crate) fn check_for_interrupts() {
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// Has the next check for interrupts cancel this process's statement.

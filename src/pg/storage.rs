@@ -257,7 +257,7 @@ pub(crate) fn each_row_as_insert(table: Oid, mut visit: impl FnMut(&[u8])) {
                 let datum = pg_sys::ExecFetchSlotHeapTupleDatum(row);
                 visit(std::slice::from_raw_parts(
                     datum.cast_mut_ptr(),
-                    pgrx::varsize(datum.cast_mut_ptr()),
+                    pg_sys::VARSIZE!(datum.cast_mut_ptr::<pg_sys::varlena>()).get() as usize,
                 ));
                 true
             });

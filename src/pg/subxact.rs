@@ -106,7 +106,7 @@ pub(crate) fn is_wrapping() -> bool {
 }
 
 /// Runs a statement that may rewrite tables: in a subtransaction, and with scans that start at a table's first page, so
-/// that rows keep their order. An ERROR is raised again with all of its fields, which a pgrx guard would not do.
+/// that rows keep their order. An ERROR is raised again with all of its fields.
 ///
 /// # Safety
 /// In a transaction. Neither `statement` nor a frame between the caller and the server has anything to drop.

@@ -146,7 +146,7 @@ impl SocketWait {
                 pg_sys::ResetLatch(pg_sys::MyLatch);
             }
         }
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }
 

@@ -12,7 +12,6 @@ use anyhow::{Context, Result, bail};
 use crate::arguments::InstallArguments;
 use crate::console::Step;
 use crate::server::{self, Major, Prefix, Server};
-use crate::toolchain::Toolchain;
 use crate::{layout, prerequisites, process, programs};
 
 /// A kind of build: a cargo profile of the root manifest, and whether it has injection points.
@@ -130,17 +129,7 @@ pub fn build(server: &Server, profile: Profile) -> Result<PathBuf> {
 /// Like [`build`]. With `runner`, the scenario runner is built too if it has the same profile: most of the time, the
 /// library's compiler leaves a core free for it.
 pub fn build_with(server: &Server, profile: Profile, runner: bool) -> Result<PathBuf> {
-    let toolchain = server
-        .major
-        .newer_rust()
-        .map(Toolchain::at_least)
-        .transpose()?
-        .flatten();
-    let mut command = match toolchain {
-        None => cargo(server, &["build", "--profile", profile.cargo_name(), "--lib"]),
-        // The programs are the same for all versions, so the host's compiler has built most of them already.
-        Some(_) => plain_cargo(&["build", "--locked", "--profile", profile.cargo_name()]),
-    };
+    let mut command = cargo(server, &["build", "--profile", profile.cargo_name(), "--lib"]);
     let programs = programs::list(&layout::repository())?;
     for program in &programs {
         command.args(["--bin", &program.binary]);
@@ -171,32 +160,9 @@ pub fn build_with(server: &Server, profile: Profile, runner: bool) -> Result<Pat
         ),
         &format!("build-pg{}-{directory}", server.major),
     )?;
-    if let Some(toolchain) = toolchain {
-        build_library_with(&toolchain, server, profile)?;
-    }
     RUNNER_IS_BUILT.fetch_or(runner, Ordering::Relaxed);
     fs::write(built_for(profile), build_name(server, profile))?;
     Ok(library(profile))
-}
-
-/// Builds the library alone with another compiler, and puts it where the host's would.
-fn build_library_with(toolchain: &Toolchain, server: &Server, profile: Profile) -> Result<()> {
-    let mut command = cargo(server, &["build", "--profile", profile.cargo_name()]);
-    command.args(["--package", "pg_ha", "--lib"]);
-    if profile.has_injection_points() {
-        command.args(INJECTION_POINTS);
-    }
-    toolchain.select(&mut command);
-    let directory = profile.directory();
-    compile(
-        command,
-        &format!("the library in {}", toolchain.target().display()),
-        &format!("build-pg{}-{directory}-library", server.major),
-    )?;
-    // The old file is a hard link to one that cargo still counts on.
-    let _ = fs::remove_file(library(profile));
-    fs::copy(toolchain.target().join(directory).join(LIBRARY), library(profile))?;
-    Ok(())
 }
 
 pub const LIBRARY: &str = "libpg_ha.so";

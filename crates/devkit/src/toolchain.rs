@@ -1,14 +1,13 @@
-//! A second Rust compiler, for the builds that the host's cannot do. It is Debian's, unpacked into the cache, and the
+//! A second Rust compiler, for cross builds. It is Debian's, unpacked into the cache, and the
 //! host's cargo drives it.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use crate::other_release::{self, Selection};
-use crate::{apt, layout, prerequisites, process};
+use crate::{layout, process};
 
 /// The Debian release that has the compiler, with a standard library for each of its architectures.
 const CODENAME: &str = "forky";
@@ -17,53 +16,26 @@ const CODENAME: &str = "forky";
 #[derive(Debug, Clone)]
 pub struct Toolchain {
     rustc: PathBuf,
-    /// The minor version: 96 for Rust 1.96.
+    /// The minor version: 100 for Rust 1.100.
     minor: u32,
 }
 
 impl Toolchain {
-    /// A compiler of at least Rust 1.`minor`, or None if the host's is new enough. Where there is no apt, it comes from
-    /// conda-forge.
-    pub fn at_least(minor: u32) -> Result<Option<Self>> {
-        let host = std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc"));
-        if Self::of(Path::new(&host))?.minor >= minor {
-            return Ok(None);
-        }
-        let from_conda_forge =
-            || Self::of(&prerequisites::from_conda_forge(&format!("rust=1.{minor}"))?.join("bin/rustc"));
-        let toolchain = if apt::is_available() {
-            Self::debian(None).or_else(|error| {
-                say!("{error:#}");
-                from_conda_forge()
-            })
-        } else {
-            from_conda_forge()
-        }
-        .with_context(|| format!("this build needs Rust 1.{minor} or later, which could not be fetched"))?;
-        ensure!(
-            toolchain.minor >= minor,
-            "{} is older than Rust 1.{minor}; cargo xtask clean removes it",
-            toolchain.rustc.display()
-        );
-        Ok(Some(toolchain))
-    }
-
-    /// Debian's compiler. With an architecture, such as `arm64`, it also has the standard library for that one.
-    pub fn debian(architecture: Option<&str>) -> Result<Self> {
+    /// Debian's compiler, with the standard library for an architecture such as `arm64`.
+    pub fn debian(architecture: &str) -> Result<Self> {
         // A directory for each, because the libraries must be of exactly the compiler's version, and the release moves.
-        let suffix = architecture.map(|name| format!("-{name}")).unwrap_or_default();
-        let root = layout::cache()?.join(format!("rust-{CODENAME}{suffix}"));
+        let root = layout::cache()?.join(format!("rust-{CODENAME}-{architecture}"));
         let rustc = root.join("usr/bin/rustc");
         if let Ok(toolchain) = Self::of(&rustc) {
             return Ok(toolchain);
         }
         let mut step = other_release::begin(&format!("fetching Rust (Debian {CODENAME} packages)"))?;
-        let library = architecture.map(|name| format!("libstd-rust-dev:{name}"));
+        let library = format!("libstd-rust-dev:{architecture}");
         // The compiler's package also depends on a C compiler and a linker; ours are on the host.
-        let alone: Vec<&str> = ["rustc"].into_iter().chain(library.as_deref()).collect();
+        let alone = ["rustc", &library];
         let selection = Selection {
             codename: CODENAME,
-            architecture,
+            architecture: Some(architecture),
             with_dependencies: &["libstd-rust-dev"],
             without_dependencies: &alone,
             programs: "usr/bin",

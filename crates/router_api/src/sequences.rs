@@ -40,7 +40,7 @@ impl SequenceValues {
     }
 
     fn find(&self, key: &[u8]) -> Option<usize> {
-        let mut records = self.0.as_bytes().chunks_exact(RECORD);
+        let mut records = self.0.as_bytes().as_chunks::<RECORD>().0.iter();
         Some(RECORD * records.rposition(|record| record.starts_with(key))?)
     }
 
@@ -60,7 +60,7 @@ impl SequenceValues {
     /// Applies encoded changes.
     pub fn apply(&mut self, changes: &str) {
         let records = changes.strip_prefix(DISCARDED).inspect(|_| self.0.clear());
-        for record in records.unwrap_or(changes).as_bytes().chunks_exact(RECORD) {
+        for record in records.unwrap_or(changes).as_bytes().as_chunks::<RECORD>().0 {
             let is_full = self.0.len() > MAX_SEQUENCES * RECORD;
             if let Some(at) = self.find(&record[..KEY]).or(is_full.then_some(0)) {
                 self.0.drain(at..at + RECORD);

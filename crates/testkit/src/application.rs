@@ -83,7 +83,7 @@ pub fn pgqueuer(directory: &Path) -> Result<PathBuf> {
 }
 
 /// The major version of Node.js that the packages from npm are tested with. Debian's is too old for them.
-pub const NODE_VERSION: u32 = 24;
+pub const NODE_VERSION: u32 = 26;
 
 /// A program of Node.js: from the directory that `PG_HA_NODE` names, or else from the path.
 pub fn node_program(name: &str) -> Command {

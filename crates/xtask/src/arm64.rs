@@ -108,7 +108,7 @@ impl Arm64 {
         if !zstd.exists() {
             std::os::unix::fs::symlink(format!("{MACHINE}-linux-gnu/libzstd.so"), zstd)?;
         }
-        let toolchain = Toolchain::debian(Some(ARCHITECTURE))?;
+        let toolchain = Toolchain::debian(ARCHITECTURE)?;
         let mut command = extension::cargo(server, &["build", "--profile", profile.cargo_name()]);
         command.args(["--target", TARGET, "--package", "pg_ha", "--lib"]);
         for program in programs::list(&layout::repository())? {

@@ -157,7 +157,9 @@ fn ask(stream: &mut (impl Read + Write), startup: &[u8], request: Request) -> Re
     let text = String::from_utf8_lossy(&startup[4..]);
     let words: Vec<&str> = text.split('\0').collect();
     let named = words
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .filter(|pair| ["user", "application_name", "replication"].contains(&pair[0]));
     Ok(named.map(|pair| pair.join("=")).collect::<Vec<_>>().join(" "))
 }

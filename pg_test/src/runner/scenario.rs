@@ -215,7 +215,7 @@ impl Need {
             Need::Go => "needs Go, pgx 5 and lib/pq of Debian testing, unpacked in PG_HA_GO",
             Need::Python => "needs python3 with venv (Debian package: python3-venv)",
             Need::NodeJs => {
-                "needs Node.js 24 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"
+                "needs Node.js 26 and npm in the path or in PG_HA_NODE (conda-forge package: nodejs)"
             }
             Need::WebApplications => {
                 "needs the Debian packages curl, redmine-pgsql, redmine, mediawiki, php-cli and php-pgsql"

@@ -314,7 +314,9 @@ fn each_trigger(table: pg_sys::Oid, mut visit: impl FnMut(Trigger, String, c_cha
         let index = pg_sys::TriggerRelidNameIndexId.into();
         let scan = pg_sys::systable_beginscan(catalog, index, true, core::ptr::null_mut(), 1, &mut key);
         while let Some(row) = pg_sys::systable_getnext(scan).as_mut() {
-            let form = &*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_trigger>();
+            let form = &*pg_sys::GETSTRUCT!(&raw mut *row)
+                .get()
+                .cast::<pg_sys::FormData_pg_trigger>();
             let Some(trigger) = Trigger::calling(form.tgfoid) else {
                 continue;
             };
@@ -325,7 +327,10 @@ fn each_trigger(table: pg_sys::Oid, mut visit: impl FnMut(Trigger, String, c_cha
             );
             if enabled != form.tgenabled {
                 let copy = pg_sys::heap_copytuple(row);
-                (*pg_sys::GETSTRUCT(copy).cast::<pg_sys::FormData_pg_trigger>()).tgenabled = enabled;
+                (*pg_sys::GETSTRUCT!(copy)
+                    .get()
+                    .cast::<pg_sys::FormData_pg_trigger>())
+                .tgenabled = enabled;
                 pg_sys::CatalogTupleUpdate(catalog, &raw mut (*copy).t_self, copy);
                 server::invalidate_relation(table);
             }

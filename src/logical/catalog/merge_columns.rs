@@ -345,12 +345,16 @@ pub(crate) unsafe fn from_raw(bytes: &[u8], by_value: bool, length: i16) -> Opti
         };
         return Some(pg_sys::Datum::from(value));
     }
-    let header = if wanted.is_some() { 0 } else { pg_sys::VARHDRSZ };
+    let header = if wanted.is_some() {
+        0
+    } else {
+        pg_sys::VARHDRSZ as usize
+    };
     // SAFETY: palloc gives as many aligned bytes as are asked for: header, where there is one, and content.
     unsafe {
         let memory: *mut u8 = pg_sys::palloc(header + bytes.len()).cast();
         if header > 0 {
-            pgrx::set_varsize_4b(memory.cast(), (header + bytes.len()) as i32);
+            pg_sys::SET_VARSIZE_4B!(memory.cast::<pg_sys::varlena>(), (header + bytes.len()) as i32).get();
         }
         core::ptr::copy_nonoverlapping(bytes.as_ptr(), memory.add(header), bytes.len());
         Some(pg_sys::Datum::from(memory))

@@ -193,7 +193,7 @@ fn with_index<R>(
         if tuple.is_null() {
             return None;
         }
-        let result = read(&*pg_sys::GETSTRUCT(tuple).cast(), tuple);
+        let result = read(&*pg_sys::GETSTRUCT!(tuple).get().cast(), tuple);
         pg_sys::ReleaseSysCache(tuple);
         Some(result)
     }

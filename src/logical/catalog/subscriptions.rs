@@ -163,7 +163,7 @@ pub(crate) fn set_current_provider(id: i32, given: &str, present: &CurrentProvid
     let sql = "SELECT provider_dsn FROM ha.subscription_catalog WHERE subscription_id = $1";
     let stored: String = read_one(sql, &[id.into()], |row| row.get(1))?.unwrap_or_default();
     let present_dsn = present.dsn.as_ref().map(|dsn| stored_like(dsn, &stored));
-    let unchanged = Some(stored.clone()).filter(|_| given_dsn(stored) == given);
+    let unchanged = (given_dsn(stored.clone()) == given).then_some(stored);
     let arguments = [
         id.into(),
         present.node.as_str().into(),

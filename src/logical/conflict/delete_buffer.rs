@@ -93,7 +93,7 @@ fn flush() {
                 // In the order of the index.
                 digests.sort_unstable();
                 for digest in &digests {
-                    pgrx::check_for_interrupts!();
+                    pgrx::check_for_interrupts();
                     writer.insert(root, digest, 0, None, None);
                 }
             }

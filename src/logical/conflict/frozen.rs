@@ -120,7 +120,7 @@ fn class_row(table: pg_sys::Oid, xid: pg_sys::TransactionId) -> ClassRow {
         if tuple.is_null() {
             return ClassRow::default();
         }
-        let form: *const pg_sys::FormData_pg_class = pg_sys::GETSTRUCT(tuple).cast();
+        let form: *const pg_sys::FormData_pg_class = pg_sys::GETSTRUCT!(tuple).get().cast();
         let row = ClassRow {
             not_earlier: !pg_sys::TransactionIdPrecedes((*(*tuple).t_data).t_choice.t_heap.t_xmin, xid),
             frozen: is_frozen(tuple),

@@ -351,7 +351,7 @@ unsafe fn type_name(type_oid: pg_sys::Oid) -> (String, String) {
         if tuple.is_null() {
             return (String::new(), String::new());
         }
-        let form: *const pg_sys::FormData_pg_type = pg_sys::GETSTRUCT(tuple).cast();
+        let form: *const pg_sys::FormData_pg_type = pg_sys::GETSTRUCT!(tuple).get().cast();
         let name = datum::identifier((*form).typname.data.as_ptr());
         let namespace = pg_sys::get_namespace_name((*form).typnamespace);
         let namespace = if namespace.is_null() {

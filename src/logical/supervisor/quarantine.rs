@@ -139,12 +139,11 @@ impl WatermarkHolds {
                 .applier_pid
                 .load(Acquire)
                 == 0;
-            Some((
+            idle.then_some((
                 *id,
                 supervised.shmem_index,
                 watermarks::held_by(supervised.shmem_index)?,
             ))
-            .filter(|_| idle)
         });
         let unattended: Vec<(i32, usize, PgTimestamp)> = unattended.collect();
         if unattended.is_empty() {

@@ -230,7 +230,7 @@ pub(super) fn into_batches(
             if batch.bytes().len() >= BATCH_BYTES {
                 on_batch(&batch);
                 batch.clear();
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
             }
         }
         pg_sys::MemoryContextSwitchTo(previous);

@@ -113,7 +113,7 @@ impl Btree {
         let key = unsafe {
             let tuple =
                 pg_sys::index_form_tuple((*self.index).rd_att, values.as_mut_ptr(), nulls.as_mut_ptr());
-            pgrx::itemptr::item_pointer_set_all(&mut (*tuple).t_tid, heap_block, 1);
+            (*tuple).t_tid = crate::pg::datum::item_pointer(heap_block, 1);
             pg_sys::ffi::pg_guard_ffi_boundary(|| _bt_mkscankey(self.index, tuple))
         };
         Descent {
@@ -132,7 +132,7 @@ impl Btree {
 pub(crate) unsafe fn request_leaves(mut descents: Vec<Descent>) -> usize {
     let mut requested = 0;
     while !descents.is_empty() {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         descents.retain_mut(|descent| {
             // SAFETY: the descent's index is open, and its keys are allocated.
             let paused = unsafe { descent.advance() };
@@ -208,9 +208,7 @@ impl Descent {
             let tuple = page
                 .add((*item).lp_off() as usize)
                 .cast::<pg_sys::IndexTupleData>();
-            Some(pgrx::itemptr::item_pointer_get_block_number_no_check(
-                (*tuple).t_tid,
-            ))
+            Some(pgrx::itemptr::item_pointer_get_both((*tuple).t_tid).0)
         }
     }
 }
@@ -228,7 +226,7 @@ unsafe fn with_page<T>(
     unsafe {
         let buffer = pg_sys::ReadBuffer(index, block);
         pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as compat::heap::BufferLockMode);
-        let result = read(pg_sys::BufferGetPage(buffer));
+        let result = read(pg_sys::BufferGetPage!(buffer).get());
         pg_sys::UnlockReleaseBuffer(buffer);
         result
     }

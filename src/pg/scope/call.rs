@@ -223,8 +223,7 @@ const ALL_ROWS: &[(&std::ffi::CStr, &std::ffi::CStr)] = &[(c"row_security", c"of
 fn enter(function: Function, state: State, context: UserContext) -> Option<Switch> {
     let current = context.user();
     let is_ordinary = !is_superuser(current);
-    let chosen_by_server =
-        Some(current).filter(|_| is_ordinary && current != state.role && !function.is_definer);
+    let chosen_by_server = (is_ordinary && current != state.role && !function.is_definer).then_some(current);
     let role = match state.mode {
         Mode::Session => return None,
         Mode::User if state.is_in_call => return None,

@@ -288,7 +288,9 @@ fn named(schema: &str, name: &str) -> Vec<Object> {
         ));
         let list = pg_sys::SearchSysCacheList(functions as _, 1, name, none, none);
         for member in (*list).members.as_slice((*list).n_members as usize) {
-            let form = &*pg_sys::GETSTRUCT(&raw mut (**member).tuple).cast::<pg_sys::FormData_pg_proc>();
+            let form = &*pg_sys::GETSTRUCT!(&raw mut (**member).tuple)
+                .get()
+                .cast::<pg_sys::FormData_pg_proc>();
             found.extend((form.pronamespace == schema).then_some((FUNCTION, form.oid)));
         }
         pg_sys::ReleaseCatCacheList(list);
@@ -312,7 +314,7 @@ impl Type {
             if tuple.is_null() {
                 return None;
             }
-            let form = &*pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_type>();
+            let form = &*pg_sys::GETSTRUCT!(tuple).get().cast::<pg_sys::FormData_pg_type>();
             let found = Type {
                 owner: form.typowner,
                 kind: form.typtype as u8,

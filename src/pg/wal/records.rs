@@ -98,7 +98,7 @@ pub(crate) fn each<T>(
             if is_positioned && (*reader).EndRecPtr >= end {
                 break Ok(None);
             }
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             if !is_positioned || pg_sys::XLogReadRecord(reader, &raw mut message).is_null() {
                 break Err(if message.is_null() {
                     "unexpected end of WAL".to_owned()

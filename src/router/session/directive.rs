@@ -181,7 +181,7 @@ fn await_within(position: u64) {
         return;
     }
     let check_interrupts = || {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     };
     if !wait_for_replay(position, AWAIT_WITHIN_LIMIT, check_interrupts) {
         Report::new(

@@ -451,7 +451,7 @@ impl Worker {
         if let Some(leading) = &self.leading {
             for (uid, watch) in leading.follower.watches() {
                 let (is_own, is_reachable) = (*uid == own.uid, watch.is_reachable(now));
-                let facts = Some(&watch.facts).filter(|_| is_reachable);
+                let facts = is_reachable.then_some(&watch.facts);
                 let age = |at: u64| now.saturating_sub(at).cast_signed() * 1000;
                 let observed = Observed {
                     is_reachable: is_reachable || watch.heard_at.is_none() && watch.error.is_none(),

@@ -57,7 +57,7 @@ pub(super) fn decode(record: &[u8], statistics_size: usize) -> Option<Commit> {
         at = start.checked_add((word(at)? as usize).checked_mul(size)?)?;
         data.get(start..at)
     };
-    let subtransactions = list(SUBTRANSACTIONS, 4)?.chunks_exact(4);
+    let (subtransactions, _) = list(SUBTRANSACTIONS, 4)?.as_chunks();
     for (part, size) in [
         (RELATIONS, 12),
         (STATISTICS, statistics_size),
@@ -72,7 +72,8 @@ pub(super) fn decode(record: &[u8], statistics_size: usize) -> Option<Commit> {
             _ => word(at)?,
         },
         subtransactions: subtransactions
-            .filter_map(|xid| bytes(xid, 0).map(u32::from_ne_bytes))
+            .iter()
+            .map(|xid| u32::from_ne_bytes(*xid))
             .collect(),
         database,
         time: PgTimestamp(i64::from_ne_bytes(bytes(data, 0)?)),

@@ -49,7 +49,7 @@ impl Entry {
                 && let [number, class, oid] = numbers[..]
             {
                 entry.number = number;
-                entry.object = Some((class, oid)).filter(|_| class != 0);
+                entry.object = (class != 0).then_some((class, oid));
             }
         }
         Some(entry)

@@ -33,11 +33,6 @@ impl Major {
         (Self::OLDEST.0..=Self::NEWEST.0).map(Self)
     }
 
-    /// The minor version of Rust that this version's pgrx needs, if that is more than the workspace needs.
-    pub fn newer_rust(self) -> Option<u32> {
-        (self.0 >= 19).then_some(96)
-    }
-
     pub fn number(self) -> u16 {
         self.0
     }

@@ -61,7 +61,7 @@ impl Passwords {
             return None;
         }
         let is_usual = self.entries.get(&role_key(&parsed)) == Some(&secrets);
-        Some((address_key(place, &parsed), Some(secrets).filter(|_| !is_usual)))
+        Some((address_key(place, &parsed), (!is_usual).then_some(secrets)))
     }
 
     /// The changes, in order, that make the secrets of the group's `own` connection string those of its role. The `others`

@@ -24,7 +24,7 @@ pub(super) fn receive(shared: &Arc<Shared>, pid: u32, key: Vec<u8>, requester: C
     // The router that has the tag never forwards, so a request cannot circle.
     let (topology, tag) = (shared.host.topology(), pid >> COUNTER_BITS);
     let add = |count: usize| (count < MAX_FORWARDS).then_some(count + 1);
-    if tag == topology.local % NODE_TAGS || FORWARDS.fetch_update(Relaxed, Relaxed, add).is_err() {
+    if tag == topology.local % NODE_TAGS || FORWARDS.try_update(Relaxed, Relaxed, add).is_err() {
         return;
     }
     shared.spawn(move |_| {

@@ -35,7 +35,7 @@ pub(super) fn start(
     client: Address,
 ) -> bool {
     if CHECKS
-        .fetch_update(Relaxed, Relaxed, |count| {
+        .try_update(Relaxed, Relaxed, |count| {
             (count < MAX_CHECKS).then_some(count + 1)
         })
         .is_err()

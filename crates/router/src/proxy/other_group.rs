@@ -69,7 +69,7 @@ pub(super) fn start_check(
     client: Address,
 ) -> bool {
     let add = |count: usize| (count < MAX_CHECKS).then_some(count + 1);
-    if CHECKS.fetch_update(Relaxed, Relaxed, add).is_err() {
+    if CHECKS.try_update(Relaxed, Relaxed, add).is_err() {
         return false;
     }
     let alone = alone(&startup.user, &startup.database, credentials.clone());

@@ -142,10 +142,8 @@ impl ServerName {
         let mut name = [0; STATEMENT_PREFIX.len() + 32];
         let (prefix, digits) = name.split_at_mut(STATEMENT_PREFIX.len());
         prefix.copy_from_slice(STATEMENT_PREFIX.as_bytes());
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(id) {
-            pair.copy_from_slice(
-                &[byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]),
-            );
+        for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(id) {
+            *pair = [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
         }
         ServerName(name)
     }

@@ -376,13 +376,13 @@ impl World {
         let change = |change| Command::SetMember { node: target, change };
         let command = match self.random.below(10) {
             0 | 1 => {
-                let call = Call::Switchover(Some(target).filter(|_| self.random.percent(50)));
+                let call = Call::Switchover(self.random.percent(50).then_some(target));
                 return self.call(at, call);
             }
             // A proposal may arrive when its checks no longer hold.
             2 => Command::BeginSwitchover {
                 epoch,
-                target: Some(target).filter(|_| self.random.percent(50)),
+                target: self.random.percent(50).then_some(target),
             },
             3 => {
                 let policy = *self

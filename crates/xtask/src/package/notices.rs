@@ -127,10 +127,4 @@ mod tests {
         assert!(!lists("proptest") && !lists("bindgen") && !lists("pg_ha_model"));
         assert!(text.contains("Permission is hereby granted, free of charge"));
     }
-
-    #[test]
-    fn notices_name_the_pgrx_of_the_server_version() {
-        let text = text(Major::CANDIDATE, std::env::consts::ARCH).unwrap();
-        assert!(text.contains("\npgrx 0.19.") && !text.contains("\npgrx 0.18."));
-    }
 }

@@ -98,10 +98,6 @@ impl Run {
             if major == self.main() {
                 command.arg("--tests").args(extension::INJECTION_POINTS);
             }
-            if major.newer_rust().is_some() {
-                // Each release of clippy has other lints, so all versions are checked with the host's.
-                command.arg("--ignore-rust-version");
-            }
             command.args(["--", "-D", "warnings"]);
             program::run(&format!("lints-pg{major}"), command, Counting::Nothing)
         });

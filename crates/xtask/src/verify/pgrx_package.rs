@@ -15,7 +15,7 @@ use super::scenarios::pg_ha_test;
 use super::{PartOutcome, program};
 
 /// The version of the `pgrx` dependency; cargo-pgrx refuses any other.
-const CARGO_PGRX: &str = "0.18.1";
+const CARGO_PGRX: &str = "0.20.2";
 
 /// Creates the extension, and compares it with one that the installed upgrade scripts have updated.
 const SCENARIO: &str = "upgrade_catalog";
@@ -29,12 +29,6 @@ impl Run {
 }
 
 fn check(server: &Server, directory: &Path) -> Result<PartOutcome> {
-    if server.major.newer_rust().is_some() {
-        return Ok(PartOutcome::Skipped(format!(
-            "cargo-pgrx {CARGO_PGRX} does not know PostgreSQL {}",
-            server.major
-        )));
-    }
     let tool = cargo_pgrx()?;
     let package = directory.join("package");
     let mut command = pgrx(&tool, server, "package", &server.pg_config);

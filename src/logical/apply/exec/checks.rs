@@ -13,7 +13,7 @@ use crate::pg::{compat, memory};
 fn constraints(relation: &PgRelation) -> &[pg_sys::ConstrCheck] {
     // SAFETY: the array has as many members as the descriptor says.
     unsafe {
-        match (*relation.rd_att).constr.as_ref() {
+        match (*(*relation.as_ptr()).rd_att).constr.as_ref() {
             Some(all) if all.num_check > 0 => {
                 core::slice::from_raw_parts(all.check, usize::from(all.num_check))
             }

@@ -66,14 +66,14 @@ impl CachedEState {
 pub(super) fn is_cacheable(target: &Target, relation: &PgRelation) -> bool {
     // SAFETY: an open relation has a descriptor and a row of pg_class; its triggers are null or valid.
     unsafe {
-        let constraints = (*relation.rd_att).constr;
+        let constraints = (*(*relation.as_ptr()).rd_att).constr;
         let plain =
             constraints.is_null() || (*constraints).num_check == 0 && !(*constraints).has_generated_stored;
         plain
             && !target.partitioned
             && target.defaulted.is_empty()
-            && !super::triggers::fires(relation.trigdesc)
-            && !(*relation.rd_rel).relispartition
+            && !super::triggers::fires((*relation.as_ptr()).trigdesc)
+            && !(*(*relation.as_ptr()).rd_rel).relispartition
     }
 }
 

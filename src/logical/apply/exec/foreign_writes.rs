@@ -70,17 +70,21 @@ fn has_skipped(relation: &PgRelation) -> bool {
     let on_origin = pg_sys::TRIGGER_FIRES_ON_ORIGIN;
     // SAFETY: both arrays have as many members as their descriptors say, and are read before any catalog.
     unsafe {
-        let has_rule = relation.rd_rules.as_ref().is_some_and(|all| {
+        let has_rule = (*relation.as_ptr()).rd_rules.as_ref().is_some_and(|all| {
             let mut rules = (0..all.numLocks as usize).map(|index| &**all.rules.add(index));
             rules.any(|rule| rule.enabled as u8 == on_origin && rule.event != pg_sys::CmdType::CMD_SELECT)
         });
-        let functions: Vec<pg_sys::Oid> = relation.trigdesc.as_ref().map_or_else(Vec::new, |all| {
-            let triggers = core::slice::from_raw_parts(all.triggers, all.numtriggers as usize).iter();
-            triggers
-                .filter(|trigger| trigger.tgenabled as u8 == on_origin)
-                .map(|trigger| trigger.tgfoid)
-                .collect()
-        });
+        let functions: Vec<pg_sys::Oid> =
+            (*relation.as_ptr())
+                .trigdesc
+                .as_ref()
+                .map_or_else(Vec::new, |all| {
+                    let triggers = core::slice::from_raw_parts(all.triggers, all.numtriggers as usize).iter();
+                    triggers
+                        .filter(|trigger| trigger.tgenabled as u8 == on_origin)
+                        .map(|trigger| trigger.tgfoid)
+                        .collect()
+                });
         let ours = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
         has_rule
             || functions

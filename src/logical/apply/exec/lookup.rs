@@ -136,7 +136,7 @@ pub(super) unsafe fn by_index(
     // SAFETY: scans of an open index; slots are materialised before the scan moves on.
     unsafe {
         loop {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let count = index.count as i32;
             pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
             if !index.next(index.scan, row) {
@@ -337,7 +337,7 @@ unsafe fn scan_key(
         let row = pg_sys::table_slot_create(relation, core::ptr::null_mut());
         let mut result = None;
         loop {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let count = index.count as i32;
             pg_sys::index_rescan(index.scan, index.keys, count, core::ptr::null_mut(), 0);
             if !index.next(index.scan, row) {

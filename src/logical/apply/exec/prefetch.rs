@@ -194,18 +194,18 @@ impl<'a> Batch<'a> {
             let mut pages = btree::request_leaves(self.key_descents);
             pages += btree::request_leaves(self.insert_descents);
             for lookup in &mut self.lookups {
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
                 let table = &mut self.tables[lookup.table];
                 lookup.locations = table.locations(&lookup.key);
                 for location in &lookup.locations {
-                    let block = pgrx::itemptr::item_pointer_get_block_number_no_check(*location);
+                    let block = pgrx::itemptr::item_pointer_get_both(*location).0;
                     pages += usize::from(prefetch::request(table.relation, block));
                 }
             }
             // Most updates of some tables are HOT, and reading their other indexes would multiply the I/O.
             let mut descents = Vec::new();
             for lookup in &self.lookups {
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
                 let table = &self.tables[lookup.table];
                 if let Some(new) = &lookup.new
                     && table.indexes.len() > 1

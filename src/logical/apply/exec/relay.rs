@@ -103,7 +103,7 @@ unsafe fn inlined<'a>(row: *mut pg_sys::TupleTableSlot, old: *mut pg_sys::TupleT
             datum::is_external_ondisk(value).then(|| {
                 core::slice::from_raw_parts(
                     value.cast_mut_ptr::<u8>(),
-                    pgrx::varsize_any(value.cast_mut_ptr()),
+                    pg_sys::VARSIZE_ANY!(value.cast_mut_ptr::<pg_sys::varlena>()).get() as usize,
                 )
             })
         };
@@ -112,7 +112,7 @@ unsafe fn inlined<'a>(row: *mut pg_sys::TupleTableSlot, old: *mut pg_sys::TupleT
             if column.attisdropped || *(*row).tts_isnull.add(index) {
                 continue;
             }
-            if column.attlen == -1 && pgrx::varatt_is_1b_e(value.cast_mut_ptr()) {
+            if column.attlen == -1 && pg_sys::VARATT_IS_1B_E!(value.cast_mut_ptr::<pg_sys::varlena>()) {
                 let mut null = true;
                 let before = (!old.is_null()).then(|| pg_sys::slot_getattr(old, index as i32 + 1, &mut null));
                 let before = before.filter(|_| !null).and_then(pointer);
@@ -286,6 +286,9 @@ unsafe fn flat<'a>(slot: *mut pg_sys::TupleTableSlot, null_columns: &[i16]) -> &
         }
         let row = pg_sys::heap_form_tuple(desc, (*slot).tts_values, nulls.as_mut_ptr());
         let datum = pg_sys::heap_copy_tuple_as_datum(row, desc);
-        core::slice::from_raw_parts(datum.cast_mut_ptr(), pgrx::varsize_any(datum.cast_mut_ptr()))
+        core::slice::from_raw_parts(
+            datum.cast_mut_ptr(),
+            pg_sys::VARSIZE_ANY!(datum.cast_mut_ptr::<pg_sys::varlena>()).get() as usize,
+        )
     }
 }

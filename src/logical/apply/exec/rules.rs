@@ -34,7 +34,7 @@ impl RewriteRules {
     pub(crate) fn of(target: &Target, relation: &PgRelation) -> Option<Rc<RewriteRules>> {
         // SAFETY: the array has as many members as its descriptor says.
         let events: Vec<_> = unsafe {
-            let rules = relation.rd_rules.as_ref()?;
+            let rules = (*relation.as_ptr()).rd_rules.as_ref()?;
             (0..rules.numLocks as usize)
                 .map(|index| &**rules.rules.add(index))
                 .filter(|rule| matches!(rule.enabled as u8, b'A' | b'R'))

@@ -340,10 +340,10 @@ impl Target {
     fn has_dependencies(&self, open: &PgRelation) -> bool {
         // SAFETY: an open relation has a descriptor with that many attributes, and a row of pg_class.
         let (form, has_own_type) = unsafe {
-            let mut attributes =
-                (0..(*open.rd_att).natts as usize).map(|it| compat::attribute(open.rd_att, it));
+            let mut attributes = (0..(*(*open.as_ptr()).rd_att).natts as usize)
+                .map(|it| compat::attribute((*open.as_ptr()).rd_att, it));
             let has_own_type = attributes.any(|it| it.atttypid.to_u32() >= pg_sys::FirstNormalObjectId);
-            (&*open.rd_rel, has_own_type)
+            (&*(*open.as_ptr()).rd_rel, has_own_type)
         };
         has_own_type
             || self.partitioned

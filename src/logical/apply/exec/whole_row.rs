@@ -9,7 +9,7 @@ mod compare;
 
 use std::collections::BTreeSet;
 
-use pgrx::itemptr::{item_pointer_get_both, item_pointer_set_all};
+use pgrx::itemptr::item_pointer_get_both;
 use pgrx::pg_sys::{self, Relation, TupleTableSlot};
 
 use super::lookup;
@@ -156,7 +156,7 @@ impl RowFinder {
                         pg_sys::XactLockTableWait(xid, none, none.cast(), pg_sys::XLTW_Oper::XLTW_None);
                     }
                     Search::Found(place) => {
-                        item_pointer_set_all(&mut (*row).tts_tid, place.0, place.1);
+                        (*row).tts_tid = crate::pg::datum::item_pointer(place.0, place.1);
                         if lookup::lock(relation, row) {
                             self.found = Some(place);
                             return true;
@@ -263,8 +263,7 @@ impl RowMap {
     unsafe fn probe(&mut self, scan: &Scan, hash: u32, matches: impl Fn() -> bool) -> Search {
         let (mut result, mut gone) = (Search::Missing, Vec::new());
         for entry in self.entries.range((hash, (0, 0))..=(hash, (u32::MAX, u16::MAX))) {
-            let mut tid = pg_sys::ItemPointerData::default();
-            item_pointer_set_all(&mut tid, entry.1.0, entry.1.1);
+            let mut tid = crate::pg::datum::item_pointer(entry.1.0, entry.1.1);
             // SAFETY: the lock keeps the table from being truncated, so the block exists.
             let state = unsafe {
                 let any = &raw mut pg_sys::SnapshotAnyData;
@@ -412,7 +411,7 @@ fn each(mut next: impl FnMut() -> bool, mut visit: impl FnMut() -> bool) {
         memory::with_temporary(|| {
             let inner = pg_sys::MemoryContextSwitchTo(outer);
             while next() {
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
                 pg_sys::MemoryContextSwitchTo(inner);
                 let goes_on = visit();
                 pg_sys::MemoryContextSwitchTo(outer);

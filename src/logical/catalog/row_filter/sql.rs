@@ -146,7 +146,7 @@ impl Call {
                 .hint("Use the call that ha.filter_condition() returns."));
             }
             let mut tuple = pg_sys::HeapTupleData {
-                t_len: pgrx::varsize_any(header.cast()) as u32,
+                t_len: pg_sys::VARSIZE_ANY!(header.cast::<pg_sys::varlena>()).get() as u32,
                 t_data: header,
                 ..Default::default()
             };

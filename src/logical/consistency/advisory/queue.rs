@@ -36,7 +36,7 @@ pub(super) fn lock_within(lock: AdvisoryLock, limit: Duration) -> SqlResult<bool
         let is_in_the_way = table.behind(vec![server::process_id()]).len() > 1;
         ahead.retain(|pid| waiters.contains(pid) && !is_in_the_way);
         if !ahead.is_empty() && started.elapsed() >= limit {
-            PLACE.set(Some((lock, ahead)).filter(|_| !limit.is_zero()));
+            PLACE.set((!limit.is_zero()).then_some((lock, ahead)));
             return Ok(false);
         } else if !ahead.is_empty() {
             latch::pause(POLL_INTERVAL);

@@ -44,7 +44,7 @@ impl Reopening {
                 grantee,
                 option @ ..,
             ] if matches!(option, [] | ["WITH", "GRANT", "OPTION"]) => {
-                let role = Some(name(tokens[6])?).filter(|_| *grantee != "PUBLIC");
+                let role = (*grantee != "PUBLIC").then_some(name(tokens[6])?);
                 let is_grantable = !option.is_empty();
                 (tokens[4], Action::Grant { role, is_grantable })
             }

@@ -186,7 +186,7 @@ impl Primary {
                 before
                     .get(&slot.name)
                     .copied()
-                    .unwrap_or(Some(slot.position.restart).filter(|_| slot.valid))
+                    .unwrap_or(slot.valid.then_some(slot.position.restart))
             });
             (slot.name.clone(), birth)
         });

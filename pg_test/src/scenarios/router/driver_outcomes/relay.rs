@@ -251,7 +251,12 @@ impl Taps {
     fn of(&self, startup: &[u8]) -> Option<Arc<Tap>> {
         let text = String::from_utf8_lossy(startup.get(8..)?);
         let words: Vec<&str> = text.split('\0').collect();
-        let parameters: HashMap<&str, &str> = words.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+        let parameters: HashMap<&str, &str> = words
+            .as_chunks()
+            .0
+            .iter()
+            .map(|[name, value]| (*name, *value))
+            .collect();
         // With this value, `pg_ha router` checks a login or watches the server.
         if parameters.get("ha.router_backend") == Some(&"4") {
             return None;

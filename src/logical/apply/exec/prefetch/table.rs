@@ -219,7 +219,7 @@ impl PrefetchTable {
             }
             let buffer = (*fetch.cast::<pg_sys::IndexFetchHeapData>()).xs_cbuf;
             pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as compat::heap::BufferLockMode);
-            let free = pg_sys::PageGetHeapFreeSpace(pg_sys::BufferGetPage(buffer));
+            let free = pg_sys::PageGetHeapFreeSpace(pg_sys::BufferGetPage!(buffer).get());
             pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_UNLOCK as compat::heap::BufferLockMode);
             let length = (*pg_sys::ExecFetchSlotHeapTuple(row, false, core::ptr::null_mut())).t_len;
             let is_unchanged = |(attribute, col_idx): &(i16, usize)| {
