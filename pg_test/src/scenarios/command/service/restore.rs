@@ -50,9 +50,10 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
     on_primary("ha.config_set('maximum_lag_on_failover', '2MB')")?;
     hosts.run(1, POSTGRES, &format!("mkdir {BACKUPS}/shop; pg_ha restart"))?;
     on_primary(&format!(
-        "ha.backup_configure('directory', '{BACKUPS}/shop', '@daily', '40 days', NULL)"
+        "ha.backup_configure('directory', '{BACKUPS}/shop', '@daily', '40 days')"
     ))?;
     hosts.run(1, POSTGRES, "pg_ha backup")?;
+    hosts.until(1, "pg_ha doctor")?;
     let settings = hosts.run(1, POSTGRES, SHOW)?;
     let (rows, before) = (accounts()?, application("psql -XAtc 'SELECT now()'")?);
     application("psql -c 'DELETE FROM pgbench_accounts'")?;
