@@ -119,13 +119,6 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         ],
     ),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
-    (
-        "logical::residency",
-        &[
-            BASE,
-            &[CATALOG, REPSET, "logical::ddl", "logical::subscription::native"],
-        ],
-    ),
     (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),
     (
         SUBSCRIPTION,
@@ -133,6 +126,13 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             BASE,
             &[CATALOG, DORMANCY, APPLY, RULES, REPSET, WAIT],
             &["logical::output", "logical::supervisor", "logical::tablesync"],
+        ],
+    ),
+    (
+        "logical::residency",
+        &[
+            BASE,
+            &[CATALOG, REPSET, "logical::ddl", "logical::subscription::native"],
         ],
     ),
     ("status", &[BASE, &["group"]]),

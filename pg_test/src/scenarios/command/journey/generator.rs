@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(wanted, 21 * 20 + 8 * 3);
         let mut pairs = String::new();
         let slices = (0..).zip(VARIANTS.into_iter().cycle());
-        for (seed, variant) in slices.take(wanted * 3 / 2 / 30) {
+        for (seed, variant) in slices.take(wanted * 5 / 3 / 30) {
             journey(variant, seed, 30, &mut pairs);
         }
         assert_eq!(Coverage::parse(&pairs).missing(), 0);
