@@ -41,6 +41,8 @@ const FENCED_TIMEOUT: Duration = pg_ha_router_api::lease::RELEASE_AFTER;
 /// How long it looks for the next primary, and how often it tries to connect there.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// A backend that the router has just closed counts against a connection limit until it has exited.
+const EXIT_TIME: Duration = Duration::from_secs(1);
 const MAX_MESSAGE: usize = 256 << 10;
 
 /// They override the role's. With `SQL_ASCII` the server converts nothing, so no notification can fail.
@@ -292,15 +294,23 @@ impl Worker {
                 member.name
             ))
         };
-        let mut backend = opener::try_open(
-            &self.shared,
-            &*self.authority,
-            Purpose::Listener,
-            &self.pool,
-            member,
-            is_local,
-        )
-        .map_err(|error| SqlError {
+        let deadline = self.shared.now() + micros(EXIT_TIME);
+        let opened = loop {
+            match opener::try_open(
+                &self.shared,
+                &*self.authority,
+                Purpose::Listener,
+                &self.pool,
+                member,
+                is_local,
+            ) {
+                Err(error) if error.code == "53300" && self.shared.now() < deadline => {
+                    std::thread::sleep(RETRY_AFTER)
+                }
+                opened => break opened,
+            }
+        };
+        let mut backend = opened.map_err(|error| SqlError {
             // The caller tells by the code whether to try again.
             code: error.code,
             ..failed(error.message)
