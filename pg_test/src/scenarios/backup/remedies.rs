@@ -227,16 +227,13 @@ fn remedies(stage: &Stage) -> Result<()> {
         DIRECTORY,
         plan(2).with("ha.backup_check_interval", "100ms"),
     )?;
-    let location = crate::harness::sql::literal(&test.location);
+    test.configure("NULL")?;
     let about_backups = ALERTS
         .split("\n## ")
         .find(|section| section.starts_with("The archive and backups"))
         .context("the page has no section on backups")?;
     for statement in statements(GUIDE).chain(statements(about_backups)) {
-        // archive_mode is on already.
-        if !statement.contains("ha.restart()") {
-            test.exec(&statement.replace("'/mnt/backup/shop'", &location))?;
-        }
+        test.exec(statement)?;
     }
     let recover = || {
         test.backup()?;

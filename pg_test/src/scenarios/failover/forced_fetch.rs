@@ -31,6 +31,7 @@ fn run(stage: &Stage) -> Result<()> {
     old.kill_server()?;
     behind.expect(count, "0")?;
 
+    behind.eventually("SELECT count(*) FROM ha.status WHERE state = 'unreachable'", "2")?;
     let obstacles = "SELECT count(*) FROM ha.explain_promotion() WHERE kind = 'obstacle'";
     behind.eventually(obstacles, "0")?;
     let plan = behind.text("SELECT string_agg(message, ' ') FROM ha.explain_promotion()")?;

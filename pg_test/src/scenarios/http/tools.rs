@@ -138,7 +138,8 @@ fn monitoring(stage: &Stage) -> Result<()> {
         .args(["check", "rules", "--lint=none"])
         .arg(directory.join("rules.yml")))?;
     let used = metric_names(&(queries.join(" ") + &fs::read_to_string(shipped("alerts.yml"))?));
-    // These need a sharded cluster, strict tables, a second site, an import, "pg_ha router", or a slot that is behind.
+    // These need a sharded cluster, strict tables, a second site, an import, "pg_ha router", a slot that is behind, or a
+    // conflict.
     let missing: Vec<&String> = used
         .difference(&exported)
         .filter(|name| {
@@ -149,6 +150,7 @@ fn monitoring(stage: &Stage) -> Result<()> {
                 "import_",
                 "router_ready",
                 "slot_time_left",
+                "lost_writes",
             ]
             .iter()
             .any(|subject| name.starts_with(&format!("pg_ha_{subject}")))
