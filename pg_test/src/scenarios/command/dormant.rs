@@ -178,10 +178,9 @@ fn subscriber(stage: &Stage) -> Result<()> {
         expect(&user, dsn, IDS, "1 2 3")?;
     }
     // Another cluster has another authority.
-    let link = user.sql(
-        &provider,
-        "SELECT quote_literal(replace(dsn, 'verify-full', 'require')) FROM ha.node_catalog",
-    )?;
+    let password = user.sql(&provider, super::link_password::LINK_PASSWORD)?;
+    let masked = "SELECT quote_literal(replace(dsn, 'verify-full', 'require')) FROM ha.node_catalog";
+    let link = user.sql(&provider, masked)?.replace("********", &password);
     let subscriber = user.superuser("s2", "shop")?;
     user.sql(
         &subscriber,

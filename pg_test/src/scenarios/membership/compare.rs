@@ -52,7 +52,7 @@ fn joined(stage: &Stage) -> Result<()> {
     let on_two = |query: &str, wanted: &str| two.expect(query, wanted);
     on_two(
         "SELECT relation, node_name, state, differences FROM ha.comparisons ORDER BY relation::text",
-        "damaged | n1 | different | 1\nintact | n1 | equal | 0",
+        "damaged | n1 | different | 1\nha.large_object_chunks | n1 | equal | 0\nintact | n1 | equal | 0",
     )?;
     on_two(
         "SELECT DISTINCT severity, message FROM ha.events WHERE kind = 'compare'",
@@ -65,7 +65,7 @@ fn joined(stage: &Stage) -> Result<()> {
         "insert",
     )?;
     on_two("SELECT count(*) FROM ha.table_diff('damaged')", "0")?;
-    on_two(finding, "t | no differences in 2 tables")
+    on_two(finding, "t | no differences in 3 tables")
 }
 
 fn parted(stage: &Stage) -> Result<()> {

@@ -131,7 +131,8 @@ fn canceled(stage: &Stage) -> Result<()> {
     let progress =
         "SELECT tables_done, tables_total, percent = 100, bytes > 0, current_setting('transaction_read_only')
                       FROM ha.status_join";
-    new.expect(progress, "4 | 4 | t | t | on")?;
+    // The large objects are the fifth.
+    new.expect(progress, "5 | 5 | t | t | on")?;
     hold_before(new, "")?;
     wait_ready(new)?;
     new.expect("SELECT ha.node_join_cancel()", "f")?;

@@ -410,6 +410,8 @@ fn transactions(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     is_ahead("a value of an aborted transaction", stored)?;
 
+    // As one that is older than the second group.
+    n2.exec("SET LOCAL ha.replicate_ddl = off; ALTER SEQUENCE unlogged SET UNLOGGED")?;
     pair.run(2, "SELECT nextval('unlogged'), nextval('unlogged')")?;
     pair.run(1, &insert(1000))?;
     n2.kill_server()?;

@@ -112,7 +112,8 @@ fn steps(stage: &Stage, group: &Group<'_>) -> Result<()> {
     hosts.run_at_once(
         &MEMBERS,
         &format!(
-            "rm -rf {DATA}.* /etc/systemd/system/{UNIT}.service.d ~postgres/.pgpass; systemctl daemon-reload"
+            "systemctl stop {UNIT}; rm -rf {DATA} {DATA}.* /etc/systemd/system/{UNIT}.service.d ~postgres/.pgpass; \
+             systemctl daemon-reload"
         ),
     )?;
     guide.section(hosts, "If every member is lost")?;
