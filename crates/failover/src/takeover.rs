@@ -142,7 +142,9 @@ impl Takeover {
     }
     /// The dry run of a takeover by this member.
     pub(crate) fn plan(&self, view: &MemberView) -> TakeoverPlan {
-        let reachable: Vec<NodeId> = view.reachable().collect();
+        // A member that has just died is waited for until its lease ends, and then has given nothing.
+        let is_alive = |node: &NodeId| view.peers.get(node).is_some_and(|peer| !peer.refused);
+        let reachable: Vec<NodeId> = view.reachable().filter(is_alive).collect();
         let statuses = || {
             let nodes = reachable.iter();
             nodes.filter_map(|node| Some((*node, &view.peers.get(node)?.status)))

@@ -253,7 +253,7 @@ fn remedies(stage: &Stage) -> Result<()> {
     }
     fs::remove_file(test.repository.join("pg_ha_backup.json"))?;
     test.write(1)?;
-    test.expect_findings("archiver, backup: age, backup: repository")?;
+    test.expect_findings("archiver, backup: age, backup: repository, backup: verification")?;
     test.configure("NULL")?;
     recover()?;
     test.expect_rows(&[], 3)

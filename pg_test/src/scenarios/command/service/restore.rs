@@ -23,6 +23,9 @@ const LONGEST_PAUSE: &str =
 
 pub(super) fn run(stage: &Stage) -> Result<()> {
     let backups = stage.install.base.join(format!("{}-backups", stage.name));
+    if backups.exists() {
+        std::fs::remove_dir_all(&backups)?;
+    }
     stage.install.private_directory(&backups)?;
     let hosts = PackageHosts::boot(stage, DEBIAN, &SUBNET, |host| {
         host.share_writable(&backups, Path::new(BACKUPS));
