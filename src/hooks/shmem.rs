@@ -69,6 +69,7 @@ unsafe extern "C-unwind" fn startup() {
         }
         set_locks(pg_sys::GetNamedLWLockTranche(TRANCHE.as_ptr()));
         AREA.set(area);
+        pg_sys::on_shmem_exit(Some(forget_area), pg_sys::Datum::from(0));
         let hashes = pg_sys::ShmemInitStruct(HASHES_NAME.as_ptr(), size_of_hashes(), &mut false);
         tombstone_hints::HASHES.set(hashes.cast(), databases::length());
         databases::ENTRIES.set(entries.cast(), databases::length());
@@ -87,6 +88,12 @@ unsafe extern "C-unwind" fn startup() {
         }
         pg_sys::LWLockRelease(addin_lock);
     }
+}
+
+/// The postmaster goes on after it has unmapped shared memory: it restarts in place, or after a crash. Its children
+/// discard this callback.
+unsafe extern "C-unwind" fn forget_area(_code: i32, _argument: pg_sys::Datum) {
+    AREA.clear();
 }
 
 /// Index of AddinShmemInitLock in the main array (lwlocknames.h; the same in 15 to 19).

@@ -20,6 +20,11 @@ impl<T: Sync> AreaPointer<T> {
         self.0.store(area, Ordering::Release);
     }
 
+    /// For when the area is about to be unmapped.
+    pub(crate) fn clear(&self) {
+        self.0.store(core::ptr::null_mut(), Ordering::Release);
+    }
+
     pub(crate) fn get(&self) -> Option<&T> {
         // SAFETY: null, or valid by the contract of `set`.
         unsafe { self.0.load(Ordering::Acquire).as_ref() }
