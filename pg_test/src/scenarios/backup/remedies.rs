@@ -216,7 +216,9 @@ fn last_good(stage: &Stage) -> Result<()> {
     set_writable(true)?;
     test.verify("4")?;
     test.expect(STATES, "expired expired expired completed failed")?;
+    // The next one makes the verified backup expire.
     test.backup()?;
+    test.verify("6")?;
     test.expect_findings("none")?;
     test.expect_rows(&[], 2)
 }

@@ -163,7 +163,9 @@ impl<'a> Watch<'a> {
         let primary = self.primary()?;
         self.learn_secrets(primary)?;
         self.consume_changes(primary)?;
-        self.keep("dump", &self.hosts.run(primary, POSTGRES, "pg_dumpall")?)?;
+        // After an upgrade, the one on the path is too old.
+        let dump = r#""$(psql -XAtc "SELECT setting FROM pg_config WHERE name = 'BINDIR'")/pg_dumpall""#;
+        self.keep("dump", &self.hosts.run(primary, POSTGRES, dump)?)?;
         self.attempt(primary, POSTGRES, &format!("set +e; {REPORTS}"), &[])?;
         for number in 1..=self.hosts.count() {
             let (_, shown) = self.attempt(number, POSTGRES, &format!("{VIEWS}; {PAGES}"), &[])?;

@@ -49,11 +49,11 @@ pub(super) fn expect(combination: Combination) -> Expectation {
         During::LateSwitchover => Successor::Target,
         _ => Successor::Nobody,
     };
+    // A member whose disk hangs may go on granting leases, which need no write.
+    let is_fenced = !has_majority(combination, Place::Primary) && combination.fault != Fault::FrozenDisk;
     Expectation {
         writes,
-        answers: writes
-            || !needs_standby(combination)
-            || combination.policy != Policy::Strict && !has_majority(combination, Place::Primary),
+        answers: writes || !needs_standby(combination) || combination.policy != Policy::Strict && is_fenced,
         successor,
     }
 }
@@ -168,6 +168,7 @@ mod tests {
             ("walreceiver_both_strict", false, false, Nobody),
             ("startup_standby_late_switchover", true, true, Target),
             ("controller_both", false, true, Anybody),
+            ("frozen_disk_both", false, false, Anybody),
             ("link_standby_pair", true, true, Nobody),
             ("link_standby_strict_pair", false, false, Nobody),
             ("isolated_primary", true, true, Anybody),

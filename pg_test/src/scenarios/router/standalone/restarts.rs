@@ -143,7 +143,7 @@ fn stored(stage: &Stage, node: &Node) -> Result<()> {
     }
     let mut text = [0; 64];
     let length = systemd.recv(&mut text)?;
-    ensure!(text[..length] == *b"FDSTORE=1");
+    ensure!(text[..length] == *b"FDSTORE=1\nREADY=1");
     Ok(())
 }
 
