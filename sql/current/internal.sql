@@ -142,7 +142,7 @@ DECLARE
     member record;
     found_detail text;
 BEGIN
-    IF current_setting('ha.node_name', true) IS NULL THEN
+    IF current_setting('ha.node_name', true) IS NULL OR pg_relation_size('ha.replication_set_tables') = 0 THEN
         RETURN;
     END IF;
     FOR member IN
@@ -551,6 +551,9 @@ AS $function$
 DECLARE
     altered regclass;
 BEGIN
+    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.waiting_row_entries') = 0 THEN
+        RETURN;
+    END IF;
     UPDATE ha.column_merge_rules r SET column_name = a.attname
       FROM pg_attribute a
      WHERE a.attrelid = r.relation AND a.attnum = r.column_number AND NOT a.attisdropped
@@ -616,64 +619,6 @@ AS $function$
     $function$;
 GRANT EXECUTE ON FUNCTION ha.foreign_keys() TO pg_monitor;
 
-CREATE OR REPLACE FUNCTION ha.forget_dropped_levels()
- RETURNS event_trigger
- LANGUAGE plpgsql
- SECURITY DEFINER
- SET search_path TO 'pg_catalog', 'pg_temp'
-AS $function$
-DECLARE
-    dropped oid[] := ARRAY(SELECT objid FROM pg_event_trigger_dropped_objects()
-                            WHERE object_type = 'table' AND NOT is_temporary AND schema_name <> 'ha');
-BEGIN
-    IF dropped <> '{}' AND to_regclass('ha.table_consistency') IS NOT NULL THEN
-        DELETE FROM ha.table_consistency WHERE relation = ANY (dropped);
-        DELETE FROM ha.exempt_tables WHERE relation = ANY (dropped);
-    END IF;
-END
-$function$;
-
-CREATE OR REPLACE FUNCTION ha.forget_dropped_rules()
- RETURNS event_trigger
- LANGUAGE plpgsql
- SECURITY DEFINER
- SET search_path TO 'pg_catalog', 'pg_temp'
-AS $function$
-DECLARE
-    dropped record;
-BEGIN
-    IF to_regclass('ha.residency_rules') IS NULL THEN
-        RETURN;
-    END IF;
-    FOR dropped IN SELECT * FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary LOOP
-        IF dropped.object_type IN ('table', 'materialized view') THEN
-            DELETE FROM ha.residency_rules WHERE relation = dropped.objid;
-        ELSIF dropped.object_type = 'table column' THEN
-            UPDATE ha.residency_rules SET columns = array_remove(columns, dropped.address_names[3])
-             WHERE relation = dropped.objid AND dropped.address_names[3] = ANY (columns);
-        ELSIF dropped.object_type = 'schema' THEN
-            DELETE FROM ha.local_schemas WHERE schema_name = dropped.address_names[1];
-        END IF;
-    END LOOP;
-END
-$function$;
-
-CREATE OR REPLACE FUNCTION ha.forget_dropped_sequences()
- RETURNS event_trigger
- LANGUAGE plpgsql
- SECURITY DEFINER
- SET search_path TO 'pg_catalog', 'pg_temp'
-AS $function$
-DECLARE
-    dropped oid[] := ARRAY(SELECT objid FROM pg_event_trigger_dropped_objects()
-                            WHERE object_type = 'sequence' AND NOT is_temporary AND schema_name <> 'ha');
-BEGIN
-    IF dropped <> '{}' AND to_regclass('ha.sequence_kinds') IS NOT NULL THEN
-        DELETE FROM ha.sequence_kinds WHERE relation = ANY (dropped);
-    END IF;
-END
-$function$;
-
 CREATE OR REPLACE FUNCTION ha.forget_dropped_tables()
  RETURNS event_trigger
  LANGUAGE plpgsql
@@ -681,18 +626,41 @@ CREATE OR REPLACE FUNCTION ha.forget_dropped_tables()
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS $function$
 DECLARE
-    -- As arrays, by which indexes are searched: a join would read all of a large set for each dropped table.
-    tables oid[] := ARRAY(
-        SELECT d.objid FROM pg_event_trigger_dropped_objects() d
-         WHERE d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objsubid = 0
-           AND d.object_type = 'table' AND NOT d.is_temporary);
-    sequences oid[] := ARRAY(
-        SELECT d.objid FROM pg_event_trigger_dropped_objects() d
-         WHERE d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objsubid = 0
-           AND d.object_type = 'sequence' AND NOT d.is_temporary);
+    tables oid[];
+    sequences oid[];
+    dropped record;
     lost record;
     found_detail text;
 BEGIN
+    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.dead_row_entries')
+       + pg_relation_size('ha.exempt_tables') + pg_relation_size('ha.local_schemas')
+       + pg_relation_size('ha.replication_set_sequences') + pg_relation_size('ha.replication_set_tables')
+       + pg_relation_size('ha.residency_rules') + pg_relation_size('ha.resolver_catalog')
+       + pg_relation_size('ha.row_versions') + pg_relation_size('ha.sequence_kinds')
+       + pg_relation_size('ha.sequence_states') + pg_relation_size('ha.table_consistency')
+       + pg_relation_size('ha.waiting_row_entries') = 0
+    THEN
+        RETURN;
+    END IF;
+    -- As arrays, by which indexes are searched: a join would read all of a large set for each dropped table.
+    SELECT array_agg(objid) FILTER (WHERE object_type IN ('table', 'materialized view')),
+           array_agg(objid) FILTER (WHERE object_type = 'sequence')
+      INTO tables, sequences
+      FROM pg_event_trigger_dropped_objects() WHERE NOT is_temporary;
+    DELETE FROM ha.table_consistency WHERE relation = ANY (tables);
+    DELETE FROM ha.exempt_tables WHERE relation = ANY (tables);
+    DELETE FROM ha.residency_rules WHERE relation = ANY (tables);
+    DELETE FROM ha.sequence_kinds WHERE relation = ANY (sequences);
+    FOR dropped IN
+        SELECT * FROM pg_event_trigger_dropped_objects() WHERE object_type IN ('table column', 'schema') AND NOT is_temporary
+    LOOP
+        IF dropped.object_type = 'schema' THEN
+            DELETE FROM ha.local_schemas WHERE schema_name = dropped.address_names[1];
+        ELSE
+            UPDATE ha.residency_rules SET columns = array_remove(columns, dropped.address_names[3])
+             WHERE relation = dropped.objid AND dropped.address_names[3] = ANY (columns);
+        END IF;
+    END LOOP;
     DELETE FROM ha.column_merge_rules r WHERE r.relation = ANY (tables);
     DELETE FROM ha.conflict_resolvers r WHERE r.relation = ANY (tables);
     DELETE FROM ha.column_merge_rules r
@@ -1825,6 +1793,9 @@ AS $function$
 DECLARE
     lost record;
 BEGIN
+    IF pg_relation_size('ha.resolver_catalog') = 0 THEN
+        RETURN;
+    END IF;
     CASE tg_event
     WHEN 'ddl_command_start' THEN
         UPDATE ha.resolver_catalog r SET altered_function = v.function
@@ -1891,7 +1862,9 @@ DECLARE
     dropped record;
 BEGIN
     -- Dumps turn check_function_bodies off.
-    IF current_setting('check_function_bodies')::boolean OR NOT EXISTS (SELECT FROM ha.node_catalog) THEN
+    IF current_setting('check_function_bodies')::boolean THEN
+        RETURN;
+    ELSIF NOT EXISTS (SELECT FROM ha.node_catalog) THEN
         RETURN;
     END IF;
     FOR dropped IN
