@@ -85,18 +85,19 @@ pub(crate) fn belongs_in(state: &GroupState, rule: &SyncRule, standby: NodeId) -
 }
 
 /// Whether commits wait, or are on fewer standbys than the group asks for, as long as this member does not stream.
-pub(crate) fn needs_standby(state: &GroupState, standby: NodeId) -> bool {
+/// `streams` says whether another one does.
+pub(crate) fn needs_standby(state: &GroupState, standby: NodeId, streams: impl Fn(NodeId) -> bool) -> bool {
     let rule = match &state.primary_state {
         PrimaryState::Chosen { rule, .. } => Some(rule),
         _ => state.confirmed().and(state.coverage.last()),
     };
     rule.is_some_and(|rule| {
-        let is_able = belongs_in(state, rule, standby);
-        let others = rule.standbys.iter().filter(|node| **node != standby).count();
         // Under `sync_strict` the rule may name absent standbys.
-        let is_named = (state.settings.sync_strict || last_resort(state, rule.primary).contains(&standby))
-            && others < rule.standbys.len();
-        is_able && (others < state.settings.sync_count as usize || is_named)
+        let others = rule
+            .standbys
+            .iter()
+            .filter(|node| **node != standby && streams(**node));
+        belongs_in(state, rule, standby) && others.count() < state.settings.sync_count as usize
     })
 }
 
@@ -275,12 +276,13 @@ mod tests {
                 let mut state = view.state.clone();
                 state.coverage = vec![rule(standbys, 1)];
                 change(&mut state);
-                needs_standby(&state, node(2))
+                needs_standby(&state, node(2), |other| other == node(3))
             };
             assert!(missed(&[], |_| ()) && missed(&[2], |_| ()));
             assert!(!missed(&[3], |_| ()) && !missed(&[2, 3], |_| ()));
             assert!(missed(&[3], |state| state.settings.sync_count = 2));
-            assert!(missed(&[2, 3], |state| state.settings.sync_strict = true));
+            assert!(!missed(&[2, 3], |state| state.settings.sync_strict = true));
+            assert!(missed(&[2, 4], |_| ()), "n4 is named, but absent");
             assert!(!missed(&[], |state| state.settings.sync_policy = SyncPolicy::Async));
             assert!(!missed(&[], |state| state
                 .members
