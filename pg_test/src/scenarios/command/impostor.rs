@@ -164,10 +164,10 @@ fn follow_the_doctor(hosts: &Hosts, certificate: &str) -> Result<()> {
     const LOOSEN: &str = "psql -XAt shop <<'END'
         SELECT format('SELECT ha.node_set(%L, ''dsn'', %L)', node_name,
                       regexp_replace(dsn, ' (sslmode|channel_binding)=\\S+', '', 'g')) FROM ha.node_catalog \\gexec\nEND";
-    for number in 1..=4 {
-        edit_rules(hosts, number, "s/^hostssl/host/")?;
-    }
+    const ADMIT: &str = "SELECT ha.access_replace(lines, regexp_replace(lines, '^hostssl', 'host', 'gn')) \
+                           FROM ha.access_lines() lines";
     for number in [1, 4] {
+        hosts.sql(number, "shop", ADMIT)?;
         hosts.run(number, POSTGRES, LOOSEN)?;
     }
     for number in 1..=4 {

@@ -46,6 +46,7 @@ struct Upgrade<'a> {
     password: String,
     /// The new server's major version: the run's other one if that is later.
     major: u32,
+    is_newer: bool,
 }
 
 impl<'a> Upgrade<'a> {
@@ -58,6 +59,7 @@ impl<'a> Upgrade<'a> {
             application: Application::through_routers(hosts, 3, "db1")?,
             password: hosts.password(POSTGRES).context("no password was generated")?,
             major: other.max(stage.install.major),
+            is_newer: other > stage.install.major,
         })
     }
 
@@ -96,7 +98,17 @@ impl<'a> Upgrade<'a> {
     }
 
     fn join(&self) -> String {
-        format!("join -D {} --name m1 --from db1 {}", self.data(), self.bindir())
+        // Only a join of a newer version needs no level.
+        let level = if self.is_newer {
+            ""
+        } else {
+            "--consistency eventual"
+        };
+        format!(
+            "join -D {} --name m1 --from db1 {} {level}",
+            self.data(),
+            self.bindir()
+        )
     }
 
     /// A subscription may still be starting.
@@ -186,8 +198,10 @@ fn move_clients(upgrade: Upgrade<'_>) -> Result<()> {
     // In SQL, one database moves alone.
     upgrade.hosts.sql(1, "shop", "SELECT ha.move_clients('m1')")?;
     upgrade.refused(1, "upgrade --finish --yes", &["still serves", "databases: wiki."])?;
-    upgrade.hosts.sql(1, "shop", "CREATE DATABASE reports")?;
-    let said = upgrade.run(1, MOVE)?;
+    let create = "psql -X shop -c 'SET ha.replicate_ddl = off' -c 'CREATE DATABASE reports'";
+    upgrade.hosts.run(1, POSTGRES, create)?;
+    upgrade.refused(1, MOVE, &["old group: reports"])?;
+    let said = upgrade.run(1, &format!("{MOVE} --force=omissions"))?;
     ensure!(
         said.contains("compare the rows") && said.contains("for them: reports"),
         "{said}"

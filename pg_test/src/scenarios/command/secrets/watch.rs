@@ -21,6 +21,8 @@ use crate::runner::scenario::Stage;
 
 pub(super) const AUTHORITY: &str = "the authority's key";
 const MEMBER_KEY: &str = "a member's key";
+/// The state directory, and during an upgrade in place the old server's and that of the journal.
+const STATE_SUFFIXES: [&str; 3] = [".ha", ".ha.before_upgrade", ".upgrade"];
 const NODES: &str = "the nodes' password";
 /// A value that a scenario has put into a table, to see that the search finds it.
 pub(super) const CONTROL: &str = "the control";
@@ -233,7 +235,8 @@ impl<'a> Watch<'a> {
         files.retain(|file| !is_home_of_secrets(file) && self.is_unsearched(file));
         for sighting in self.secrets.borrow().search(&files)? {
             let file = sighting.file.strip_prefix(&self.directory)?.to_string_lossy();
-            let is_key_file = file.ends_with("pg_ha_tls/server.pem") || file.starts_with("unpacked/base");
+            let is_base_backup = file.starts_with("unpacked/") && file.contains("/base/");
+            let is_key_file = file.ends_with("pg_ha_tls/server.pem") || is_base_backup;
             if sighting.secret == MEMBER_KEY && is_key_file {
                 continue;
             }
@@ -293,8 +296,8 @@ impl<'a> Watch<'a> {
 }
 
 fn is_home_of_secrets(file: &Path) -> bool {
-    let mut directories = file.ancestors().skip(1);
-    let is_state = directories.any(|it| it.extension().is_some_and(|extension| extension == "ha"));
+    let mut directories = file.ancestors().skip(1).filter_map(Path::to_str);
+    let is_state = directories.any(|it| STATE_SUFFIXES.iter().any(|suffix| it.ends_with(suffix)));
     is_state || PASSWORD_FILES.iter().any(|name| file.ends_with(name))
 }
 

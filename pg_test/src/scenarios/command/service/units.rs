@@ -138,7 +138,8 @@ fn crash_and_stop(hosts: &PackageHosts, number: usize, unit: &str, data: &str) -
 /// It still stops the server as planned, and the doctor fails until the command that it names has rewritten it.
 fn drop_in_of_0_7(hosts: &PackageHosts) -> Result<()> {
     let earlier = format!(
-        "sed -i -e /^User=/d -e /^ExecStartPre=/d -e 's/ dbus.service//' -e 's/^ExecStop=\"-/&+/' /etc/systemd/system/{UNIT}.service.d/50-pg_ha.conf
+        "sed -i -e /^User=/d -e /^ExecCondition=/d -e /^ExecStartPre=/d -e 's/ dbus.service//' \
+             -e 's/^ExecStop=\"-/&+/' /etc/systemd/system/{UNIT}.service.d/50-pg_ha.conf
          systemctl daemon-reload; systemctl restart {UNIT}"
     );
     hosts.run(1, "root", &earlier)?;
