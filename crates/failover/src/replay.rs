@@ -1,7 +1,6 @@
 //! Queries that hold up a standby's WAL replay. PostgreSQL allows them `max_standby_streaming_delay`. But a standby is
 //! promoted, reports after a start, or begins a stream only when it has replayed all the WAL that it has.
 
-use pg_ha_model::NodeId;
 use pg_ha_model::group::RaftRole;
 
 use crate::message::ServerRole;
@@ -33,7 +32,7 @@ pub(crate) fn awaited_by(view: &MemberView, must_fetch: bool) -> Option<&'static
     let lacks_stream = !view.server.streams || view.stall(view.me).is_some();
     if !lacks_stream || view.removed || !state.primary().is_some_and(|primary| failover.is_fresh(primary)) {
         None
-    } else if needs_standby(state, view.me, |node| streams(view, node)) {
+    } else if needs_standby(state, view.me, |node| view.streams(node)) {
         Some("synchronous replication")
     } else if own.raft_role == RaftRole::Learner && state.should_vote(own) {
         Some("this member's vote")
@@ -42,11 +41,6 @@ pub(crate) fn awaited_by(view: &MemberView, must_fetch: bool) -> Option<&'static
         (state.is_remote(view.me) && !neighbours.any(|member| delivers(view, member.id.node)))
             .then_some("this region's stream")
     }
-}
-
-fn streams(view: &MemberView, node: NodeId) -> bool {
-    let reports_stream = view.peers.get(&node).is_some_and(|peer| peer.status.streams);
-    reports_stream && view.is_up(node) && view.stall(node).is_none()
 }
 
 #[cfg(test)]

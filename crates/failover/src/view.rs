@@ -342,14 +342,23 @@ impl MemberView {
             return true;
         };
         let delay = Millis(state.settings.lease_duration.0 / 2);
+        // One that has attached may still fail or stall before it streams.
+        let is_overdue = self.now.since(self.since) > state.settings.lease_duration.saturating_add(delay);
         let follows = |node: NodeId| {
-            self.peers.get(&node).is_some_and(|peer| {
+            let is_attached = self.peers.get(&node).is_some_and(|peer| {
                 peer.status.epoch == state.epoch && peer.status.condition == Condition::Attached
-            })
+            });
+            is_attached && (!is_overdue || self.streams(node))
         };
         let needed =
             rule.standbys.contains(&self.me) && !rule.satisfied_by(|node| node != self.me && follows(node));
         needed && self.now.since(self.since) > delay
+    }
+
+    /// Whether a standby runs, has a stream and is not stalled.
+    pub(crate) fn streams(&self, node: NodeId) -> bool {
+        let has_stream = self.peers.get(&node).is_some_and(|peer| peer.status.streams);
+        has_stream && self.is_up(node) && self.stall(node).is_none()
     }
 
     /// Whether a streaming standby is alive. Its connection survives a silent loss of its machine or network. The

@@ -127,6 +127,8 @@ fn wal_needed(stage: &Stage) -> Result<()> {
 fn second_crash(stage: &Stage) -> Result<()> {
     let run = FaultRun::start(stage, group::plan(3))?;
     let first = run.primary()?;
+    // The last member with data has to commit alone.
+    first.exec("SELECT ha.config_set('sync_strict', 'off')")?;
     diverge(first)?;
     let second = group::other_primary(&run.cluster, first)?;
     let third = *run
