@@ -1,6 +1,7 @@
 //! The generator of journeys. It prefers pairs of steps that no journey has covered, and touches no file or server.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
 
@@ -19,6 +20,22 @@ fn of_kind(kind: Kind) -> impl Iterator<Item = &'static Step> {
 /// The steps that make pairs.
 fn owners_steps() -> impl Iterator<Item = &'static Step> {
     of_kind(Kind::Repeatable).chain(of_kind(Kind::Once))
+}
+
+/// Whether the second step can be taken after the first. A group with a peer is not restored, for example.
+fn can_follow(first: &Step, second: &Step) -> bool {
+    static REACHABLE: LazyLock<BTreeSet<State>> = LazyLock::new(|| {
+        let mut open = vec![State::first(Variant::Plain)];
+        let mut seen = BTreeSet::new();
+        while let Some(state) = open.pop() {
+            if seen.insert(state) {
+                open.extend(STEPS.iter().filter_map(|step| step.after(state)));
+            }
+        }
+        seen
+    });
+    let mut between = REACHABLE.iter().filter_map(|state| first.after(*state));
+    between.any(|state| second.after(state).is_some())
 }
 
 /// The steps of a list of names with commas or spaces.
@@ -54,7 +71,8 @@ impl<'a> Coverage<'a> {
             let followers = self.0.iter().filter(|(name, _)| *name == first.name);
             return FOLLOWERS.saturating_sub(followers.count());
         }
-        let missing = of_kind(Kind::Repeatable).filter(|second| self.lacks(first, second));
+        let missing =
+            of_kind(Kind::Repeatable).filter(|second| self.lacks(first, second) && can_follow(first, second));
         missing.count()
     }
 
@@ -201,10 +219,10 @@ mod tests {
     #[test]
     fn slices_cover_all_pairs_with_few_spare_steps() {
         let wanted = Coverage::default().missing();
-        assert_eq!(wanted, 21 * 20 + 8 * 3);
+        assert_eq!(wanted, 21 * 20 - 2 + 8 * 3);
         let mut pairs = String::new();
         let slices = (0..).zip(VARIANTS.into_iter().cycle());
-        for (seed, variant) in slices.take(wanted * 5 / 3 / 30) {
+        for (seed, variant) in slices.take(wanted * 3 / 2 / 30) {
             journey(variant, seed, 30, &mut pairs);
         }
         assert_eq!(Coverage::parse(&pairs).missing(), 0);

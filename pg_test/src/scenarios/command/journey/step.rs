@@ -59,7 +59,7 @@ impl State {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Each of these must be followed by every other.
+    /// Each of these must be followed by every other that can.
     Repeatable,
     /// An owner takes it once. It must be followed by three others.
     Once,
