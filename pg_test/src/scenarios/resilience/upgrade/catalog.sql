@@ -51,7 +51,8 @@ CREATE TEMP VIEW contract (line) AS
     SELECT format('column %s of %s is %s %s', position, name, attname, type) FROM columns WHERE relkind IN ('r', 'v')
     UNION ALL SELECT format('%s needs %s arguments and returns %s%s', name, pronargs - pronargdefaults,
                             CASE WHEN proretset THEN 'setof ' END, prorettype::regtype)
-                FROM functions
+                -- No program can call an event trigger's function.
+                FROM functions WHERE prorettype <> 'event_trigger'::regtype
     UNION ALL SELECT format('%s %s of %s is %s %s %s', direction,
                             row_number() OVER (PARTITION BY f.oid, direction ORDER BY number), f.name, argument, type::regtype,
                             pg_get_function_arg_default(f.oid, number::integer))
