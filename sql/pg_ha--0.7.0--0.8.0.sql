@@ -57,6 +57,23 @@ COMMENT ON COLUMN ha.nodes.options IS
     'the options nofailover, nosync, noloadbalance, reporting and weight, if ha.node_set() has set them. pg_ha may add '
     'keys of its own';
 
+CREATE FUNCTION ha.failover_is_paused()
+    RETURNS boolean
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'failover_is_paused_wrapper';
+COMMENT ON FUNCTION ha.failover_is_paused() IS 'internal: whether ha.pause() is in force in a group of several';
+REVOKE ALL ON FUNCTION ha.failover_is_paused() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.failover_is_paused() TO pg_monitor;
+
+CREATE FUNCTION ha.recent_findings()
+    RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'recent_findings_wrapper';
+COMMENT ON FUNCTION ha.recent_findings() IS
+    'internal: the findings of the monitor''s last doctor and their age, or NULL if the caller is to run ha.doctor()';
+REVOKE ALL ON FUNCTION ha.recent_findings() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.recent_findings() TO pg_monitor;
+
 -- Access rules and the document -------------------------------------------------------------------------------
 
 CREATE FUNCTION ha.access_add(address text, database text = NULL, role text = 'all', method text = 'scram-sha-256',

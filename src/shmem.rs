@@ -5,6 +5,7 @@ pub(crate) mod compare;
 mod contact;
 pub(crate) mod databases;
 pub(crate) mod fence;
+pub(crate) mod findings;
 pub(crate) mod freeze;
 pub(crate) mod holdback;
 pub(crate) mod lag;

@@ -12,7 +12,18 @@ use crate::group::wal_space;
 use crate::node::{lost_slot, redaction};
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
+use crate::shmem;
 use crate::status::{self, databases, events, regions};
+
+#[pg_extern(sql = false)]
+fn recent_findings() -> Option<Json> {
+    or_raise(reads::for_diagnosis(doctor::stored::recent)).map(Json)
+}
+
+#[pg_extern(sql = false)]
+fn failover_is_paused() -> bool {
+    shmem::area().is_some_and(|area| area.group.read(|group| group.count > 1 && group.paused))
+}
 
 #[pg_extern(sql = false)]
 fn doctor() -> TableIterator<

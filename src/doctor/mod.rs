@@ -39,6 +39,7 @@ mod service;
 mod shard;
 mod slots;
 mod storage;
+pub(crate) mod stored;
 mod tables;
 pub(crate) mod takeover;
 mod tls;
@@ -90,15 +91,22 @@ pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
     } else if pg::bgworker::is_own() {
         periodic::checks()?
     } else {
-        all_checks(false)?
+        let run = stored::Run::begin()?;
+        let checks = all_checks(false)?;
+        run.compare(&checks);
+        checks
     };
-    // Only here, since the findings of other databases and members were read with the rights of a node.
-    for check in &mut checks {
+    redact(&mut checks);
+    Ok(checks)
+}
+
+/// The last step, since the findings of other databases and members were read with the rights of a node.
+fn redact(checks: &mut [Check]) {
+    for check in checks {
         if check.name.ends_with(": status") || check.found.contains("[SQLSTATE ") {
             check.found = redaction::error(std::mem::take(&mut check.found));
         }
     }
-    Ok(checks)
 }
 
 /// The update, and the members whose majority it needs. The other checks need the catalog.

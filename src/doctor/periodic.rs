@@ -1,18 +1,18 @@
-//! The periodic doctor, behind `/metrics` and `/ui`. It always checks this server. The checks that log in to other nodes
-//! or look at every table rest while they find nothing and nothing changes here.
+//! The periodic doctor, behind `/metrics`, `/ui` and the [stored findings](super::stored). It always checks this server.
+//! The checks that log in to other nodes or look at every table rest while they find nothing and nothing changes here.
 //!
 //! Kept connections would not do: they prove nothing about a new login, and hold up a peer's shutdown or DROP DATABASE.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use super::Scope;
+use super::stored::{self, Run, names};
 use super::tables::TableChecks;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
-use crate::pg::{bgworker, inval, server};
+use crate::pg::{bgworker, inval};
 use crate::{shmem, status};
 
 /// The longest rest. Several databases share it, because each run takes one of them.
@@ -22,13 +22,9 @@ const REST: Duration = Duration::from_secs(600);
 #[derive(PartialEq)]
 struct Signs {
     findings: BTreeSet<String>,
-    /// They count changes of relations and roles, of the `ha.*` catalogs, and of the configuration.
+    /// They count changes of relations and roles, reloads, and the sessions' doctors that have found something else.
     generations: [u64; 3],
-    in_recovery: bool,
-    /// Each node's state, and whether it has an error.
-    nodes: Vec<(&'static str, bool)>,
-    /// Each database's supervisor, and its stopped subscriptions.
-    databases: Vec<(Option<i32>, i32)>,
+    state: u64,
 }
 
 /// A run of all checks that has found no more than the local ones.
@@ -43,30 +39,13 @@ thread_local! {
     static RESTING: RefCell<Option<Rest>> = const { RefCell::new(None) };
 }
 
-fn findings(checks: &[Check]) -> BTreeSet<String> {
-    checks
-        .iter()
-        .filter(|check| !check.ok)
-        .map(|check| check.name.clone())
-        .collect()
-}
-
 fn signs(local: &[Check]) -> SqlResult<Signs> {
     inval::register();
-    let catalogs = shmem::databases::all().map(|database| database.catalog_generation.load(Acquire));
-    let (nodes, databases) = (status::nodes(), status::databases::replicated()?);
+    let contradictions = shmem::findings::with(|stored| stored.contradictions);
     Ok(Signs {
-        findings: findings(local),
-        generations: [inval::generation(), catalogs.sum(), bgworker::reloads()],
-        in_recovery: server::in_recovery(),
-        nodes: nodes
-            .iter()
-            .map(|row| (row.state, row.last_error.is_some()))
-            .collect(),
-        databases: databases
-            .iter()
-            .map(|row| (row.supervisor_pid, row.stopped))
-            .collect(),
+        findings: names(local),
+        generations: [inval::generation(), bgworker::reloads(), contradictions],
+        state: stored::state()?,
     })
 }
 
@@ -81,12 +60,14 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
         RESTING.set(Some(rest));
         return Ok(local);
     }
+    let run = Run::begin()?;
     let all = super::all_checks(true)?;
+    run.store(&all);
     // A group that is down has the name of a local finding, but says more.
-    if findings(&all) == signs.findings && super::group::reaches_all(&all) {
+    if names(&all) == signs.findings && super::group::reaches_all(&all) {
         let is_other = |check: &&Check| local.iter().all(|own| own.name != check.name);
         RESTING.set(Some(Rest {
-            until: Instant::now() + REST / signs.databases.len().max(1) as u32,
+            until: Instant::now() + REST / status::databases::replicated()?.len().max(1) as u32,
             passed: all.iter().filter(is_other).cloned().collect(),
             signs,
         }));

@@ -1,4 +1,5 @@
 //! The monitor: a worker that queries the status views or the doctor when the router asks, and sends it the rows.
+//! It also runs the doctor to renew the findings that `pg_ha status` shows.
 //!
 //! It is not part of the agent because queries can block, and logins must not. It stays for the next request, since
 //! filling a new process's caches costs more than the queries. It leaves a database that is no longer a node.
@@ -157,6 +158,9 @@ pub(super) struct Monitors {
 impl Monitors {
     /// Wakes or starts those whose reports are wanted, or else tells the router not to wait.
     pub(super) fn run_wanted(&mut self, shared: &RouterState, link: &mut Link) -> io::Result<()> {
+        if shmem::findings::take_run() {
+            shared.wanted_reports[Monitor::Doctor as usize].store(true, Release);
+        }
         for (index, monitor) in Monitor::ALL.into_iter().enumerate() {
             let (worker, is_wanted) = (&mut self.workers[index], &shared.wanted_reports[index]);
             if !is_wanted.load(Acquire) {
@@ -217,7 +221,8 @@ pub(crate) fn run(index: usize) {
     let mut reported_at: Option<Instant> = None;
     loop {
         bgworker::handle_interrupts(0);
-        if area.router.agent_pid() != agent || !guc::http_is_on() || database() != Some(own) {
+        let has_readers = guc::http_is_on() || shmem::findings::is_followed();
+        if area.router.agent_pid() != agent || !has_readers || database() != Some(own) {
             return;
         }
         if area.router.wanted_reports[index].swap(false, AcqRel) || reported_at.is_none() {

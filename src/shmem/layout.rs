@@ -48,6 +48,7 @@ pub(crate) struct Area {
     pub(crate) router: super::router::RouterState,
     pub(crate) shard: super::shard::ShardState,
     pub(crate) scrub: super::scrub::ScrubState,
+    pub(super) findings: Guarded<super::findings::Findings>,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,

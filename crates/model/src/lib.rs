@@ -9,6 +9,7 @@ pub mod auto_conf;
 pub mod backoff;
 pub mod calendar;
 pub mod conninfo;
+pub mod findings;
 pub mod group;
 pub mod include;
 pub mod marker;

@@ -4,13 +4,13 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use pg_ha_model::Conninfo;
+use pg_ha_model::{Conninfo, text};
 use serde_json::{Value, json};
 
 use crate::cluster::session::Session;
 use crate::cluster::status;
 use crate::cluster::status::backups::Backups;
-use crate::cluster::status::render;
+use crate::cluster::status::{checks, render};
 use crate::terminal::error::Result;
 use crate::terminal::output;
 
@@ -74,13 +74,17 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         let own_checks = report.findings.len();
         let of_primary = primary
             .as_ref()
-            .map(|primary| status::checks(&primary.connection, &primary.name));
+            .map(|primary| checks::read(&primary.connection, &primary.name));
         // A primary's checks include those of the standbys that follow it.
         let follows = |node: &Value| node["is_local"] == true && node["state"] == "streaming";
         if of_primary.is_none() || !report.nodes.iter().any(follows) {
-            report.findings.extend(status::checks(&session.connection, &name));
+            let own = checks::read(&session.connection, &name);
+            report.findings.extend(own.findings);
+            report.findings_age = report.findings_age.max(own.age);
         }
-        status::add_new(&mut report.findings, of_primary.unwrap_or_default());
+        let of_primary = of_primary.unwrap_or_default();
+        status::add_new(&mut report.findings, of_primary.findings);
+        report.findings_age = report.findings_age.max(of_primary.age);
         for row in report
             .findings
             .iter_mut()
@@ -90,10 +94,15 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
             row["group_name"] = json!(session.group);
         }
     }
+    if !options.json && report.findings_age > 0.0 {
+        let age = text::duration(report.findings_age);
+        say!("\nThe doctor last ran {age} ago; \"pg_ha doctor\" runs it now.");
+    }
     if options.json {
         let mut object = json!({"connected_to": name, "at": now, "nodes": report.nodes,
                             "subscriptions": report.subscriptions, "slots": report.slots,
-                            "findings": report.findings, "backups": backups});
+                            "findings": report.findings, "findings_age": report.findings_age,
+                            "backups": backups});
         object["verdict"] = json!({"writes": verdict.writes.as_str(), "seconds": verdict.lasted,
                                    "summary": verdict.summary(), "advice": verdict.advice()});
         if !report.regions.is_empty() {

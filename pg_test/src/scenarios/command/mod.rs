@@ -44,6 +44,7 @@ mod second_site;
 mod secrets;
 mod service;
 mod setup;
+mod stored_findings;
 mod suites;
 mod tls;
 mod unfinished;
@@ -80,6 +81,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     tls::SCENARIOS,
     setup::SCENARIOS,
     night::SCENARIOS,
+    stored_findings::SCENARIOS,
     repeated::SCENARIOS,
     from_backup::SCENARIOS,
     outcomes::SCENARIOS,

@@ -4,6 +4,7 @@
 //! member knows it. A standby knows neither the subscriptions nor the other groups' state, so its primary is asked too.
 
 pub(crate) mod backups;
+pub(crate) mod checks;
 mod index_jobs;
 pub(crate) mod render;
 mod rows;
@@ -18,6 +19,7 @@ use pg_ha_model::marker;
 use pg_ha_model::verdict::{Concern, RESUME};
 use serde_json::{Value, json};
 
+use self::checks::Checks;
 use self::rows::{ClusterStatus, finding};
 use self::shards::Shards;
 use super::connection::{ANSWER_TIMEOUT, Connection};
@@ -101,6 +103,7 @@ pub(crate) fn collect(
                 report.slots.extend(other.slots);
                 report.lost_writes.extend(other.lost_writes);
                 report.findings.extend(other.findings);
+                report.findings_age = report.findings_age.max(other.findings_age);
                 if other.shards.is_coordinators() {
                     report.shards = other.shards;
                 }
@@ -201,7 +204,11 @@ fn ask(
         let answer = login.connect(node).and_then(|connection| {
             let (name, mut report) = read_group(&connection, is_sharded)?;
             if with_checks && report.nodes.iter().any(is_primary) {
-                let mut failed = checks(&connection, &name);
+                let Checks {
+                    findings: mut failed,
+                    age,
+                } = checks::read(&connection, &name);
+                report.findings_age = age;
                 failed.iter_mut().for_each(|row| row["group_name"] = json!(group));
                 report.findings.extend(failed);
             }
@@ -288,13 +295,9 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
            FROM ha.status_slots s WHERE behind OR wal_status = 'lost' ORDER BY slot_name",
     )
     .unwrap_or_default();
-    // The controller answers these; while it restarts, the tables are still worth showing.
-    let candidates = connection
-        .objects("SELECT * FROM ha.explain_failover()", &[])
-        .unwrap_or_default();
-    report
-        .findings
-        .splice(..0, group_findings(&local, &report.nodes, &candidates, mode));
+    report.is_paused = is_paused(connection);
+    let of_group = group_findings(connection, &local, &report, mode);
+    report.findings.splice(..0, of_group);
     let stopped = report
         .subscriptions
         .iter()
@@ -307,12 +310,24 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     });
     report.closed_gate = gate.or(report.closed_gate.take());
     report.findings.extend(gates);
-    report.is_paused = candidates
-        .iter()
-        .any(|row| text(&row["reason"]).contains(marker::PAUSED));
     let least = connection.value(verdict::LEAST_STANDBYS, &[]).ok().flatten();
     report.least_standbys = least.and_then(|count| count.parse().ok()).unwrap_or(1);
     Ok((name, report))
+}
+
+fn is_paused(connection: &Connection) -> bool {
+    match connection.exists("SELECT WHERE ha.failover_is_paused()", &[]) {
+        Ok(is_paused) => is_paused,
+        // An outdated catalog lacks the function.
+        Err(_) => reasons(connection).contains(marker::PAUSED),
+    }
+}
+
+/// A line for each member on whether it could become primary. On a primary this runs each member's doctor.
+fn reasons(connection: &Connection) -> String {
+    let sql = "SELECT string_agg(node_name || ': ' || reason, E'\\n') FROM ha.explain_failover()";
+    // The controller answers; while it restarts, the tables are still worth showing.
+    connection.value(sql, &[]).ok().flatten().unwrap_or_default()
 }
 
 fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
@@ -405,7 +420,13 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
 }
 
 /// What keeps the group of the `local` node from taking writes or from failing over.
-fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: SiteMode) -> Vec<Value> {
+fn group_findings(
+    connection: &Connection,
+    local: &Value,
+    report: &ClusterStatus,
+    mode: SiteMode,
+) -> Vec<Value> {
+    let nodes = &report.nodes;
     let name = local["node_name"].as_str().unwrap_or_default();
     let members: Vec<&Value> = nodes
         .iter()
@@ -415,18 +436,6 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
     let subject = format!("group {}", local["group_name"]);
     let mut findings = Vec::new();
     let mut add = |found: &str, hint: &str| findings.push(finding(name, &subject, found, Some(hint)));
-    let reason = |row: &Value| {
-        Some(format!(
-            "{}: {}",
-            row["node_name"].as_str()?,
-            row["reason"].as_str()?
-        ))
-    };
-    let reasons = candidates
-        .iter()
-        .filter_map(reason)
-        .collect::<Vec<_>>()
-        .join("\n");
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
     let absent = members.iter().filter(|node| is_absent(node)).count();
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
@@ -450,8 +459,8 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
         .iter()
         .any(|node| node["role"] == "primary" && node["state"] == "running")
     {
-        add("no primary takes writes", &reasons);
-    } else if reasons.contains(marker::PAUSED) {
+        add("no primary takes writes", &reasons(connection));
+    } else if report.is_paused {
         add("automatic failover is paused", RESUME);
     } else if members.len() == 2 {
         let hint = match mode {
@@ -471,22 +480,4 @@ fn group_findings(local: &Value, nodes: &[Value], candidates: &[Value], mode: Si
         }
     }
     findings
-}
-
-/// The failed checks of `ha.doctor()`, with a short wait for nodes that are down.
-pub(crate) fn checks(connection: &Connection, name: &str) -> Vec<Value> {
-    // Only a superuser may shorten it.
-    let _ = connection.execute("SET ha.connect_timeout = '2s'", &[]);
-    // A pause has a finding of its own.
-    let sql = "SELECT $1::text AS node_name, check_name, found, wanted, hint FROM ha.doctor() \
-          WHERE NOT ok AND strpos(coalesce(found, ''), $2) = 0";
-    let rows = connection.objects(sql, &[&name, &marker::PAUSED]);
-    rows.unwrap_or_else(|error| {
-        vec![finding(
-            name,
-            "ha.doctor()",
-            &error.message,
-            error.hint.as_deref(),
-        )]
-    })
 }

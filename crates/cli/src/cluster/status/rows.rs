@@ -17,6 +17,8 @@ pub(crate) struct ClusterStatus {
     pub(crate) imports: Vec<Value>,
     pub(crate) lost_writes: Vec<Value>,
     pub(crate) findings: Vec<Value>,
+    /// The age of the oldest doctor among them, in seconds.
+    pub(crate) findings_age: f64,
     /// Empty unless the cluster is sharded.
     pub(crate) shards: Shards,
     /// These three are of the connected group, as in [`pg_ha_model::verdict::Facts`].
