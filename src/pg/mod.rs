@@ -20,6 +20,7 @@ pub(crate) mod datum;
 pub(crate) mod disk;
 pub(crate) mod encoding;
 pub(crate) mod error;
+pub(crate) mod event_trigger;
 pub(crate) mod external_fd;
 pub(crate) mod fatal_error;
 pub(crate) mod fork;

@@ -27,6 +27,26 @@ pub(crate) unsafe fn each_call(query: *mut pg_sys::Query, redirect: Redirect) {
 /// # Safety
 /// In a transaction; the query has been analyzed.
 pub(super) unsafe fn each_node(query: *mut pg_sys::Query, visit: &mut dyn FnMut(*mut pg_sys::Node)) {
+    // SAFETY: the caller's promise.
+    unsafe { walk(query, note_child::<false>, visit) };
+}
+
+/// Like [`each_node`], with the columns and constants.
+///
+/// # Safety
+/// In a transaction; the query has been analyzed.
+pub(super) unsafe fn each_node_and_leaf(query: *mut pg_sys::Query, visit: &mut dyn FnMut(*mut pg_sys::Node)) {
+    // SAFETY: the caller's promise.
+    unsafe { walk(query, note_child::<true>, visit) };
+}
+
+/// # Safety
+/// In a transaction; the query has been analyzed.
+unsafe fn walk(
+    query: *mut pg_sys::Query,
+    note_child: unsafe extern "C-unwind" fn(*mut pg_sys::Node, *mut c_void) -> bool,
+    visit: &mut dyn FnMut(*mut pg_sys::Node),
+) {
     // A list and no recursion, so that an expression may be as deep as the server allows.
     let mut due: Vec<*mut pg_sys::Node> = vec![query.cast()];
     while let Some(node) = due.pop() {
@@ -45,14 +65,17 @@ pub(super) unsafe fn each_node(query: *mut pg_sys::Query, visit: &mut dyn FnMut(
 }
 
 /// Not guarded: it raises nothing.
-unsafe extern "C-unwind" fn note_child(node: *mut pg_sys::Node, due: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn note_child<const LEAVES: bool>(
+    node: *mut pg_sys::Node,
+    due: *mut c_void,
+) -> bool {
     use pg_sys::NodeTag::{T_Const, T_Var};
-    // SAFETY: null or a node, and the list of `each_node`.
+    // SAFETY: null or a node, and the list of `walk`.
     unsafe {
         // They are most nodes, and have no children.
         if node
             .as_ref()
-            .is_some_and(|node| !matches!(node.type_, T_Var | T_Const))
+            .is_some_and(|node| LEAVES || !matches!(node.type_, T_Var | T_Const))
         {
             (*due.cast::<Vec<*mut pg_sys::Node>>()).push(node);
         }

@@ -5,7 +5,9 @@
 //!
 //! Reading never assigns a transaction id, so that it works on standbys and that a session which waits for another
 //! node holds nothing that the other one could wait for. In a user's session each statement has its
-//! [`own_snapshot`].
+//! [`own_snapshot`]. A statement that is repeated keeps its plan, see [`plans`].
+
+mod plans;
 
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
@@ -160,27 +162,68 @@ fn select_with_own_snapshot(
     }
 }
 
-/// Runs a statement as the server runs the checks of a foreign key, and returns how many rows it touched.
+/// Arguments in the form that SPI takes.
+struct Arguments {
+    types: Vec<pg_sys::Oid>,
+    values: Vec<pg_sys::Datum>,
+    nulls: Vec<c_char>,
+}
+
+impl Arguments {
+    fn new(arguments: &[DatumWithOid<'_>]) -> Arguments {
+        let (values, nulls) = arguments
+            .iter()
+            .map(|argument| match argument.datum() {
+                Some(datum) => (datum.sans_lifetime(), b' ' as c_char),
+                None => (pg_sys::Datum::from(0), b'n' as c_char),
+            })
+            .unzip();
+        Arguments {
+            types: arguments.iter().map(DatumWithOid::oid).collect(),
+            values,
+            nulls,
+        }
+    }
+}
+
+/// Visits the rows of a statement, and returns how many it has returned or touched.
+///
+/// # Safety
+/// It has just ended with this status, and SPI is still connected.
+unsafe fn visit_result(status: c_int, visit: Visitor<'_>) -> Result<usize, Error> {
+    Spi::check_status(status)?;
+    // SAFETY: the rows belong to the connection, and the pointer to them is read before another statement runs.
+    unsafe {
+        let Some(rows) = pg_sys::SPI_tuptable.as_ref() else {
+            return Ok(pg_sys::SPI_processed as usize);
+        };
+        for index in 0..rows.numvals as usize {
+            if let Some(row) = SpiHeapTupleData::new(rows.tupdesc, *rows.vals.add(index))? {
+                visit(&Row(row))?;
+            }
+        }
+        Ok(rows.numvals as usize)
+    }
+}
+
+/// Runs a statement as the server runs the checks of a foreign key, and returns how many rows it touched. It has no kept
+/// plan, whose tables would be locked only after the snapshot was taken.
 fn run_with_latest_snapshot(
     sql: &str,
     arguments: &[DatumWithOid<'_>],
     visit: Visitor<'_>,
 ) -> Result<usize, Error> {
-    let (sql, arguments) = (statement(sql)?, encoded(arguments));
-    let mut types: Vec<pg_sys::Oid> = arguments.iter().map(DatumWithOid::oid).collect();
-    let (mut values, nulls): (Vec<pg_sys::Datum>, Vec<c_char>) = arguments
-        .iter()
-        .map(|argument| match argument.datum() {
-            Some(datum) => (datum.sans_lifetime(), b' ' as c_char),
-            None => (pg_sys::Datum::from(0), b'n' as c_char),
-        })
-        .unzip();
-    // SAFETY: the three arrays have an element for each argument. The plan and the rows belong to the connection, and the
-    // pointer to the rows is read before another statement runs.
+    let sql = statement(sql)?;
+    let Arguments {
+        mut types,
+        mut values,
+        nulls,
+    } = Arguments::new(&encoded(arguments));
+    // SAFETY: the three arrays have an element for each argument. The plan belongs to the connection.
     Spi::connect(|_| unsafe {
         // As pgrx does for a statement that writes, so that later queries of the transaction see its rows.
         pg_sys::GetCurrentTransactionId();
-        Spi::check_status(pg_sys::SPI_execute_snapshot(
+        let status = pg_sys::SPI_execute_snapshot(
             pg_sys::SPI_prepare(sql.as_ptr(), types.len() as c_int, types.as_mut_ptr()),
             values.as_mut_ptr(),
             nulls.as_ptr(),
@@ -189,14 +232,40 @@ fn run_with_latest_snapshot(
             false,
             true,
             0,
-        ))?;
-        let (touched, rows) = (pg_sys::SPI_processed as usize, pg_sys::SPI_tuptable);
-        for index in 0..rows.as_ref().map_or(0, |rows| rows.numvals as usize) {
-            if let Some(row) = SpiHeapTupleData::new((*rows).tupdesc, *(*rows).vals.add(index))? {
-                visit(&Row(row))?;
+        );
+        visit_result(status, visit)
+    })
+}
+
+/// Runs a statement within [`as_own_statement`], and returns how many rows it touched. As in pgrx, it has the active
+/// snapshot until the transaction has an id.
+fn run(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<usize, Error> {
+    let sql = statement(sql)?;
+    let arguments = encoded(arguments);
+    let Arguments {
+        mut types,
+        mut values,
+        nulls,
+    } = Arguments::new(&arguments);
+    // SAFETY: the three arrays have an element for each argument. A kept plan is not freed while `plan` refers to it.
+    Spi::connect(|_| unsafe {
+        let read_only = pg_sys::GetCurrentTransactionIdIfAny() == pg_sys::InvalidTransactionId;
+        let plan = plans::find(&sql, &arguments);
+        let status = match &plan {
+            Some(plan) => {
+                pg_sys::SPI_execute_plan(plan.prepared, values.as_mut_ptr(), nulls.as_ptr(), read_only, 0)
             }
-        }
-        Ok(touched)
+            None => pg_sys::SPI_execute_with_args(
+                sql.as_ptr(),
+                types.len() as c_int,
+                types.as_mut_ptr(),
+                values.as_mut_ptr(),
+                nulls.as_ptr(),
+                read_only,
+                0,
+            ),
+        };
+        visit_result(status, visit)
     })
 }
 
@@ -211,12 +280,7 @@ pub(crate) fn read<T>(
 
 #[inline(never)]
 fn visit_selected(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
-    let select = |visit: Visitor<'_>| {
-        Spi::connect(|client| {
-            let rows = client.select(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
-            visit_all(rows, visit)
-        })
-    };
+    let select = |visit: Visitor<'_>| run(sql, arguments, visit).map(drop);
     as_own_statement(|| select_with_own_snapshot(sql, arguments, visit, select))
 }
 
@@ -313,33 +377,25 @@ pub(crate) fn write<T>(
     arguments: &[DatumWithOid<'_>],
     each: impl Fn(&Row<'_>) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
-    collect(each, |visit| visit_returned(sql, arguments, visit))
+    collect(each, |visit| visit_returned(sql, arguments, visit).map(drop))
 }
 
 #[inline(never)]
-fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<(), Error> {
+fn visit_returned(sql: &str, arguments: &[DatumWithOid<'_>], visit: Visitor<'_>) -> Result<usize, Error> {
     let _running = scope::begin_change();
     as_own_statement(|| {
         if own_snapshot::is_next_users() {
-            return run_with_latest_snapshot(sql, arguments, visit).map(drop);
+            return run_with_latest_snapshot(sql, arguments, visit);
         }
-        Spi::connect_mut(|client| {
-            let rows = client.update(statement(sql)?.as_c_str(), None, &encoded(arguments))?;
-            visit_all(rows, visit)
-        })
+        // SAFETY: in a transaction; raises during recovery.
+        unsafe { pg_sys::GetCurrentTransactionId() };
+        run(sql, arguments, visit)
     })
 }
 
 /// Runs a statement for its effect; returns how many rows it touched.
 pub(crate) fn execute(sql: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Error> {
-    as_own_statement(|| {
-        if own_snapshot::is_next_users() {
-            let _running = scope::begin_change();
-            run_with_latest_snapshot(sql, arguments, &mut |_| Ok(()))
-        } else {
-            execute_for_user(sql, arguments)
-        }
-    })
+    visit_returned(sql, arguments, &mut |_| Ok(()))
 }
 
 /// Like [`execute`], under the current path and with the current author and snapshot, for a statement that evaluates

@@ -39,6 +39,15 @@ impl CatalogRow {
         self.value(column).map_or(0, |datum| datum.value() as i32)
     }
 
+    pub(crate) fn oid(&self, column: &CStr) -> pg_sys::Oid {
+        pg_sys::Oid::from_u32(self.integer(column).cast_unsigned())
+    }
+
+    /// A column of type `"char"`.
+    pub(crate) fn letter(&self, column: &CStr) -> char {
+        char::from(self.integer(column) as u8)
+    }
+
     pub(crate) fn bigint(&self, column: &CStr) -> i64 {
         self.value(column).map_or(0, |datum| datum.value() as i64)
     }
@@ -163,6 +172,33 @@ pub(crate) fn partition_root(table: pg_sys::Oid) -> pg_sys::Oid {
 pub(crate) fn each(table: pg_sys::Oid, visit: impl FnMut(CatalogRow)) {
     // SAFETY: in a transaction; opening a relation that does not exist raises.
     unsafe { scan(table, pg_sys::InvalidOid, None, visit) };
+}
+
+/// Whether a table has no row, whatever the transaction's snapshot shows. False if it would take long to find that out.
+pub(crate) fn is_surely_empty(table: pg_sys::Oid) -> bool {
+    const MOST_PAGES: u32 = 32;
+    let lock = pg_sys::AccessShareLock as i32;
+    // SAFETY: in a transaction; opening a relation that does not exist, or is no table, raises.
+    unsafe {
+        let relation = pg_sys::table_open(table, lock);
+        let has_no_row = || {
+            let scan = pg_sys::systable_beginscan(
+                relation,
+                pg_sys::InvalidOid,
+                false,
+                core::ptr::null_mut(),
+                0,
+                core::ptr::null_mut(),
+            );
+            let first = pg_sys::systable_getnext(scan);
+            pg_sys::systable_endscan(scan);
+            first.is_null()
+        };
+        let pages = pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM);
+        let is_empty = pages == 0 || pages <= MOST_PAGES && has_no_row();
+        pg_sys::table_close(relation, lock);
+        is_empty
+    }
 }
 
 /// Visits the rows with this oid in the first column of an index, whatever the transaction's snapshot shows.

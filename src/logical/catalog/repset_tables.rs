@@ -6,7 +6,7 @@
 use pgrx::pg_sys::Oid;
 
 use crate::pg::spi::{Error, Row, execute, look_up, read, read_one, write};
-use crate::pg::{server, session};
+use crate::pg::{event_trigger, server, session};
 
 /// The id of the predefined set `default`.
 pub(crate) const DEFAULT: i32 = 1;
@@ -137,7 +137,12 @@ fn create_delete_trigger(relation: Oid) -> Result<(), Error> {
 /// Runs DDL on one of pg_ha's triggers. Ordinary event triggers do not fire, since they could log or reject a statement
 /// that no user has sent. Ours are enabled always.
 pub(super) fn own_trigger_ddl(statement: &str) -> Result<(), Error> {
-    without_event_triggers(|| execute(statement, &[]).map(drop))
+    let run = || execute(statement, &[]).map(drop);
+    if event_trigger::any_foreign() {
+        without_event_triggers(run)
+    } else {
+        run()
+    }
 }
 
 /// Each change of this setting discards the session's plans, so work on many tables runs within one call.

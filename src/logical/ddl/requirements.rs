@@ -252,7 +252,7 @@ fn of_roles(entry: &Entry, named: &[String]) -> SqlResult<Vec<Requirement>> {
         creates_in_database.into(),
         has_new_memberships.into(),
     ];
-    Ok(spi::read(&sql, &arguments, |row| {
+    Ok(spi::look_up(&sql, &arguments, |row| {
         let (role, other): (String, String) = (row.get(2)?, row.get(3)?);
         Ok(match row.get::<i32>(1)? {
             1 => Requirement::Role(role),

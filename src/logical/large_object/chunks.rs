@@ -144,8 +144,13 @@ pub(crate) fn stored_digest(object: Oid) -> SqlResult<Option<Vec<u8>>> {
 
 /// Those of these objects, or of all that have a header, whose owner, privileges or comment are not those of a header.
 pub(super) fn with_other_access(among: Option<Vec<Oid>>) -> SqlResult<Vec<Oid>> {
+    let objects = if among.is_some() {
+        "SELECT unnest($1::oid[])"
+    } else {
+        OBJECTS
+    };
     let query = format!(
-        "SELECT o.oid FROM (SELECT unnest($1::oid[]) UNION ALL {OBJECTS} AND $1 IS NULL) o (oid) \
+        "SELECT o.oid FROM ({objects}) o (oid) \
           WHERE NOT EXISTS (SELECT FROM ha.large_object_access a JOIN ha.large_object_chunks c USING (large_object) \
                              WHERE large_object = o.oid AND c.chunk = 0 \
                                AND (a.owner, a.grantees, a.grantors, a.privileges, a.comment) IS NOT DISTINCT FROM \
