@@ -33,6 +33,7 @@ pub(crate) mod inval;
 pub(crate) mod large_object;
 pub(crate) mod latch;
 pub(crate) mod libpq;
+pub(crate) mod local_relations;
 pub(crate) mod lock;
 pub(crate) mod lock_group;
 pub(crate) mod lock_table;

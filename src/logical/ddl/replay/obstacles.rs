@@ -12,12 +12,11 @@ use crate::logical::catalog::{ddl_jobs, leftovers, residency};
 use crate::logical::ddl::observed::Object;
 use crate::logical::ddl::temporary;
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
-use crate::pg::{index_build, relation, server, session, spi, storage, subxact};
+use crate::pg::{index_build, local_relations, relation, server, session, spi, storage, subxact};
 
 /// Whether there could be any.
 pub(super) fn may_exist() -> SqlResult<bool> {
-    let others = "SELECT FROM pg_class WHERE relpersistence = 'u' UNION ALL SELECT FROM pg_index WHERE NOT indisvalid LIMIT 1";
-    Ok(temporary::any_exists()? || spi::read_one(others, &[], |_| Ok(()))?.is_some())
+    Ok(local_relations::any_exists() || temporary::any_exists()?)
 }
 
 /// Discards the leftovers whose names a statement has given on its origin, and returns a line on each. IF NOT EXISTS would
