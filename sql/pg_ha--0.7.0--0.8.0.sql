@@ -262,103 +262,12 @@ COMMENT ON FUNCTION ha.node_accept_writes() IS
 
 -- Event triggers ----------------------------------------------------------------------------------------------
 
--- They run for each DDL statement, also in a single group, where their tables have no page. Asking for a table's size
--- costs a tenth of a query.
+-- Each trigger adds to the cost of every DROP, so one does the work of four.
 
 DROP EVENT TRIGGER ha_forget_dropped_levels;
 DROP EVENT TRIGGER ha_forget_dropped_rules;
 DROP EVENT TRIGGER ha_forget_dropped_sequences;
 DROP FUNCTION ha.forget_dropped_levels(), ha.forget_dropped_rules(), ha.forget_dropped_sequences();
-
-CREATE OR REPLACE FUNCTION ha.check_altered_tables() RETURNS event_trigger
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    member record;
-    found_detail text;
-BEGIN
-    IF current_setting('ha.node_name', true) IS NULL OR pg_relation_size('ha.replication_set_tables') = 0 THEN
-        RETURN;
-    END IF;
-    FOR member IN
-        SELECT DISTINCT t.set_id, c.objid AS relation
-          FROM pg_event_trigger_ddl_commands() c
-         CROSS JOIN LATERAL (SELECT c.objid UNION SELECT relid FROM pg_partition_ancestors(c.objid)) a (holder)
-         CROSS JOIN LATERAL (SELECT set_id FROM ha.replication_set_tables WHERE relation = a.holder OFFSET 0) t
-         WHERE c.classid = 'pg_class'::regclass
-         ORDER BY 2, 1
-    LOOP
-        BEGIN
-            PERFORM ha.repset_check_table(member.set_id, member.relation);
-        EXCEPTION WHEN object_not_in_prerequisite_state THEN
-            GET STACKED DIAGNOSTICS found_detail = PG_EXCEPTION_DETAIL;
-            IF tg_tag <> 'CREATE TABLE' AND current_setting('check_function_bodies')::boolean THEN
-                RAISE;
-            END IF;
-            RAISE WARNING USING MESSAGE = SQLERRM, DETAIL = found_detail, ERRCODE = SQLSTATE,
-                HINT = 'Its updates and deletes are not sent until it has a replica identity.';
-        END;
-    END LOOP;
-    IF NOT FOUND OR tg_tag <> 'ALTER TABLE' OR NOT ha.attaches_partition() THEN
-        RETURN;
-    END IF;
-    -- What was just attached below a table that is sent, with rows that nobody has been sent. (A subtransaction's number is
-    -- greater than that of its transaction.) Its size has to do: a query over the table would run functions of whoever owns
-    -- it, those in its statistics for one, with the rights that this function has.
-    FOR member IN
-        SELECT DISTINCT t.relation, l.relid AS part
-          FROM pg_event_trigger_ddl_commands() c
-          JOIN pg_inherits i ON i.inhparent = c.objid AND age(i.xmin) <= age(pg_current_xact_id_if_assigned()::xid)
-          JOIN pg_class p ON p.oid = i.inhrelid AND p.relispartition
-         CROSS JOIN pg_partition_tree(p.oid) l
-          JOIN pg_class leaf ON leaf.oid = l.relid AND leaf.relkind = 'r'
-          JOIN ha.replication_set_tables t
-            ON t.relation = c.objid OR t.relation IN (SELECT relid FROM pg_partition_ancestors(c.objid))
-         WHERE c.classid = 'pg_class'::regclass AND pg_relation_size(l.relid) > 0
-    LOOP
-        RAISE WARNING 'the rows that table % holds are not sent to subscribers', member.part
-            USING DETAIL = format('It became a partition of table %s, of which changes are sent from now on.', member.relation),
-                  HINT = format('Copy that table anew where it is received, with ha.sub_resync_table(..., %L); or attach partitions empty, and fill them then.', member.relation);
-    END LOOP;
-END
-$$;
-
-CREATE OR REPLACE FUNCTION ha.follow_altered_columns() RETURNS event_trigger
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    altered regclass;
-BEGIN
-    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.waiting_row_entries') = 0 THEN
-        RETURN;
-    END IF;
-    UPDATE ha.column_merge_rules r SET column_name = a.attname
-      FROM pg_attribute a
-     WHERE a.attrelid = r.relation AND a.attnum = r.column_number AND NOT a.attisdropped
-       AND a.attname <> r.column_name;
-    -- Parked rows know their values by the columns' names. A dropped column has a name that no later one can take.
-    -- Unchanged entries are not written, since another process may be removing them.
-    UPDATE ha.waiting_row_entries w SET columns = called.names
-      FROM (SELECT e.ctid AS entry,
-                   ARRAY(SELECT coalesce(a.attname::text, c.name)
-                           FROM unnest(e.columns, e.numbers) WITH ORDINALITY c (name, number, place)
-                           LEFT JOIN pg_attribute a ON a.attrelid = e.held_by AND a.attnum = c.number
-                          ORDER BY c.place) AS names
-              FROM ha.waiting_row_entries e
-              JOIN pg_event_trigger_ddl_commands() d ON e.relation = coalesce(pg_partition_root(d.objid)::oid, d.objid)
-             WHERE d.classid = 'pg_class'::regclass AND e.numbers IS NOT NULL) called
-     WHERE w.ctid = called.entry AND w.columns <> called.names;
-    IF current_setting('ha.node_name', true) IS NULL THEN
-        RETURN;
-    END IF;
-    FOR altered IN
-        SELECT DISTINCT r.relation
-          FROM pg_event_trigger_ddl_commands() c JOIN ha.column_merge_rules r
-            ON r.relation IN (SELECT c.objid UNION ALL SELECT i.indrelid FROM pg_index i WHERE i.indexrelid = c.objid)
-         WHERE c.classid = 'pg_class'::regclass
-    LOOP
-        PERFORM ha.check_merge_rules(altered);
-    END LOOP;
-END
-$$;
 
 CREATE OR REPLACE FUNCTION ha.forget_dropped_tables() RETURNS event_trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
@@ -369,16 +278,7 @@ DECLARE
     lost record;
     found_detail text;
 BEGIN
-    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.dead_row_entries')
-       + pg_relation_size('ha.exempt_tables') + pg_relation_size('ha.local_schemas')
-       + pg_relation_size('ha.replication_set_sequences') + pg_relation_size('ha.replication_set_tables')
-       + pg_relation_size('ha.residency_rules') + pg_relation_size('ha.resolver_catalog')
-       + pg_relation_size('ha.row_versions') + pg_relation_size('ha.sequence_kinds')
-       + pg_relation_size('ha.sequence_states') + pg_relation_size('ha.table_consistency')
-       + pg_relation_size('ha.waiting_row_entries') = 0
-    THEN
-        RETURN;
-    END IF;
+    -- The library skips this function while its tables are empty: src/hooks/idle_triggers.rs lists them.
     -- As arrays, by which indexes are searched: a join would read all of a large set for each dropped table.
     SELECT array_agg(objid) FILTER (WHERE object_type IN ('table', 'materialized view')),
            array_agg(objid) FILTER (WHERE object_type = 'sequence')
@@ -465,73 +365,23 @@ COMMENT ON FUNCTION ha.forget_dropped_tables() IS
     'event trigger: removes dropped tables and sequences from their replication sets, and deletes what pg_ha has stored '
     'about dropped objects';
 
-CREATE OR REPLACE FUNCTION ha.track_resolvers() RETURNS event_trigger
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    lost record;
-BEGIN
-    IF pg_relation_size('ha.resolver_catalog') = 0 THEN
-        RETURN;
-    END IF;
-    CASE tg_event
-    WHEN 'ddl_command_start' THEN
-        UPDATE ha.resolver_catalog r SET altered_function = v.function
-          FROM ha.conflict_resolvers v
-         WHERE (v.relation, v.conflict_type) = (r.relation, r.conflict_type)
-           AND r.altered_function IS DISTINCT FROM v.function::oid;
-    WHEN 'ddl_command_end' THEN
-        UPDATE ha.resolver_catalog r SET function_schema = n.nspname, function_name = p.proname
-          FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-         WHERE p.oid = r.altered_function AND (r.function_schema, r.function_name) <> (n.nspname, p.proname);
-    ELSE
-        FOR lost IN
-            DELETE FROM ha.resolver_catalog r
-             USING pg_event_trigger_dropped_objects() d, ha.conflict_resolvers v
-             WHERE d.classid = 'pg_proc'::regclass AND d.address_names = ARRAY[r.function_schema, r.function_name]::text[]
-               AND (v.relation, v.conflict_type) = (r.relation, r.conflict_type) AND v.function IS NULL
-         RETURNING r.relation, r.conflict_type, d.object_identity
-        LOOP
-            RAISE WARNING 'conflicts of type % of table % are no longer decided by a function', lost.conflict_type, lost.relation
-                USING DETAIL = format('Function %s was dropped.', lost.object_identity),
-                      HINT = 'They are decided as ha.conflict_resolution says, unless ha.table_set_conflict names another resolver.';
-        END LOOP;
-    END CASE;
-END
-$$;
+-- Large objects -----------------------------------------------------------------------------------------------
 
-CREATE OR REPLACE FUNCTION ha.warn_of_replaced_tables() RETURNS event_trigger
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    dropped record;
-BEGIN
-    -- Dumps turn check_function_bodies off.
-    IF current_setting('check_function_bodies')::boolean THEN
-        RETURN;
-    ELSIF NOT EXISTS (SELECT FROM ha.node_catalog) THEN
-        RETURN;
-    END IF;
-    FOR dropped IN
-        SELECT d.objid, d.object_identity FROM pg_event_trigger_dropped_objects() d
-         WHERE d.object_type = 'table' AND d.objid IN (SELECT relation FROM ha.replication_set_tables)
-    LOOP
-        IF (ha.schema_mode() = 'automatic' AND current_setting('ha.replicate_ddl', true)::boolean) IS NOT TRUE THEN
-            RAISE WARNING 'table % is no longer replicated', dropped.object_identity
-                USING DETAIL = 'A dropped table leaves its replication sets and loses its merge rules and resolvers.',
-                      HINT = 'If the restore creates it again, add it with ha.repset_add_table() and set its rules.';
-        ELSIF dropped.objid IN (
-            SELECT t.relation FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id)
-             WHERE s.set_name <> 'default' OR t.columns IS NOT NULL OR t.row_filter IS NOT NULL OR NOT t.include_partitions
-            UNION ALL SELECT relation FROM ha.column_merge_rules
-            UNION ALL SELECT relation FROM ha.resolver_catalog)
-        THEN
-            RAISE WARNING 'table % loses its replication rules', dropped.object_identity
-                USING DETAIL = 'If the restore creates it again, it is in the set "default" only, without a row filter, '
-                               'a column list, merge rules or resolvers.',
-                      HINT = 'Set them again on each node.';
-        END IF;
-    END LOOP;
-END
-$$;
+-- obj_description() would be planned again for each object.
+CREATE OR REPLACE VIEW ha.large_object_access AS
+    SELECT m.oid AS large_object, m.lomowner::pg_catalog.regrole AS owner, acl.grantees, acl.grantors,
+           CASE WHEN m.lomacl IS NOT NULL THEN coalesce(acl.privileges, '{}') END AS privileges,
+           (SELECT d.description FROM pg_catalog.pg_description d
+             WHERE d.objoid = m.oid AND d.classoid = 'pg_catalog.pg_largeobject'::pg_catalog.regclass::pg_catalog.oid
+               AND d.objsubid = 0) AS comment
+      FROM pg_catalog.pg_largeobject_metadata m,
+           LATERAL (SELECT array_agg(grantee::pg_catalog.regrole ORDER BY place),
+                           array_agg(grantor::pg_catalog.regrole ORDER BY place), array_agg(letters ORDER BY place)
+                      FROM (SELECT grantee, grantor, min(ordinality) AS place,
+                                   string_agg(CASE privilege_type WHEN 'SELECT' THEN 'r' ELSE 'w' END
+                                              || CASE WHEN is_grantable THEN '*' ELSE '' END, '' ORDER BY ordinality) AS letters
+                              FROM pg_catalog.aclexplode(m.lomacl) WITH ORDINALITY
+                             GROUP BY grantee, grantor) item) acl (grantees, grantors, privileges);
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

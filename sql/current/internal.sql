@@ -142,7 +142,7 @@ DECLARE
     member record;
     found_detail text;
 BEGIN
-    IF current_setting('ha.node_name', true) IS NULL OR pg_relation_size('ha.replication_set_tables') = 0 THEN
+    IF current_setting('ha.node_name', true) IS NULL THEN
         RETURN;
     END IF;
     FOR member IN
@@ -551,9 +551,6 @@ AS $function$
 DECLARE
     altered regclass;
 BEGIN
-    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.waiting_row_entries') = 0 THEN
-        RETURN;
-    END IF;
     UPDATE ha.column_merge_rules r SET column_name = a.attname
       FROM pg_attribute a
      WHERE a.attrelid = r.relation AND a.attnum = r.column_number AND NOT a.attisdropped
@@ -632,16 +629,7 @@ DECLARE
     lost record;
     found_detail text;
 BEGIN
-    IF pg_relation_size('ha.column_merge_rules') + pg_relation_size('ha.dead_row_entries')
-       + pg_relation_size('ha.exempt_tables') + pg_relation_size('ha.local_schemas')
-       + pg_relation_size('ha.replication_set_sequences') + pg_relation_size('ha.replication_set_tables')
-       + pg_relation_size('ha.residency_rules') + pg_relation_size('ha.resolver_catalog')
-       + pg_relation_size('ha.row_versions') + pg_relation_size('ha.sequence_kinds')
-       + pg_relation_size('ha.sequence_states') + pg_relation_size('ha.table_consistency')
-       + pg_relation_size('ha.waiting_row_entries') = 0
-    THEN
-        RETURN;
-    END IF;
+    -- The library skips this function while its tables are empty: src/hooks/idle_triggers.rs lists them.
     -- As arrays, by which indexes are searched: a join would read all of a large set for each dropped table.
     SELECT array_agg(objid) FILTER (WHERE object_type IN ('table', 'materialized view')),
            array_agg(objid) FILTER (WHERE object_type = 'sequence')
@@ -907,7 +895,9 @@ CREATE VIEW ha.large_object_access AS
             WHEN m.lomacl IS NOT NULL THEN COALESCE(acl.privileges, '{}'::text[])
             ELSE NULL::text[]
         END AS privileges,
-    obj_description(m.oid, 'pg_largeobject'::name) AS comment
+    ( SELECT d.description
+           FROM pg_description d
+          WHERE d.objoid = m.oid AND d.classoid = 'pg_largeobject'::regclass::oid AND d.objsubid = 0) AS comment
    FROM pg_largeobject_metadata m,
     LATERAL ( SELECT array_agg(item.grantee::regrole ORDER BY item.place) AS array_agg,
             array_agg(item.grantor::regrole ORDER BY item.place) AS array_agg,
@@ -1793,9 +1783,6 @@ AS $function$
 DECLARE
     lost record;
 BEGIN
-    IF pg_relation_size('ha.resolver_catalog') = 0 THEN
-        RETURN;
-    END IF;
     CASE tg_event
     WHEN 'ddl_command_start' THEN
         UPDATE ha.resolver_catalog r SET altered_function = v.function
@@ -1862,9 +1849,7 @@ DECLARE
     dropped record;
 BEGIN
     -- Dumps turn check_function_bodies off.
-    IF current_setting('check_function_bodies')::boolean THEN
-        RETURN;
-    ELSIF NOT EXISTS (SELECT FROM ha.node_catalog) THEN
+    IF current_setting('check_function_bodies')::boolean OR NOT EXISTS (SELECT FROM ha.node_catalog) THEN
         RETURN;
     END IF;
     FOR dropped IN

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use pgrx::pg_guard;
 use pgrx::pg_sys::{self, FmgrHookEventType, Oid};
 
+use super::idle_triggers;
 use crate::logical::consistency::redirect as consistency;
 use crate::pg::function::{self, Function};
 use crate::pg::own_snapshot;
@@ -65,7 +66,11 @@ unsafe extern "C-unwind" fn on_call(
     // SAFETY: the server's record of the function that it calls.
     let oid = unsafe { (*function).fn_oid };
     match event {
-        FmgrHookEventType::FHET_START => begin_call(oid),
+        FmgrHookEventType::FHET_START => {
+            // SAFETY: nothing else refers to the record during the hook.
+            idle_triggers::before_call(unsafe { &mut *function });
+            begin_call(oid);
+        }
         FmgrHookEventType::FHET_END => process_state::after_call(oid),
         _ => {}
     }

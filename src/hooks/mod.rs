@@ -2,6 +2,7 @@
 
 pub(crate) mod executor;
 pub(crate) mod function_call;
+mod idle_triggers;
 pub(crate) mod object_access;
 pub(crate) mod permissions;
 pub(crate) mod planner;

@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use pgrx::{pg_guard, pg_sys};
 
+use super::idle_triggers;
 use crate::group::consumers;
 use crate::group::fence::{self, notifications, sequences};
 use crate::group::slot_sync::wait as slot_wait;
@@ -161,6 +162,9 @@ extern "C-unwind" fn object_changed(
         pg_sys::ObjectAccessType::OAT_POST_ALTER => ddl::capture::note(Access::Altered(class, object)),
         pg_sys::ObjectAccessType::OAT_DROP => ddl::capture::note(Access::Dropped(class, object)),
         _ => {}
+    }
+    if class == INHERITS {
+        idle_triggers::note_inheritance();
     }
     if may_change_label(access, class, sub_id) {
         labels::note_changed(object);
