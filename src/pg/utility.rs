@@ -278,8 +278,19 @@ impl Statement {
 
     /// Its own text, without the other statements of the query string.
     pub(crate) fn text(&self) -> String {
-        // SAFETY: the statement and its nul-terminated string are alive (see `new`).
-        let (query, planned) = unsafe { (CStr::from_ptr(self.query).to_bytes(), &*self.planned) };
+        // SAFETY: the statement is alive (see `new`).
+        let planned = unsafe { &*self.planned };
+        // Measuring the whole string for each of its statements would take quadratic time.
+        if self.is_top_level()
+            && let Ok(start) = usize::try_from(planned.stmt_location)
+            && let Ok(length @ 1..) = usize::try_from(planned.stmt_len)
+        {
+            // SAFETY: the parser has found a client's statement at this place of the string.
+            let own = unsafe { std::slice::from_raw_parts(self.query.add(start).cast::<u8>(), length) };
+            return encoding::decode(own.trim_ascii());
+        }
+        // SAFETY: the nul-terminated string is alive too.
+        let query = unsafe { CStr::from_ptr(self.query) }.to_bytes();
         let rest = usize::try_from(planned.stmt_location)
             .ok()
             .and_then(|start| query.get(start..));
