@@ -1,7 +1,7 @@
-//! What consistency knows of the group behind a subscription.
+//! What is known of the group behind a subscription.
 
 use std::sync::atomic::Ordering::{Acquire, Release};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 
 use pg_ha_model::Epoch;
 use pg_ha_replication::consistency::lease::Ticket;
@@ -29,6 +29,8 @@ pub(crate) struct PeerGroup {
     pub(crate) unheard: Guarded<Unheard>,
     /// Until when it counts as keeping up, in milliseconds of CLOCK_BOOTTIME. Written by the token worker.
     pub(crate) keeps_up_until: AtomicU64,
+    /// Up to when it needs no tombstones for other groups' deletes, see [`pg_ha_replication::conflict::settled`].
+    pub(crate) settled_until: AtomicI64,
     /// By class of tables: the last local transaction that has applied its changes to a strict one.
     pub(crate) last_applied: [AtomicU32; TABLE_CLASSES],
 }
@@ -53,6 +55,7 @@ impl PeerGroup {
         self.begin_stream(0);
         self.epoch.store(0, Release);
         self.keeps_up_until.store(0, Release);
+        self.settled_until.store(0, Release);
         self.unheard.write(|unheard| *unheard = Unheard::default());
         self.lease_request
             .write(|request| *request = HeardRequest::default());

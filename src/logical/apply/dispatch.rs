@@ -14,12 +14,13 @@ mod truncate;
 mod two_phase;
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::apply::skip::SkipAction;
 use pg_ha_replication::conflict::clock_floor::lead;
-use pg_ha_replication::conflict::types::VersionVector;
+use pg_ha_replication::conflict::settled::{PeerReport, settled_until};
+use pg_ha_replication::conflict::types::{COMMIT_ORDER_MARGIN, VersionVector};
 use pg_ha_replication::protocol::codec::{Begin, Commit, Decoder, Logical, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
@@ -359,6 +360,7 @@ impl Dispatcher {
         self.accept_floor(PgTimestamp(message.floor));
         watermarks::set_reported_gap(self.stream.provider, PgTimestamp(message.gap_end.unwrap_or(0)));
         self.stream.knows_gap_end = message.gap_end.is_some();
+        self.note_settled(&message, content);
         let here = self.stream.origins.here().get();
         self.stream.provider_received = PgTimestamp(message.received.get(&here).copied().unwrap_or(0));
         // The provider relies on this, and an earlier primary with a faster clock may have promised it.
@@ -395,6 +397,34 @@ impl Dispatcher {
         if newer && (tombstone_hints::any_tombstone() || watermarks::force_pruned() > PgTimestamp::BEGIN) {
             self.save_seen();
         }
+    }
+
+    /// Publishes up to when the provider needs no tombstones for other nodes' deletes.
+    fn note_settled(&mut self, message: &WatermarkMessage, content: &[u8]) {
+        // The changes that this stream skips for a table copy are applied later, against the tombstones.
+        if self.stream.retry.is_some() || self.tables.has_sync_states() {
+            return;
+        }
+        let Some(subscribers) = messages::subscribers_in_watermark(content) else {
+            return;
+        };
+        if self.stream.overlapping.refresh().is_err() {
+            return;
+        }
+        let report = PeerReport {
+            peer: self.stream.provider,
+            floor: PgTimestamp(message.floor),
+            applied: &message.applied,
+            subscribers: &subscribers,
+        };
+        let providers = self.stream.overlapping.providers();
+        let until = settled_until(
+            &report,
+            self.stream.origins.here(),
+            &providers,
+            COMMIT_ORDER_MARGIN,
+        );
+        self.stream.shared.peer.settled_until.fetch_max(until.0, AcqRel);
     }
 
     /// Records the provider's promise not to commit before `floor`. One from the future counts only when its time has

@@ -129,6 +129,11 @@ pub(crate) trait ConflictResolver {
         None
     }
 
+    /// Whether the change is a delete that every other node is past, see [`pg_ha_replication::conflict::settled`].
+    fn is_settled(&self) -> bool {
+        false
+    }
+
     /// Whether this is an attempt to unpark a row rather than a change.
     fn is_unparking(&self) -> bool {
         false

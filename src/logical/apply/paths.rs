@@ -130,6 +130,8 @@ pub(super) struct OverlappingSubscriptions {
     locked: Option<NodeId>,
     /// A cache of all paths of shared origins.
     path_origins: HashMap<NodeId, Vec<(String, Origin)>>,
+    /// The provider's deletes up to this time are known to be settled, given these subscriptions.
+    settled_until: PgTimestamp,
 }
 
 impl OverlappingSubscriptions {
@@ -144,6 +146,7 @@ impl OverlappingSubscriptions {
             copied: HashMap::new(),
             locked: None,
             path_origins: HashMap::new(),
+            settled_until: PgTimestamp::BEGIN,
         }
     }
 
@@ -178,6 +181,7 @@ impl OverlappingSubscriptions {
             .collect();
         self.recorded_origins = applied_changes::origins()?;
         self.path_origins.clear();
+        self.settled_until = PgTimestamp::BEGIN;
         Ok(())
     }
 
@@ -244,6 +248,55 @@ impl OverlappingSubscriptions {
             .map(|path| shmem::watermarks::reached(path.sources.provider))
             .min()
             .unwrap_or(PgTimestamp(i64::MAX))
+    }
+
+    /// The providers of all subscriptions, this one's too.
+    pub(super) fn providers(&self) -> Vec<NodeId> {
+        self.paths.iter().map(|path| path.sources.provider).collect()
+    }
+
+    /// Whether a delete that the provider committed at this time is [settled](pg_ha_replication::conflict::settled).
+    pub(super) fn is_settled(&mut self, time: PgTimestamp) -> bool {
+        if time > self.settled_until {
+            self.settled_until = self.settled_beyond(time).unwrap_or(self.settled_until);
+        }
+        time <= self.settled_until
+            && !shmem::tombstone_hints::subscription_is_beginning()
+            && self.generation == Some(generation())
+    }
+
+    /// The time up to which the provider's deletes are settled, if that is at least `time`.
+    fn settled_beyond(&self, time: PgTimestamp) -> Option<PgTimestamp> {
+        let mut until = PgTimestamp(i64::MAX);
+        let mut others = self
+            .paths
+            .iter()
+            .filter(|path| path.subscription_id != self.subscription_id);
+        // The reports come first, since only in a backlog are they so far.
+        for other in others.clone() {
+            let shared = shmem::subscription::find(other.subscription_id)?;
+            let reported = PgTimestamp(shared.peer.settled_until.load(Acquire));
+            until = Some(until.min(reported)).filter(|until| *until >= time)?;
+        }
+        // A forwarded change, a second subscription to a provider or a retry can arrive out of its origin's order.
+        let is_only_path = |path: &SubscriptionInfo| {
+            let to_provider = self
+                .paths
+                .iter()
+                .filter(|it| it.sources.provider == path.sources.provider);
+            path.sources.wanted.is_empty() && to_provider.count() == 1
+        };
+        if !self.has_others()
+            || !self.paths.iter().all(is_only_path)
+            || shmem::watermarks::any_held().is_some()
+        {
+            return None;
+        }
+        // A report's floor counts only when its time has come.
+        others.try_fold(until, |until, other| {
+            let applied = shmem::watermarks::applied_watermark_of(other.sources.provider);
+            Some(until.min(applied)).filter(|until| *until >= time)
+        })
     }
 
     /// Locks the origin of the transaction that begins in a frame, if other appliers can deliver it too. Returns false

@@ -164,6 +164,8 @@ pub(crate) struct StreamResolver<'j> {
     left_older: bool,
     /// The transaction is not visible on the provider yet, so no fetched row includes its changes.
     pub(super) unseen: bool,
+    /// See [`ConflictResolver::is_settled`].
+    pub(super) is_settled: bool,
     /// The true versions of frozen rows whose age was in doubt: at the change's key, and at the one that it leaves.
     dated: [Option<RowVersion>; 2],
     /// The change has met a row with another key that may be newer, or far older.
@@ -200,6 +202,7 @@ impl<'j> StreamResolver<'j> {
             left: None,
             left_older: false,
             unseen: false,
+            is_settled: false,
             dated: [None; 2],
             has_undated_rival: false,
             detected: Vec::new(),
@@ -676,6 +679,10 @@ impl ConflictResolver for StreamResolver<'_> {
 
     fn generation_start(&self) -> Option<Tombstone> {
         self.generation_start
+    }
+
+    fn is_settled(&self) -> bool {
+        self.is_settled
     }
 
     fn own_version(&self) -> Version {

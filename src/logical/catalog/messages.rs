@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use pg_ha_model::{NodeId, slot_name};
 use serde::{Deserialize, Serialize};
 
 use crate::pg::origin;
+use crate::pg::slot::view;
 use crate::pg::spi::Error;
 
 /// The logical message by which a subscriber learns whether the provider's commits wait for it; `on` or `off`.
@@ -66,12 +68,36 @@ pub(crate) struct WatermarkMessage {
     pub(crate) received: BTreeMap<u16, i64>,
 }
 
+/// A [`WatermarkMessage`] as it is sent.
+#[derive(Serialize)]
+struct SentWatermark<'m> {
+    #[serde(flatten)]
+    message: &'m WatermarkMessage,
+    /// The ids of the nodes that have a slot here after the floor was taken; 0 stands for an unknown one.
+    subscribers: Vec<u16>,
+}
+
+/// The subscribers that the content of a watermark message names. Old messages do not say.
+pub(crate) fn subscribers_in_watermark(content: &[u8]) -> Option<Vec<u16>> {
+    #[derive(Deserialize)]
+    struct Received {
+        subscribers: Vec<u16>,
+    }
+    let received: Received = serde_json::from_slice(content).ok()?;
+    Some(received.subscribers)
+}
+
 /// Writes the watermark message. It is not transactional, and the caller does not wait for it to be durable.
 pub(crate) fn emit_watermark(message: &WatermarkMessage) -> Result<(), Error> {
-    let content = serde_json::to_string(message).map_err(|error| Error::Content {
-        table: "the watermark message",
-        reason: error.to_string(),
-    })?;
+    let subscribers = view::confirmed(None)?
+        .iter()
+        .map(|slot| slot_name::subscriber_of(&slot.slot_name).map_or(0, NodeId::get))
+        .collect();
+    let content =
+        serde_json::to_string(&SentWatermark { message, subscribers }).map_err(|error| Error::Content {
+            table: "the watermark message",
+            reason: error.to_string(),
+        })?;
     origin::log_message(WATERMARK_MESSAGE, &content, false);
     Ok(())
 }

@@ -9,6 +9,7 @@ use pgrx::{IntoDatum, pg_sys};
 use super::recent_tombstones;
 use super::tombstones::{self, column};
 use crate::node::release::has_catalog;
+use crate::pg::compat::heap::InsertOptions;
 use crate::pg::process_cell::ProcessCell;
 use crate::pg::{inval, unguarded, xact};
 use crate::shmem::tombstone_hints;
@@ -149,7 +150,9 @@ impl EntryWriter {
             let tuple = pg_sys::heap_form_tuple((*self.heap).rd_att, values, nulls);
             match self.indexes {
                 Indexes::Extension(index) => {
-                    pg_sys::heap_insert(self.heap, tuple, self.command, 0, core::ptr::null_mut());
+                    // No stream carries tombstones, so no walsender has to decode them.
+                    let options = pg_sys::TABLE_INSERT_NO_LOGICAL as InsertOptions;
+                    pg_sys::heap_insert(self.heap, tuple, self.command, options, core::ptr::null_mut());
                     pg_sys::index_insert(
                         index,
                         values,

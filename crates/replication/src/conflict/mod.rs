@@ -25,6 +25,7 @@ mod merge;
 mod resolve;
 mod resolver;
 mod seen;
+pub mod settled;
 #[cfg(test)]
 mod tests;
 pub mod tombstone_batch;

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::special_cases::{cut_all, heal_all, prepare};
-use crate::harness::cluster::Plan;
+use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::compare;
 use crate::harness::node::{Node, Stop};
 use crate::harness::wait::{self, Probe, TIMEOUT};
@@ -36,6 +36,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         single_deletes,
     )
     .full_only(),
+    Scenario::new(
+        "settled_deletes",
+        "a delete that all other nodes are past still gets a tombstone, or one that a node may need gets none",
+        settled,
+    ),
     Scenario::new(
         "bulk_delete_limits",
         "batches pile up until every lookup is slow, or a full buffer loses tombstones",
@@ -350,4 +355,60 @@ fn pruned_after_vacuum(stage: &Stage) -> Result<()> {
     node.exec("VACUUM ha.dead_row_entries")?;
     add(1)?;
     keep(2, "5000 | 1")
+}
+
+/// Runs `deletes` on n1 while n2 does not receive, and lets n2 apply them once n3 has reported that it is past them.
+fn apply_late(cluster: &Cluster, deletes: &str, hears_third: bool) -> Result<()> {
+    let one = cluster.node(1)?;
+    let two = cluster.node(2)?;
+    disable(cluster, one, two)?;
+    one.exec(deletes)?;
+    let now = one.number("SELECT (extract(epoch FROM clock_timestamp()) * 1e6)::bigint - 946684800000000")?;
+    let is_past = format!(
+        "SELECT count(*) FROM ha.seen_origins JOIN ha.subscription_catalog USING (subscription_id)
+          WHERE provider_node_id = 3 AND settled > {now}"
+    );
+    wait::until("n3 reports a watermark after the deletes", TIMEOUT, || {
+        // An idle node reports only once a minute.
+        cluster.everywhere("SELECT pg_current_xact_id()")?;
+        Ok(Probe::when(one.number(&is_past)? == 1, "n1 has no such report"))
+    })?;
+    if hears_third {
+        cluster.sync(3, 2)?;
+    }
+    enable(one, two)?;
+    cluster.sync(1, 2)
+}
+
+fn settled(stage: &Stage) -> Result<()> {
+    let schema = format!("{TABLE}; CREATE TABLE counters (id int PRIMARY KEY, n int)");
+    let cluster = prepare(stage, Plan::nodes(3), &schema, &["t", "counters"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('counters', 'n', 'delta')")?;
+    let one = cluster.node(1)?;
+    let two = cluster.node(2)?;
+    let three = cluster.node(3)?;
+    one.exec("INSERT INTO t SELECT generate_series(1, 400); INSERT INTO counters VALUES (1, 0)")?;
+    cluster.sync_all()?;
+
+    apply_late(
+        &cluster,
+        "DELETE FROM t WHERE id > 100; DELETE FROM counters",
+        true,
+    )?;
+    expect_tombstones(two, "t", "SELECT 1 WHERE false")?;
+    expect_tombstones(two, "counters", "VALUES (1)")?;
+
+    // An older update is still to come from n3.
+    disable(&cluster, three, two)?;
+    three.exec("UPDATE t SET v = 'older' WHERE id = 1")?;
+    apply_late(&cluster, "DELETE FROM t WHERE id = 1", false)?;
+    enable(three, two)?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT count(*) FROM t", "99")?;
+
+    // The reader of this slot could copy the table from n2, and then get older changes of n3.
+    three.exec("SELECT pg_create_logical_replication_slot('newcomer', 'pg_ha')")?;
+    apply_late(&cluster, "DELETE FROM t WHERE id = 2", true)?;
+    expect_tombstones(two, "t", "VALUES (1), (2)")?;
+    compare::identical(&cluster, &["t", "counters"])
 }

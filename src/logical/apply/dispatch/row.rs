@@ -12,7 +12,7 @@ use crate::logical::apply::exec::table::RowChange;
 use crate::logical::apply::exec::target::{LookupKey, Target};
 use crate::logical::apply::preimage::OwnedPreImage;
 use crate::logical::apply::resolve::{CausalContext, StreamResolver};
-use crate::shmem::watermarks;
+use crate::shmem::{tombstone_hints, watermarks};
 
 fn is_missing(conflict: Conflict) -> bool {
     matches!(
@@ -103,6 +103,11 @@ impl Dispatcher {
             &mut self.stream.origins,
         )
         .with_pre_image(pre_image);
+        resolver.is_settled = operation == Operation::Delete
+            && tombstone_hints::records_remote()
+            && !is_prepare
+            && self.stream.retry.is_none()
+            && self.stream.overlapping.is_settled(remote.timestamp);
         let is_tentative = is_prepare || self.stream.is_writer;
         let outcome = if is_tentative {
             // Do not fetch TOAST values. Those of a prepared transaction are not visible on the provider.

@@ -270,13 +270,9 @@ impl Applying<'_> {
         if plan.write == WriteAction::Nothing && plan.tombstone.is_some() {
             self.relay_missed_delete(change.search)?;
         }
-        let tombstone = plan
-            .tombstone
-            .or(own_delete)
-            // The tombstone separates row generations, even with only two nodes.
-            .filter(|tombstone| {
-                tombstone.version != own || tombstone_hints::records_remote() || !target.merges.is_empty()
-            });
+        let tombstone = plan.tombstone.or(own_delete);
+        let tombstone =
+            tombstone.filter(|tombstone| tombstone.version != own || self.needs_tombstone(resolver));
         if version.is_none() && tombstone.is_none() || self.root.is_none() {
             return Ok(());
         }
@@ -315,6 +311,13 @@ impl Applying<'_> {
             tombstones::record_version((root, target.oid), &key.exact, version.timestamp().0, node, nulls);
         }
         Ok(())
+    }
+
+    /// Whether the delete that is being applied must be recorded.
+    fn needs_tombstone(&self, resolver: &dyn ConflictResolver) -> bool {
+        // The tombstone separates row generations, even with only two nodes.
+        !self.target.merges.is_empty()
+            || tombstone_hints::records_remote() && (!resolver.is_settled() || self.has_parked())
     }
 
     /// After an insert, checks that no transaction inserted and deleted the same key since the lookup. The insert
