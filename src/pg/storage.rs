@@ -173,9 +173,7 @@ pub(crate) unsafe fn insert_rewritten(
     unsafe {
         if let Some(constraints) = (*(*(*result).ri_RelationDesc).rd_att).constr.as_ref() {
             if constraints.has_generated_stored {
-                pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    ExecComputeStoredGenerated(result, estate, row, pg_sys::CmdType::CMD_INSERT)
-                });
+                compute_generated(result, estate, row);
             }
             // The server cannot leave out one NOT NULL constraint, and the origin has checked the others.
             if !has_excused_null((*(*result).ri_RelationDesc).rd_att, row) {
@@ -183,6 +181,23 @@ pub(crate) unsafe fn insert_rewritten(
             }
         }
         insert_row(result, row, estate, pg_sys::TABLE_INSERT_NO_LOGICAL);
+    }
+}
+
+/// Computes the stored generated columns of a new row.
+///
+/// # Safety
+/// The table of `result` has such columns, and `row` holds a row of it.
+pub(crate) unsafe fn compute_generated(
+    result: *mut pg_sys::ResultRelInfo,
+    estate: *mut pg_sys::EState,
+    row: *mut TupleTableSlot,
+) {
+    // SAFETY: the caller's promise.
+    unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| {
+            ExecComputeStoredGenerated(result, estate, row, pg_sys::CmdType::CMD_INSERT)
+        });
     }
 }
 

@@ -416,3 +416,36 @@ fn faults_are_named() {
         }
     );
 }
+
+/// The sizes of the runs in a frame of inserts into these relations, 1 for a single insert. Each row has one value.
+fn runs(relations: &[u32], value_bytes: usize) -> Vec<usize> {
+    let mut encoder = Encoder::new();
+    for (number, relation) in relations.iter().enumerate() {
+        encoder.start_insert(*relation, 1);
+        encoder.text(&vec![number as u8; value_bytes]);
+        encoder.finish_message().unwrap();
+    }
+    let mut singly = Decoder::new(encoder.as_bytes());
+    let mut decoder = singly.clone();
+    let mut sizes = Vec::new();
+    while let Some(message) = decoder.next().unwrap() {
+        let messages = match decoder.insert_run(&message) {
+            Some(run) => run.messages().collect(),
+            None => vec![message],
+        };
+        sizes.push(messages.len());
+        for message in messages {
+            assert_eq!(singly.next().unwrap(), Some(message));
+        }
+    }
+    assert_eq!(singly.next().unwrap(), None);
+    sizes
+}
+
+#[test]
+fn runs_of_inserts_end_at_another_relation_and_at_their_limits() {
+    assert_eq!(runs(&[7, 7, 7, 8, 8, 8, 8, 8, 7], 1), [1, 1, 1, 5, 1]);
+    assert_eq!(runs(&[7; 1002], 1), [1000, 1, 1]);
+    assert_eq!(runs(&[7; 9], 10_000), [7, 1, 1]);
+    assert_eq!(runs(&[7; 5], 40_000), [1; 5]);
+}

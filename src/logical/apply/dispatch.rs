@@ -6,6 +6,7 @@ mod ddl;
 mod dedup;
 mod drawn;
 mod early;
+pub(super) mod inserts;
 mod parallel;
 mod quarantine;
 mod row;
@@ -207,7 +208,7 @@ impl Dispatcher {
         self.start_frame(again, mode);
         let mut decoder = Decoder::new(frame);
         while let Some(message) = decoder.next()? {
-            self.next(&message, progress)?;
+            inserts::next(self, &message, &mut decoder, progress)?;
         }
         Ok(())
     }

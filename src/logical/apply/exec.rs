@@ -5,6 +5,7 @@
 #![allow(unsafe_code)]
 
 pub(crate) mod applying;
+pub(crate) mod batch;
 pub(crate) mod build_tuple;
 mod change;
 mod checks;
@@ -16,6 +17,7 @@ pub(crate) mod error_context;
 pub(crate) mod estate_cache;
 mod find;
 pub(crate) mod foreign_writes;
+mod free_keys;
 pub(crate) mod json;
 pub(crate) mod lookup;
 mod merge;
@@ -186,6 +188,24 @@ impl OpenTarget {
             );
         }
         Ok(outcome)
+    }
+
+    /// Inserts some of a batch's first rows at once, and returns their number. See [`batch`].
+    pub(crate) fn insert_batch(
+        &mut self,
+        target: &target::Target,
+        batch: &mut batch::Batch<'_, '_>,
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<usize, ApplyError> {
+        // The first row may complete the move of a row to another partition.
+        if !target.has_independent_rows || referrers::pending() > 0 {
+            return Ok(0);
+        }
+        let _context = error_context::ContextGuard(|| format!("INSERT into table \"{}\"", target.name));
+        match self {
+            OpenTarget::Plain(table) => table.applying(target, |table| batch::insert(table, batch, resolver)),
+            OpenTarget::Partitioned(table) => table.insert_batch(target, batch, resolver),
+        }
     }
 
     /// Closes it; locks stay until the end of the transaction.

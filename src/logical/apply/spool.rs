@@ -13,7 +13,7 @@ use pg_ha_replication::apply::spool::{SpoolAction, SpoolFull, SpoolIndex, SpoolL
 use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCommit};
 use pgrx::PgSqlErrorCode;
 
-use super::dispatch::Dispatcher;
+use super::dispatch::{Dispatcher, inserts};
 use super::early::Feeder;
 use super::error::{ApplierError, out_of_order, undecodable};
 use super::feedback::Positions;
@@ -289,7 +289,7 @@ impl Spool {
                 spooled.each(|frame| {
                     let mut decoder = Decoder::new(frame);
                     while let Some(message) = decoder.next()? {
-                        apply.next(&message, positions)?;
+                        inserts::next(apply, &message, &mut decoder, positions)?;
                     }
                     bgworker::handle_interrupts(0);
                     Ok(())
@@ -381,7 +381,9 @@ pub(super) fn chunk(
     positions: &mut Positions,
 ) -> Result<(), ApplierError> {
     apply.prefetch([frame]);
-    each_of_chunk(frame, aborted, &mut |message| apply.next(message, positions))
+    read_chunk(frame, aborted, |message, rest| {
+        inserts::next(apply, message, rest, positions)
+    })
 }
 
 /// Visits the messages of a chunk, except for those of aborted subtransactions.
@@ -390,14 +392,23 @@ pub(super) fn each_of_chunk(
     aborted: &HashSet<u32>,
     visit: &mut dyn FnMut(&Message<'_>) -> Result<(), ApplierError>,
 ) -> Result<(), ApplierError> {
+    read_chunk(frame, aborted, |message, _| visit(message))
+}
+
+/// Like [`each_of_chunk`]. `visit` may take further changes from the decoder, up to the next `StreamStart`.
+fn read_chunk<'f>(
+    frame: &'f [u8],
+    aborted: &HashSet<u32>,
+    mut visit: impl FnMut(&Message<'f>, &mut Decoder<'f>) -> Result<(), ApplierError>,
+) -> Result<(), ApplierError> {
     let mut decoder = Decoder::new(frame);
     let mut counts = true;
     while let Some(message) = decoder.next()? {
         match message {
             Message::StreamStart(start) => counts = aborted.is_empty() || !aborted.contains(&start.subxid),
             // Later changes need the table description even if its subtransaction aborted.
-            Message::Relation(_) => visit(&message)?,
-            _ if counts => visit(&message)?,
+            Message::Relation(_) => visit(&message, &mut decoder)?,
+            _ if counts => visit(&message, &mut decoder)?,
             _ => {}
         }
     }

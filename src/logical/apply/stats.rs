@@ -23,17 +23,28 @@ struct CountEntry {
 impl Counts {
     /// A row was written.
     pub(super) fn wrote(&mut self, operation: Operation, table: Option<&'static TableCounters>) {
+        self.wrote_many(operation, table, 1);
+    }
+
+    /// So many rows were written.
+    #[inline]
+    pub(super) fn wrote_many(
+        &mut self,
+        operation: Operation,
+        table: Option<&'static TableCounters>,
+        rows: u64,
+    ) {
         let address = |table: Option<&'static TableCounters>| table.map(std::ptr::from_ref);
         let same =
             |entry: &&mut CountEntry| entry.operation == operation && address(entry.table) == address(table);
         // The last one first: rows of one table come one after the other.
         if let Some(entry) = self.of.iter_mut().rev().find(same) {
-            entry.rows += 1;
+            entry.rows += rows;
         } else {
             self.of.push(CountEntry {
                 operation,
                 table,
-                rows: 1,
+                rows,
             });
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod apply_errors;
 pub(crate) mod compression;
 pub(crate) mod delay_and_skip;
 pub(crate) mod early;
+pub(crate) mod insert_batches;
 pub(crate) mod interleaved;
 pub(crate) mod lag_control;
 pub(crate) mod large_objects;
@@ -53,6 +54,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     compression::SCENARIOS,
     delay_and_skip::SCENARIOS,
     apply_errors::SCENARIOS,
+    insert_batches::SCENARIOS,
     one_way::SCENARIOS,
     mixed_sets::SCENARIOS,
     interleaved::SCENARIOS,

@@ -6,11 +6,11 @@ use pg_ha_model::{Lsn, PgTimestamp};
 use pg_ha_replication::apply::parallel::plan::{Eligibility, Planned, RowKey, RunPlan, RunStart};
 use pg_ha_replication::apply::parallel::share::{Share, Task};
 use pg_ha_replication::conflict::types::VersionVector;
-use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
+use pg_ha_replication::protocol::codec::{Begin, Decoder, InsertRun, Message};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
 use super::two_phase::open_transaction;
-use super::{ApplierError, Dispatcher, Progress, row_change};
+use super::{ApplierError, Dispatcher, Progress, inserts, row_change};
 use crate::logical::apply::exec;
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::target::{LookupKey, Target};
@@ -137,6 +137,12 @@ impl Dispatcher {
         self.begin_ahead(&begin)?;
         while let Some(message) = decoder.next()? {
             self.stream.check.observe(&message)?;
+            if let Some(run) = decoder.insert_run(&message) {
+                let awaited = run.rows.iter().map(|_| waits.next().unwrap_or(task.number));
+                turn.await_commits(awaited.max().unwrap_or(task.number))?;
+                self.inserts_ahead(&run)?;
+                continue;
+            }
             if let Some((relation, change)) = row_change(&message, InsertMode::Optimistic) {
                 turn.await_commits(waits.next().unwrap_or(task.number))?;
                 self.row_ahead(relation, change)?;
@@ -173,6 +179,20 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// The first row has passed the stream check.
+    fn inserts_ahead(&mut self, run: &InsertRun<'_>) -> Result<(), ApplierError> {
+        for message in run.messages().skip(1) {
+            self.stream.check.observe(&message)?;
+        }
+        let mode = InsertMode::Optimistic;
+        let inserted = run.in_batches(|rows| inserts::insert_batch(self, run.relation, rows, mode))?;
+        if inserted > 0 {
+            self.check_still_ahead(run.relation)?;
+        }
+        let mut rest = run.rows.iter().skip(inserted);
+        rest.try_for_each(|new| self.row_ahead(run.relation, RowChange::Insert(new, mode)))
+    }
+
     fn row_ahead(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), ApplierError> {
         let target = self.tables.open(relation)?.0;
         let lacks_key =
@@ -181,7 +201,11 @@ impl Dispatcher {
             return refuse(format!("table \"{}\" {reason}", target.name));
         }
         self.row(relation, change)?;
-        // The row's partition is locked only now.
+        self.check_still_ahead(relation)
+    }
+
+    /// Checks after a write, since its partition is locked only now.
+    fn check_still_ahead(&self, relation: u32) -> Result<(), ApplierError> {
         let target = self.tables.target(relation)?;
         if let Some(reason) = needs_order(target)? {
             return refuse(format!("table \"{}\" {reason}", target.name));

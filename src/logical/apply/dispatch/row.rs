@@ -162,7 +162,7 @@ fn plan_of(outcome: Outcome, target: &Target) -> Result<Plan, ApplierError> {
 
 impl StreamState {
     /// What the writer of a change of this transaction had seen.
-    fn causal_context<'a>(
+    pub(super) fn causal_context<'a>(
         &self,
         seen: &'a VersionVector,
         open: &'a OpenTransaction,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::VersionVector;
-use pg_ha_replication::protocol::codec::{Begin, Column, Decoder, List, Message, Relation};
+use pg_ha_replication::protocol::codec::{Begin, Column, Decoder, InsertRun, List, Message, Relation};
 use pg_ha_replication::protocol::validate::StreamCheck;
 
 use super::resolver::EarlyResolver;
@@ -17,8 +17,10 @@ use super::{CommitOrder, KIND_COMMIT, log_fallback};
 use crate::group::fence;
 use crate::logical::apply::dispatch::{needs_order, row_change};
 use crate::logical::apply::error::{ApplierError, ClassifiedError};
+use crate::logical::apply::exec::batch::Batch;
 use crate::logical::apply::exec::table::{InsertMode, RowChange};
 use crate::logical::apply::exec::target::{LookupKey, Target};
+use crate::logical::apply::exec::{ApplyError, OpenTarget};
 use crate::logical::apply::relation_map::Tables;
 use crate::logical::apply::stats::Counts;
 use crate::logical::apply::worker::StreamEnds;
@@ -165,7 +167,10 @@ impl EarlyApplier {
                 ReceiveResult::Message(message) => {
                     let mut decoder = Decoder::new(message.get(1..).unwrap_or_default());
                     while let Some(message) = decoder.next()? {
-                        self.message(&message)?;
+                        match decoder.insert_run(&message) {
+                            Some(run) => self.inserts(&run)?,
+                            None => self.message(&message)?,
+                        }
                         self.give_way()?;
                     }
                     fed_at = Instant::now();
@@ -233,14 +238,46 @@ impl EarlyApplier {
         Ok(())
     }
 
+    fn inserts(&mut self, run: &InsertRun<'_>) -> Result<(), ApplierError> {
+        run.messages()
+            .try_for_each(|message| self.check.observe(&message))?;
+        let mode = InsertMode::Optimistic;
+        let inserted = run.in_batches(|rows| {
+            let Some(first) = rows.first() else { return Ok(0) };
+            self.write(
+                run.relation,
+                &RowChange::Insert(first, mode),
+                |table, target, resolver| {
+                    table.insert_batch(target, &mut Batch::new(rows, mode, &mut 0), resolver)
+                },
+            )
+        })?;
+        let mut rest = run.rows.iter().skip(inserted);
+        rest.try_for_each(|new| self.row(run.relation, &RowChange::Insert(new, mode)))
+    }
+
     fn row(&mut self, relation: u32, change: &RowChange<'_, '_>) -> Result<(), ApplierError> {
+        self.write(relation, change, |table, target, resolver| {
+            table.apply(target, change, resolver).map(|_| 1)
+        })?;
+        Ok(())
+    }
+
+    /// Runs `apply`, which writes rows as `change` does and returns their number, unless the table forbids it.
+    fn write(
+        &mut self,
+        relation: u32,
+        change: &RowChange<'_, '_>,
+        apply: impl FnOnce(&mut OpenTarget, &Target, &mut EarlyResolver) -> Result<usize, ApplyError>,
+    ) -> Result<usize, ApplierError> {
+        let mut rows = 0;
         let (target, table, counters) = self.tables.open(relation)?;
         let mut obstacle = obstacle(target, change)?;
         if obstacle.is_none() && target.sync_progress.covers(self.provider, self.position) {
             obstacle = Some("was copied after the transaction may have committed");
         }
         if obstacle.is_none() {
-            table.apply(target, change, &mut self.resolver)?;
+            rows = apply(table, target, &mut self.resolver)?;
             if self.resolver.has_refused || parked_rows::take_touched() {
                 obstacle = Some("has a conflict or a changed key");
             } else if origin::of_changes() != Some(self.origin) {
@@ -253,8 +290,8 @@ impl EarlyApplier {
         if let Some(obstacle) = obstacle {
             return refuse(format!("table \"{}\" {obstacle}", target.name));
         }
-        self.counts.wrote(change.operation(), counters);
-        Ok(())
+        self.counts.wrote_many(change.operation(), counters, rows as u64);
+        Ok(rows)
     }
 
     fn commit(&mut self, order: &CommitOrder) -> Result<(), ApplierError> {

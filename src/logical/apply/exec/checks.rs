@@ -50,6 +50,11 @@ pub(super) fn select(relation: &PgRelation) -> Vec<bool> {
     })
 }
 
+/// Whether all CHECK constraints of a relation without merge columns are valid, and depend on the row alone.
+pub(super) fn are_self_contained(relation: &PgRelation) -> bool {
+    constraints(relation).is_empty() || select(relation).into_iter().all(|is_kept| is_kept)
+}
+
 /// Makes the executor evaluate only the constraints that [`select`] has chosen.
 ///
 /// # Safety

@@ -205,7 +205,7 @@ impl Applying<'_> {
 }
 
 /// Sets the scan keys from these remote columns and returns their hash. None if a value is null, which never matches.
-fn set_keys(
+pub(super) fn set_keys(
     target: &Target,
     columns: &[usize],
     keys: &mut [pg_sys::ScanKeyData],

@@ -12,11 +12,12 @@ use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan, WriteAction};
-use pg_ha_replication::protocol::codec::{OldKind, Tuple};
+use pg_ha_replication::protocol::codec::{InsertRun, OldKind, Tuple};
 use pgrx::pg_sys;
 use pgrx::{PgSqlErrorCode, PgTryBuilder};
 
 use super::applying::Applying;
+use super::batch::{self, Batch};
 use super::change::{key_change_halves, resolve_key_change};
 use super::referrers::{self, Fate};
 use super::table::{InsertMode, KeyChange, OpenTable, RowChange, UpdateResult, is_incomplete};
@@ -150,6 +151,39 @@ impl PartitionedTable {
                 },
                 RowChange::Delete(kind, old) => table.delete(ChangeKind::Delete, (*kind, old), resolver),
             }
+        })
+    }
+
+    /// As [`super::OpenTarget::insert_batch`], for the first rows that belong to one partition.
+    pub(super) fn insert_batch(
+        &mut self,
+        target: &Target,
+        batch: &mut Batch<'_, '_>,
+        resolver: &mut dyn ConflictResolver,
+    ) -> Result<usize, ApplyError> {
+        target.check(Operation::Insert)?;
+        let partitions = &mut self.partitions;
+        self.root.applying(target, |root| {
+            let mut table = Routing { root, partitions };
+            let mut partition = None;
+            let mut count = 0;
+            for row in batch.each() {
+                table.root.build_row(row, false)?;
+                if table.root.missing_column.is_some() {
+                    break;
+                }
+                let oid = table.partition_of_slot();
+                if *partition.get_or_insert(oid) != oid {
+                    break;
+                }
+                count += 1;
+            }
+            let Some(partition) = partition.filter(|_| count >= InsertRun::MIN_ROWS) else {
+                return Ok(0);
+            };
+            batch.rows = &batch.rows[..count];
+            let leaf_idx = table.leaf(partition)?;
+            table.in_leaf(leaf_idx, |leaf, _| batch::insert(leaf, batch, resolver))
         })
     }
 }

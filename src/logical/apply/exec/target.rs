@@ -62,6 +62,8 @@ pub(crate) struct Target {
     pub(super) checks: Vec<bool>,
     /// See [`row_identity::has_row_log`].
     pub(super) has_row_log: bool,
+    /// A new row is built and checked without regard to other rows, so that several can be before any is written.
+    pub(super) has_independent_rows: bool,
     /// By a foreign key.
     pub(super) is_referenced: bool,
     /// Which of the remote columns a key row has, in order.
@@ -254,6 +256,7 @@ impl Target {
                 is_mirrored,
                 checks: Vec::new(),
                 has_row_log: row_identity::has_row_log(relation),
+                has_independent_rows: false,
                 is_referenced: super::referrers::exist((*relation).trigdesc),
                 key_columns: (0..remote.columns.len())
                     .filter(|col_idx| remote.columns[*col_idx].key)
@@ -322,6 +325,7 @@ impl Target {
             }
             target.columns = columns;
             target.map_merges(open);
+            target.has_independent_rows = target.are_rows_independent(open);
             target.depends_on_others = target.has_dependencies(open);
             Ok(target)
         }
@@ -334,6 +338,23 @@ impl Target {
             let sent = self.remote.columns.get(merged.col_idx());
             merged.counted = sent.is_none_or(|column| column.counted);
         }
+    }
+
+    /// See [`Self::has_independent_rows`]. A default, a check or a domain may call a function that reads the table.
+    fn are_rows_independent(&self, open: &PgRelation) -> bool {
+        if !self.defaulted.is_empty() || !self.late.is_empty() || !self.merges.is_empty() {
+            return false;
+        }
+        // Of a mirrored table, only self-contained checks are evaluated.
+        if self.is_mirrored {
+            return true;
+        }
+        let has_domain = self.columns.iter().any(|column| {
+            // SAFETY: the column is one of the open relation's.
+            let type_oid = unsafe { compat::attribute((*open.as_ptr()).rd_att, column.index).atttypid };
+            type_oid.to_u32() >= pg_sys::FirstNormalObjectId && stored_value::may_have_domain(type_oid)
+        });
+        !has_domain && checks::are_self_contained(open)
     }
 
     /// See [`Self::depends_on_others`].

@@ -19,17 +19,7 @@ use crate::logical::conflict::row_versions::{self, KeyDigest};
 use crate::logical::conflict::tombstones;
 use crate::pg::error::or_raise;
 use crate::pg::stored_row::StoredRow;
-use crate::pg::{compat, origin, server};
-
-// Exported by the server and not bound by pgrx.
-unsafe extern "C-unwind" {
-    fn ExecComputeStoredGenerated(
-        result: *mut pg_sys::ResultRelInfo,
-        estate: *mut pg_sys::EState,
-        slot: *mut pg_sys::TupleTableSlot,
-        command: pg_sys::CmdType::Type,
-    );
-}
+use crate::pg::{compat, origin, server, storage};
 
 /// A row that holds a unique value of the new row.
 pub(crate) struct ConflictingRow {
@@ -226,10 +216,7 @@ impl Applying<'_> {
             let (result, estate, row) = (self.result, self.estate, self.built_row());
             let constraints = (*(*self.relation).rd_att).constr;
             if !constraints.is_null() && (*constraints).has_generated_stored {
-                let insert = pg_sys::CmdType::CMD_INSERT;
-                pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                    ExecComputeStoredGenerated(result, estate, row, insert);
-                });
+                storage::compute_generated(result, estate, row);
             }
             for position in 0..usize::try_from((*result).ri_NumIndices).unwrap_or(0) {
                 let index = *(*result).ri_IndexRelationDescs.add(position);

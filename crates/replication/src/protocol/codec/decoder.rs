@@ -3,6 +3,7 @@
 use pg_ha_model::PgTimestamp;
 
 use super::error::{CodecError, DecodeFault};
+use super::insert_run::InsertRun;
 use super::list::List;
 use super::message::{
     Begin, Commit, CommitPrepared, Delete, Hello, Insert, Logical, Message, OldKind, Prepare, Prior,
@@ -15,7 +16,7 @@ use super::{MAX_BODY_BYTES, MAX_COLUMNS, OPTIONAL_TAG, tag};
 use crate::conflict::Tombstone;
 use crate::conflict::types::Version;
 
-/// Reads a frame's messages one by one. Never allocates: messages borrow from the frame, and every length is checked
+/// Reads a frame's messages one by one. Only a run allocates: messages borrow from the frame, and every length is checked
 /// against what is left of it.
 #[derive(Clone)]
 pub struct Decoder<'a> {
@@ -68,6 +69,48 @@ impl<'a> Decoder<'a> {
             return Err(error);
         }
         Ok(None)
+    }
+
+    /// If the message that was read last begins a run of inserts, reads the rest of it. A run ends before a faulty
+    /// message, which [`Self::next`] then reports.
+    #[inline]
+    pub fn insert_run(&mut self, last: &Message<'a>) -> Option<InsertRun<'a>> {
+        match last {
+            Message::Insert(first) if self.reader.rest().first() == Some(&tag::INSERT) => {
+                self.read_run(first)
+            }
+            _ => None,
+        }
+    }
+
+    fn read_run(&mut self, first: &Insert<'a>) -> Option<InsertRun<'a>> {
+        let mut ahead = self.clone();
+        // Only the headers, since most sequences of inserts are short or change tables.
+        let relation = first.relation.to_le_bytes();
+        let continues = |_| matches!(ahead.header(), Ok((tag::INSERT, body)) if body.starts_with(&relation));
+        if !(1..InsertRun::MIN_ROWS).all(continues) {
+            return None;
+        }
+        let mut rows = vec![first.new];
+        let mut bytes = first.new.encoded_len();
+        let mut ahead = self.clone();
+        let mut end = self.reader.clone();
+        while rows.len() < InsertRun::MAX_ROWS
+            && bytes < InsertRun::MAX_BYTES
+            && let Ok(Some(Message::Insert(insert))) = ahead.next()
+            && insert.relation == first.relation
+        {
+            rows.push(insert.new);
+            bytes += insert.new.encoded_len();
+            end = ahead.reader.clone();
+        }
+        (rows.len() >= InsertRun::MIN_ROWS).then(|| {
+            self.reader = end;
+            InsertRun {
+                relation: first.relation,
+                rows,
+            }
+        })
     }
 
     fn header(&mut self) -> Result<(u8, &'a [u8]), DecodeFault> {

@@ -72,6 +72,7 @@
 mod decoder;
 mod encoder;
 mod error;
+mod insert_run;
 mod list;
 mod message;
 mod note;
@@ -83,6 +84,7 @@ mod wire;
 pub use decoder::Decoder;
 pub use encoder::{Encoder, Mark};
 pub use error::{CodecError, DecodeFault, EncodeError};
+pub use insert_run::InsertRun;
 pub use list::{List, ListItem, ListIter};
 pub use message::{
     Begin, Commit, CommitPrepared, Delete, Hello, Insert, Logical, Message, OldKind, Prepare, Prior,
