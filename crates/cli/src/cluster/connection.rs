@@ -243,7 +243,8 @@ impl Connection {
         Connection::log_in(&self.parameters_with(changes)?, options)?.with_own_settings()
     }
 
-    fn parameters_with(&self, changes: &[(&str, &str)]) -> Result<Conninfo> {
+    /// The parameters of [`Connection::again_with`], with which another thread can connect.
+    pub(crate) fn parameters_with(&self, changes: &[(&str, &str)]) -> Result<Conninfo> {
         let mut parameters = self.parameters.clone();
         // The parameters may name several servers, and the password file one database.
         if parameters.hosts().len() > 1 {

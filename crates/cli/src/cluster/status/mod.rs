@@ -13,6 +13,7 @@ mod stopped;
 pub(crate) mod verdict;
 
 use std::collections::BTreeSet;
+use std::thread::{self, ScopedJoinHandle};
 
 use pg_ha_failover::slots::CANNOT_CONTINUE;
 use pg_ha_model::marker;
@@ -28,6 +29,9 @@ use super::session::{self, Login, Session};
 use super::sites::{self, SiteMode};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::text;
+
+/// Each takes a connection, of which a server in trouble may have few to spare.
+const DATABASES_AT_ONCE: usize = 3;
 
 /// The primary of the connected standby.
 pub(crate) struct Primary {
@@ -52,21 +56,11 @@ pub(crate) fn collect(
     session: &Session,
     checks_others: bool,
 ) -> Result<(String, ClusterStatus, Option<Primary>)> {
-    let (name, mut report) = read_group(&session.connection, session.is_sharded)?;
     // In watch mode nodes come and go.
-    let nodes = session::read_nodes(&session.connection)?;
-    let primary = ask_primary(session, &nodes, &mut report).unwrap_or_else(|error| {
-        report.findings.push(finding(
-            &name,
-            &format!("group \"{}\"", session.group),
-            &format!("its primary could not be asked: {}", error.message),
-            Some("Its subscriptions and checks are missing here. Run pg_ha status on the primary."),
-        ));
-        None
-    });
+    let nodes = (session.connection).within(ANSWER_TIMEOUT, || session::read_nodes(&session.connection))?;
     let groups: BTreeSet<&str> = nodes.iter().map(|node| node.group.as_str()).collect();
     let others = groups.into_iter().filter(|group| *group != session.group);
-    let answers: Vec<(String, Result<ClusterStatus>)> = std::thread::scope(|scope| {
+    let (own, answers) = thread::scope(|scope| {
         let (login, nodes, is_sharded) = (&session.login, &nodes, session.is_sharded);
         let threads: Vec<_> = others
             .map(|group| {
@@ -76,16 +70,13 @@ pub(crate) fn collect(
                 )
             })
             .collect();
-        let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            thread
-                .join()
-                .unwrap_or_else(|_| Err(Error::new("internal error")))
-        };
-        threads
+        let own = read_own_group(session, nodes);
+        let answers = threads
             .into_iter()
-            .map(|(group, thread)| (group.to_owned(), answer(thread)))
-            .collect()
+            .map(|(group, thread)| (group, outcome(thread)));
+        (own, answers.collect::<Vec<_>>())
     });
+    let (name, mut report, primary) = own?;
     for (group, answer) in answers {
         match answer {
             Ok(other) => {
@@ -139,6 +130,26 @@ pub(crate) fn collect(
     report
         .nodes
         .sort_by_key(|node| ["group_name", "node_name"].map(|key| node[key].as_str().map(str::to_owned)));
+    Ok((name, report, primary))
+}
+
+fn outcome<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread
+        .join()
+        .unwrap_or_else(|_| Err(Error::new("internal error")))
+}
+
+fn read_own_group(session: &Session, nodes: &[Node]) -> Result<(String, ClusterStatus, Option<Primary>)> {
+    let (name, mut report) = read_group(&session.connection, session.is_sharded)?;
+    let primary = ask_primary(session, nodes, &mut report).unwrap_or_else(|error| {
+        report.findings.push(finding(
+            &name,
+            &format!("group \"{}\"", session.group),
+            &format!("its primary could not be asked: {}", error.message),
+            Some("Its subscriptions and checks are missing here. Run pg_ha status on the primary."),
+        ));
+        None
+    });
     Ok((name, report, primary))
 }
 
@@ -272,22 +283,12 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         report.subscriptions = subscriptions(connection, &name)?;
         report.findings.extend(index_jobs::findings(connection, &name));
         report.lost_writes = lost_writes(connection, &name);
-        report.closed_gate = verdict::of_token(connection);
+        report.closed_gate = verdict::of_token(connection, &report.subscriptions);
         // Only a superuser may ask, and an older catalog lacks the function.
         report.imports = connection
             .objects("SELECT * FROM ha.import_subscriptions()", &[])
             .unwrap_or_default();
-        for database in connection.replicated_databases().iter().skip(1) {
-            if let Err(error) = add_database(connection, database, &local, &mut report) {
-                let found = format!("could not be asked: {}", error.message);
-                report.findings.push(finding(
-                    &name,
-                    &format!("database \"{database}\" on {name}"),
-                    &found,
-                    None,
-                ));
-            }
-        }
+        add_databases(connection, &local, &mut report);
     }
     // An older catalog lacks these columns.
     report.slots = rows(
@@ -340,6 +341,13 @@ fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
 
 /// The tables of the connected database in which this primary has seen writes lose. An older catalog gives none.
 fn lost_writes(connection: &Connection, node: &str) -> Vec<Value> {
+    // Planning the query costs a new session more than asking this first.
+    if !connection
+        .exists("SELECT FROM ha.conflicts LIMIT 1", &[])
+        .unwrap_or(false)
+    {
+        return Vec::new();
+    }
     let mut rows = connection
         .objects(pg_ha_replication::conflict::LOST_WRITES, &[])
         .unwrap_or_default();
@@ -350,31 +358,61 @@ fn lost_writes(connection: &Connection, node: &str) -> Vec<Value> {
     rows
 }
 
-/// Adds the subscriptions and findings of a primary's further database. All subscriptions then name their database.
-fn add_database(first: &Connection, database: &str, local: &Value, report: &mut ClusterStatus) -> Result<()> {
-    let connection = first.in_database(database)?;
-    let node = local["node_name"].as_str().unwrap_or_default();
-    report.findings.extend(index_jobs::findings(&connection, node));
-    report.lost_writes.extend(lost_writes(&connection, node));
-    report.closed_gate = report
-        .closed_gate
-        .take()
-        .or_else(|| verdict::of_token(&connection));
-    let mut further = subscriptions(&connection, node)?;
-    further
-        .iter_mut()
-        .for_each(|row| row["database"] = json!(database));
-    for row in report
-        .subscriptions
-        .iter_mut()
-        .filter(|row| row["database"].is_null())
-    {
+/// Adds the subscriptions and findings of a primary's further databases. All subscriptions then name their database.
+fn add_databases(first: &Connection, local: &Value, report: &mut ClusterStatus) {
+    let databases = first.replicated_databases();
+    let further = databases.get(1..).unwrap_or_default();
+    for row in report.subscriptions.iter_mut().filter(|_| !further.is_empty()) {
         row["database"] = json!(first.database());
     }
-    report.subscriptions.extend(further);
+    let node = local["node_name"].as_str().unwrap_or_default();
+    for batch in further.chunks(DATABASES_AT_ONCE) {
+        let answers: Vec<_> = thread::scope(|scope| {
+            let threads = batch.iter().map(|database| {
+                let parameters = first.parameters_with(&[("dbname", database)]);
+                scope.spawn(move || {
+                    let connection = Connection::open(&parameters?)?;
+                    connection.within(ANSWER_TIMEOUT, || read_database(&connection, local))
+                })
+            });
+            threads.collect::<Vec<_>>().into_iter().map(outcome).collect()
+        });
+        for (database, answer) in batch.iter().zip(answers) {
+            match answer {
+                Ok(read) => {
+                    report.subscriptions.extend(read.subscriptions);
+                    report.lost_writes.extend(read.lost_writes);
+                    report.findings.extend(read.findings);
+                    report.closed_gate = report.closed_gate.take().or(read.closed_gate);
+                }
+                Err(error) => report.findings.push(finding(
+                    node,
+                    &format!("database \"{database}\" on {node}"),
+                    &format!("could not be asked: {}", error.message),
+                    None,
+                )),
+            }
+        }
+    }
+}
+
+fn read_database(connection: &Connection, local: &Value) -> Result<ClusterStatus> {
+    let node = local["node_name"].as_str().unwrap_or_default();
+    let database = connection.database();
+    let mut subscriptions = subscriptions(connection, node)?;
+    for row in &mut subscriptions {
+        row["database"] = json!(database);
+    }
+    let mut findings = index_jobs::findings(connection, node);
     let subject = format!("database \"{database}\" of group {}", local["group_name"]);
-    report.findings.extend(closed_gate(&connection, local, &subject));
-    Ok(())
+    findings.extend(closed_gate(connection, local, &subject));
+    Ok(ClusterStatus {
+        closed_gate: verdict::of_token(connection, &subscriptions),
+        subscriptions,
+        findings,
+        lost_writes: lost_writes(connection, node),
+        ..ClusterStatus::default()
+    })
 }
 
 /// Why the connected database of the `local` node takes no writes, if its write gate is closed or a restore stops them.

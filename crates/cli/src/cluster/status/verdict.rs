@@ -45,16 +45,18 @@ fn of_subscription(row: &Value) -> Option<Concern> {
 }
 
 /// Why the connected database of a primary cannot get its token, if it is strict.
-pub(super) fn of_token(connection: &Connection) -> Option<Concern> {
-    let sql = "SELECT w.holder, w.blocked_by, \
-                      (SELECT min(status) FROM ha.status_subscriptions JOIN ha.nodes ON provider_node = node_name \
-                        WHERE node_id = s.holder) AS status \
+pub(super) fn of_token(connection: &Connection, subscriptions: &[Value]) -> Option<Concern> {
+    let sql = "SELECT w.holder, w.blocked_by, (SELECT node_name FROM ha.nodes WHERE node_id = s.holder) AS node \
                  FROM ha.status_write_sets w JOIN ha.write_sets s USING (write_set) WHERE s.covers_database";
     let token = connection.objects(sql, &[]).ok()?.pop()?;
     if token["blocked_by"] == marker::FIRST_CONTACT {
         return Some(Concern::of_first_contact());
     }
-    Concern::of_token(token["holder"].as_str()?, token["status"].as_str()?)
+    let from_holder = subscriptions
+        .iter()
+        .filter(|row| row["provider_node"] == token["node"]);
+    let status = from_holder.filter_map(|row| row["status"].as_str()).min()?;
+    Concern::of_token(token["holder"].as_str()?, status)
 }
 
 /// The verdict on the connected member's group.
