@@ -12,6 +12,7 @@ mod backup;
 mod budgets;
 mod callgrind;
 mod cluster;
+mod commands;
 mod consistency;
 mod copy;
 mod cpu;
@@ -90,6 +91,7 @@ const PARTS: &[(&str, Part)] = &[
     ("budgets", |site, _| budgets::run(site)),
     ("sysbench", |site, _| product::sysbench(site)),
     ("crash", |site, _| product::crash(site)),
+    ("commands", |site, _| commands::run(site)),
     ("round_trips", |site, _| router::round_trips::run(site)),
     ("router", |site, _| router::run(site)),
     ("logins", |site, _| router::logins::run(site)),

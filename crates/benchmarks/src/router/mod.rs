@@ -49,6 +49,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let peers = [&pgbouncer, &pgpool].map(Pooler::route);
     let [(_, pgbench), (_, psycopg)] = Client::short_transactions(site)?;
     let selects = Client::pgbench(&["-S"]);
+    let extended = Client::pgbench(&["-S", "-M", "extended"]);
     let tpcb = Client::pgbench(&[]);
     let mut rows = Vec::new();
     for (name, client, clients, transactions, peers) in [
@@ -67,6 +68,13 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             &peers[..1],
         ),
         ("Selects", &selects, CLIENTS, 16_000, &peers[..]),
+        (
+            "Selects, extended protocol",
+            &extended,
+            CLIENTS,
+            16_000,
+            &peers[..1],
+        ),
         ("Selects, one client", &selects, 1, 6000, &peers[..1]),
         ("TPC-B", &tpcb, CLIENTS, 2000, &peers[..]),
     ] {

@@ -61,7 +61,9 @@ fn slow_doctor(user: &Operator<'_>, points: &Points) -> Result<String> {
         Ok(())
     })?;
     hold.release();
-    doctor.join().map_err(|_| anyhow!("the doctor's thread panicked"))?
+    doctor
+        .join()
+        .map_err(|_| anyhow!("the doctor's thread panicked"))?
 }
 
 /// The text of a status that ends while no doctor can.
@@ -72,7 +74,9 @@ fn status_beside(user: &Operator<'_>, hold: Armed) -> Result<String> {
         Ok(Probe::when(status.is_finished(), "it waits for a doctor"))
     })?;
     hold.release();
-    status.join().map_err(|_| anyhow!("the status's thread panicked"))?
+    status
+        .join()
+        .map_err(|_| anyhow!("the status's thread panicked"))?
 }
 
 fn run(stage: &Stage) -> Result<()> {
