@@ -129,7 +129,6 @@ pub(crate) fn member_checks() -> Vec<Check> {
         .any(|name| here.found(name) == "on");
     let mut checks = vec![
         here.exactly("hot_standby", "on"),
-        here.exactly("hot_standby_feedback", "on"),
         Check::new(
             "wal_log_hints",
             rewinds,

@@ -1,6 +1,7 @@
 //! WAL positions, walsenders, the walreceiver and physical slots: non-blocking reads of shared memory, and small
 //! requests. All of it works in a process without a database, also during recovery.
 
+mod feedback;
 pub(crate) mod files;
 pub(crate) mod records;
 pub(crate) mod torn_record;

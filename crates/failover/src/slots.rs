@@ -10,6 +10,7 @@
 
 pub mod archive;
 pub mod bridge;
+pub mod feedback;
 pub mod physical;
 pub mod protocol;
 pub mod registry;

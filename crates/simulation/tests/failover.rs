@@ -107,8 +107,9 @@ fn slots_survive_or_are_reported_as_lost() {
     let continued: usize = passed().map(|outcome| outcome.continued).sum();
     let lost: usize = passed().map(|outcome| outcome.lost).sum();
     let rejoined: usize = passed().map(|outcome| outcome.rejoined).sum();
+    let fresher: usize = passed().map(|outcome| outcome.fresher_reports).sum();
     println!(
-        "{} histories: {continued} slots continued, {lost} lost, {rejoined} rejoins",
+        "{} histories: {continued} slots continued, {lost} lost, {rejoined} rejoins, {fresher} fresher horizons",
         outcomes.len()
     );
     let failed = Vec::from_iter(
@@ -118,7 +119,7 @@ fn slots_survive_or_are_reported_as_lost() {
     );
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     assert!(
-        outcomes.len() < 50 || continued > 0 && lost > 0 && rejoined > 0,
+        outcomes.len() < 50 || continued > 0 && lost > 0 && rejoined > 0 && fresher > 0,
         "the histories lack a kind of event"
     );
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_model::Lsn;
 use pgrx::pg_sys::{self, WalRcvStreamOptions, WalReceiverConn, WalReceiverFunctionsType};
 
-use super::segment_size;
+use super::{feedback, segment_size};
 use crate::pg::server;
 
 /// The functions of `libpqwalreceiver`.
@@ -23,7 +23,7 @@ static ORIGINAL: OnceLock<WalReceiverFunctionsType> = OnceLock::new();
 /// In a walreceiver whose start was moved back: the start that it was asked for. Otherwise 0.
 static AWAITED: AtomicU64 = AtomicU64::new(0);
 
-/// Wraps two of the walreceiver's functions. For the postmaster, whose children inherit them.
+/// Wraps two of the walreceiver's functions, also for its [`feedback`]. For the postmaster, whose children inherit them.
 pub(crate) fn register() {
     // SAFETY: the library points the variable at its table of functions when it is first loaded, and a later load does
     // nothing. The copy of that table is never freed.
@@ -100,13 +100,14 @@ unsafe extern "C-unwind" fn send(connection: *mut WalReceiverConn, message: *con
     // SAFETY: the server's own arguments, with a message of that length.
     unsafe {
         let awaited = AWAITED.load(Relaxed);
-        if awaited != 0 {
-            let bytes = std::slice::from_raw_parts(message.cast::<u8>(), length.unsigned_abs() as usize);
-            if confirmed_position(bytes).is_some_and(|flushed| flushed <= awaited) {
-                return;
-            }
+        let bytes = std::slice::from_raw_parts(message.cast::<u8>(), length.unsigned_abs() as usize);
+        if awaited != 0 && confirmed_position(bytes).is_some_and(|flushed| flushed <= awaited) {
+            return;
         }
         original(connection, message, length);
+        if let Some(report) = feedback::after(bytes) {
+            original(connection, report.as_ptr().cast(), report.len() as c_int);
+        }
     }
 }
 

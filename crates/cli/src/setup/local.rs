@@ -250,8 +250,8 @@ impl<'a> Local<'a> {
         for name in ["wal_log_hints", "hot_standby", "hot_standby_feedback"] {
             settings.set(name, "on");
         }
-        // A standby's feedback keeps the primary from pruning row versions until the next one comes. After PostgreSQL's
-        // 10 s, a row that is updated often has thousands.
+        // Only a stream of many transactions brings fresher feedback. After a few large ones, VACUUM would keep their dead
+        // rows for PostgreSQL's 10 s.
         let name = "wal_receiver_status_interval";
         if !self.options.sets(name) && matches!(current(name).as_deref(), Some("10" | "1")) {
             settings.set(name, "1s");

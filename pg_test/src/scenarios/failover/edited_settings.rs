@@ -175,7 +175,6 @@ fn doctor(stage: &Stage) -> Result<()> {
             "SET wal_receiver_status_interval = 0",
             "wal_receiver_status_interval",
         ),
-        ("SET hot_standby_feedback = off", "hot_standby_feedback"),
         (
             "SET synchronous_standby_names = 'mine'",
             "synchronous_standby_names",

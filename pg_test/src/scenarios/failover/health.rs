@@ -237,11 +237,11 @@ fn findings(stage: &Stage) -> Result<()> {
         wait_eligible("n2,n3")?;
     }
 
-    three.configure(&[("hot_standby_feedback", "off")])?;
+    three.configure(&[("synchronous_standby_names", "mine")])?;
     three.exec("SELECT pg_reload_conf()")?;
     let reason = "SELECT eligible, reason FROM ha.explain_failover() WHERE node_name = 'n3'";
     wait_rows(one, reason, |seen| {
-        seen.starts_with("t |") && seen.contains("hot_standby_feedback (off)")
+        seen.starts_with("t |") && seen.contains("synchronous_standby_names ('mine' is configured")
     })?;
 
     // A forced promotion beside a working primary would lose commits.

@@ -8,6 +8,7 @@ mod delayed_standby;
 pub(crate) mod drain;
 pub(crate) mod edited_settings;
 pub(crate) mod failing_primary;
+pub(crate) mod feedback;
 pub(crate) mod fence;
 pub(crate) mod forced_fetch;
 pub(crate) mod frozen_store;
@@ -74,6 +75,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     damage::SCENARIOS,
     frozen_store::SCENARIOS,
     fence::SCENARIOS,
+    feedback::SCENARIOS,
     sequences::SCENARIOS,
     copies::SCENARIOS,
     edited_settings::SCENARIOS,

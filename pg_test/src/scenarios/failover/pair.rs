@@ -20,7 +20,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
 /// Settings that are wrong for a standby.
 const UNSUITABLE_SETTINGS: &[(&str, &str)] = &[
     ("wal_log_hints", "off"),
-    ("hot_standby_feedback", "off"),
     ("max_wal_senders", "25"),
     ("ha.restart_method", "command"),
 ];
@@ -72,7 +71,6 @@ fn unfit(cluster: &Cluster, state_directory: &str) -> Result<()> {
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     let mut wanted = vec![
         "ha.restart_command | empty | a command, since ha.restart_method is command".to_owned(),
-        "hot_standby_feedback | off | on".to_owned(),
         format!("member \"n1\": settings | max_wal_senders is 20 there, 25 here | {CAPACITY_CHECK}"),
         format!(
             "state directory: survives | \"{state_directory}\" is on another file system (tmpfs) than the data | \

@@ -7,9 +7,11 @@
 //! - a slot that survives can be decoded, from a position that its consumer has confirmed;
 //! - a dropped slot stays dropped;
 //! - a switchover loses no slot, also while a member runs the previous release and the group keeps no registry;
-//! - in the end every standby has every copy.
+//! - in the end every standby has every copy;
+//! - the standbys' [feedback] releases nothing that they need.
 
 mod consumer;
+mod feedback;
 pub(super) mod server;
 
 use std::collections::BTreeMap;
@@ -26,6 +28,7 @@ use super::sessions;
 use super::{BOUND, Breakage, STEP, Settings, World};
 use crate::random::Random;
 use consumer::{Belief, Call, Consumer};
+use feedback::Streams;
 use server::{SEGMENT, SlotServer};
 
 /// When the first slot is created.
@@ -42,6 +45,8 @@ pub struct Outcome {
     pub lost: usize,
     /// Servers that were rewound or cloned.
     pub rejoined: usize,
+    /// Reports of a horizon between those of the walreceivers.
+    pub fresher_reports: usize,
 }
 
 /// Runs the history of a seed. Every fourth has switchovers instead of faults. An error describes the violation.
@@ -67,6 +72,7 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         upgrade_at,
         consumers: ["a", "b", "c"].map(Consumer::new).into(),
         vacuums: Vec::new(),
+        streams: Streams::new(seed),
         members: BTreeMap::new(),
         checked_epoch: None,
         outcome: Outcome::default(),
@@ -74,6 +80,7 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     match history.play() {
         Ok(()) => Ok(Outcome {
             rejoined: history.world.summary.rejoined,
+            fresher_reports: history.streams.fresher,
             ..history.outcome
         }),
         Err(what) => Err(format!(
@@ -108,6 +115,7 @@ struct History {
     upgrade_at: u64,
     consumers: Vec<Consumer>,
     vacuums: Vec<Vacuum>,
+    streams: Streams,
     members: BTreeMap<NodeId, Watch>,
     checked_epoch: Option<Epoch>,
     outcome: Outcome,
@@ -178,6 +186,7 @@ impl History {
                 self.read(id);
             }
         }
+        self.streams.step(&self.world)?;
         self.check_primary()?;
         for index in 0..self.consumers.len() {
             self.answer(index, is_stormy);
