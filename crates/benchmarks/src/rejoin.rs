@@ -1,5 +1,5 @@
 //! The rejoin benchmark (`--parts rejoin`): a busy primary crashes under pg_ha and under Patroni. It measures the write gap,
-//! and the time until the group is whole again.
+//! and the time until the group is whole again. Then it measures the gap of a switchover under the same load.
 
 use std::time::{Duration, Instant};
 
@@ -73,8 +73,25 @@ fn connect_others(cluster: &Cluster<'_>, port: u16, count: usize) -> Result<Serv
     Ok(service)
 }
 
-/// The write gap, and the seconds from the old primary's start until it has caught up.
-fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
+/// Waits until the load has made its transactions, and returns the longest write gap from before `disturb` until after it.
+fn gap_of(
+    cluster: &Cluster<'_>,
+    writer: &Writer,
+    (port, transactions): (u16, usize),
+    disturb: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
+    let condition = format!("SELECT count(*) >= {transactions} FROM pgbench_history");
+    wait_for(cluster, port, &condition)?;
+    ensure!(await_writes(writer), "the client cannot write");
+    writer.take_longest_gap();
+    disturb()?;
+    let manager = cluster.manager;
+    ensure!(await_writes(writer), "writes do not resume under {manager:?}");
+    Ok(writer.take_longest_gap())
+}
+
+/// The write gap of the crash, the seconds from the old primary's start until it has caught up, and the gap of a switchover.
+fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 3]> {
     let mut cluster = Cluster::start(site, manager, &[])?;
     cluster.settings = vec![
         ("shared_buffers", format!("{}MB", BUFFERS * scale)),
@@ -103,16 +120,8 @@ fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
     );
     let _first_others = connect_others(&cluster, old, CONNECTIONS * scale)?;
     let _first_load = start_load(&cluster, old)?;
-    wait_for(
-        &cluster,
-        old,
-        &format!("SELECT count(*) >= {} FROM pgbench_history", TRANSACTIONS * scale),
-    )?;
-    ensure!(await_writes(&writer), "the client cannot write");
-    writer.take_longest_gap();
-    cluster.kill(0, 0)?;
-    ensure!(await_writes(&writer), "writes do not resume under {manager:?}");
-    let gap = writer.take_longest_gap();
+    let transactions = TRANSACTIONS * scale;
+    let gap = gap_of(&cluster, &writer, (old, transactions), || cluster.kill(0, 0))?;
 
     let new = ports[cluster.primary(0)?];
     let _second_others = connect_others(&cluster, new, CONNECTIONS * scale)?;
@@ -125,19 +134,28 @@ fn crash(site: &Site<'_>, manager: Manager, scale: usize) -> Result<[f64; 2]> {
     await_replay(&cluster, new)?;
     let whole = started.elapsed();
 
+    cluster.await_standbys(0)?;
+    let made: usize = cluster
+        .query(new, "SELECT count(*) FROM pgbench_history")?
+        .parse()?;
+    let planned_gap = gap_of(&cluster, &writer, (new, made + transactions), || {
+        cluster.switch_over(0)
+    })?;
+
     let acknowledged = writer.stop();
-    let stored: usize = cluster.query(new, &writer::count(&acknowledged))?.parse()?;
+    let last = ports[cluster.primary(0)?];
+    let stored: usize = cluster.query(last, &writer::count(&acknowledged))?.parse()?;
     ensure!(
         stored == acknowledged.len(),
         "{manager:?} has lost acknowledged rows"
     );
-    Ok([gap, whole].map(|time| time.as_secs_f64()))
+    Ok([gap, whole, planned_gap].map(|time| time.as_secs_f64()))
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     apt::install(&PATRONI_PACKAGES)?;
     let site = &site.with_rounds(Rounds::exactly(3));
-    let [gap, whole] = site.alternate(
+    let [gap, whole, planned_gap] = site.alternate(
         [Manager::UnshardedPatroni, Manager::Unsharded],
         |manager, round| {
             let step = Step::begin(&format!("a crash under {manager:?}, round {round}"));
@@ -147,11 +165,12 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let rows = [
         Row::new("Write gap", "s", "Patroni", gap),
         Row::new("Until the group is whole", "s", "Patroni", whole),
+        Row::new("Write gap of a switchover", "s", "Patroni", planned_gap),
     ];
     let method = "a primary with two standbys, pgbench's scale 50, 1.5 GB of `shared_buffers`, 150 mostly idle connections and \
                   four busy TPC-B writers. All its processes are killed 20,000 transactions after a checkpoint. It is started \
                   again once the clients are back, and the group is whole when it has been rewound and has caught up with the \
-                  load. Patroni runs in its synchronous mode, and both replicate over TLS.";
+                  load. The switchover follows 20,000 transactions later. Patroni runs in its synchronous mode, and both replicate over TLS.";
     Ok(section(
         Page::Failover,
         "rejoin",

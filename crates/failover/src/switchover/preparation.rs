@@ -1,5 +1,8 @@
 //! The primary's preparation of a switchover. Commits continue until the pause is known to be short: the shutdown has
 //! little to write, no stream will hold it up, and the target has little to replay.
+//!
+//! A *round* is a checkpoint and its replay. The shutdown writes what clients have changed since the last round began, so
+//! rounds are repeated while they get shorter.
 
 use pg_ha_model::group::{Command, GroupState};
 use pg_ha_model::{Epoch, Lsn, Millis};
@@ -9,6 +12,9 @@ use crate::event::Action;
 use crate::outbox::Outbox;
 use crate::view::MemberView;
 
+/// A round that takes no longer leaves little to the shutdown. Standbys report their replay only at each heartbeat.
+const SHORT_ROUND: Millis = Millis(300);
+
 /// The preparation of one switchover.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Preparation {
@@ -16,6 +22,34 @@ pub(crate) struct Preparation {
     stage: Stage,
     /// When the stage began.
     since: Millis,
+    rounds: Rounds,
+}
+
+/// When the first round and the present one began, and how long the one before it took.
+#[derive(Debug, Clone, Copy)]
+struct Rounds {
+    first: Millis,
+    present: Millis,
+    previous: Option<Millis>,
+}
+
+impl Rounds {
+    fn begin(now: Millis) -> Rounds {
+        Rounds {
+            first: now,
+            present: now,
+            previous: None,
+        }
+    }
+
+    /// Ends a round, and returns whether another one is worth its time. All share [`CHECKPOINT_TIMEOUT`].
+    fn repeat(&mut self, now: Millis) -> bool {
+        let took = now.since(std::mem::replace(&mut self.present, now));
+        let previous = self.previous.replace(took);
+        let is_shorter = previous.is_none_or(|previous| took.0 <= previous.0 / 4 * 3);
+        let has_time = now.since(self.first).saturating_add(Millis(took.0 / 2)) < CHECKPOINT_TIMEOUT;
+        took > SHORT_ROUND && is_shorter && has_time
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,13 +73,11 @@ impl Preparation {
             return true;
         }
         current.take_if(|known| known.epoch != state.epoch);
-        let preparation = current.get_or_insert_with(|| {
-            outbox.push(Action::Checkpoint);
-            Preparation {
-                epoch: state.epoch,
-                stage: Stage::Checkpoint(view.server.end.lsn),
-                since: view.now,
-            }
+        let preparation = current.get_or_insert_with(|| Preparation {
+            epoch: state.epoch,
+            stage: request_checkpoint(view, outbox),
+            since: view.now,
+            rounds: Rounds::begin(view.now),
         });
         if let Some(stage) = preparation.next_stage(view, state, outbox) {
             (preparation.stage, preparation.since) = (stage, view.now);
@@ -53,14 +85,15 @@ impl Preparation {
         matches!(preparation.stage, Stage::Done)
     }
 
-    fn next_stage(&self, view: &MemberView, state: &GroupState, outbox: &mut Outbox) -> Option<Stage> {
+    fn next_stage(&mut self, view: &MemberView, state: &GroupState, outbox: &mut Outbox) -> Option<Stage> {
         let (failover, waited) = (view.failover_view()?, view.now.since(self.since));
         let target = state.switchover?.target;
+        // The switchover of a stalled primary does not wait for its shutdown.
+        let is_needless = failover.has_stalled_process(view.me);
         match self.stage {
             Stage::Checkpoint(from) => {
-                // The switchover of a stalled primary does not wait for its shutdown.
-                let is_needless = failover.has_stalled_process(view.me);
-                let is_over = view.server.checkpoint >= from || is_needless || waited >= CHECKPOINT_TIMEOUT;
+                let is_late = view.now.since(self.rounds.first) >= CHECKPOINT_TIMEOUT;
+                let is_over = view.server.checkpoint >= from || is_needless || is_late;
                 is_over.then_some(Stage::CatchUp(view.server.end.lsn))
             }
             Stage::CatchUp(position) => {
@@ -83,9 +116,46 @@ impl Preparation {
                     outbox.log_once(format!("canceling the switchover: {why}"));
                     outbox.propose(view, Command::CancelSwitchover { epoch: self.epoch });
                 }
-                (is_ready && waited < CATCH_UP_TIMEOUT).then_some(Stage::Done)
+                if !is_ready || waited >= CATCH_UP_TIMEOUT {
+                    return None;
+                }
+                if !is_needless && !is_forced && self.rounds.repeat(view.now) {
+                    return Some(request_checkpoint(view, outbox));
+                }
+                Some(Stage::Done)
             }
             Stage::Done => None,
         }
+    }
+}
+
+fn request_checkpoint(view: &MemberView, outbox: &mut Outbox) -> Stage {
+    outbox.push(Action::Checkpoint);
+    Stage::Checkpoint(view.server.end.lsn)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many rounds of these lengths are made.
+    fn count(lengths: &[u64]) -> usize {
+        let mut now = 5_000;
+        let mut rounds = Rounds::begin(Millis(now));
+        let repeated = lengths.iter().take_while(|length| {
+            now += **length;
+            rounds.repeat(Millis(now))
+        });
+        repeated.count() + 1
+    }
+
+    #[test]
+    fn rounds_are_repeated_while_they_get_shorter_and_there_is_time() {
+        assert_eq!(count(&[250, 100]), 1);
+        assert_eq!(count(&[4000, 900, 280, 100]), 3);
+        assert_eq!(count(&[4000, 900, 800, 100]), 3);
+        assert_eq!(count(&[4000, 5000, 100]), 2);
+        assert_eq!(count(&[30_000, 21_000, 1000, 100]), 2);
+        assert_eq!(count(&[60_000, 100]), 1);
     }
 }
