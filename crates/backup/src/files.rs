@@ -4,12 +4,17 @@ use std::fs::Permissions;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
 use fs_err as fs;
 use pg_ha_durable as durable;
 
-use crate::error::{Context, Result};
+use crate::error::{Context, Error, Result};
 use crate::process;
+
+/// The flushes that wait at once. They share the commits of the file system's journal.
+const SYNC_THREADS: usize = 32;
 
 /// None if the file does not exist.
 pub(crate) fn if_exists<T>(result: io::Result<T>) -> Result<Option<T>> {
@@ -29,6 +34,57 @@ pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Flushes the directory entry of `path`.
 pub(crate) fn sync_parent(path: &Path) -> Result<()> {
     durable::sync_parent(path).context(|| format!("could not flush the directory of \"{}\"", path.display()))
+}
+
+/// Flushes a data directory, with its tablespaces. Files may vanish meanwhile.
+pub(crate) fn sync_tree(data: &Path) -> Result<()> {
+    let mut paths = Vec::new();
+    list_tree(data, &mut paths)?;
+    let tablespaces = names(&data.join("pg_tblspc"))?.into_iter();
+    let links = tablespaces.map(|name| data.join("pg_tblspc").join(name));
+    for link in links
+        .chain([data.join("pg_wal")])
+        .filter(|path| path.is_symlink())
+    {
+        if let Some(location) = if_exists(fs::canonicalize(link))? {
+            list_tree(&location, &mut paths)?;
+            // The administrator's own directories need not be readable.
+            let _best_effort = durable::sync_parent(&location);
+        }
+    }
+    let next = AtomicUsize::new(0);
+    let work = || {
+        while let Some(path) = paths.get(next.fetch_add(1, Ordering::Relaxed)) {
+            process::check_interrupt()?;
+            if_exists(durable::sync(path)).context(|| format!("could not flush \"{}\"", path.display()))?;
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        // Where the number of threads is limited, fewer do the work.
+        let helpers = (1..SYNC_THREADS).map_while(|_| thread::Builder::new().spawn_scoped(scope, work).ok());
+        let helpers = Vec::from_iter(helpers);
+        let panicked = |_| Err(Error::new("could not flush the data directory"));
+        helpers.into_iter().fold(work(), |result, helper| {
+            result.and(helper.join().unwrap_or_else(panicked))
+        })
+    })
+}
+
+/// Adds the files and directories of a tree. Does not follow symbolic links.
+fn list_tree(directory: &Path, paths: &mut Vec<PathBuf>) -> Result<()> {
+    for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
+        let entry = entry?;
+        match if_exists(entry.file_type())? {
+            Some(kind) if kind.is_file() => paths.push(entry.path()),
+            Some(kind) if kind.is_dir() && entry.file_name() != "lost+found" => {
+                list_tree(&entry.path(), paths)?
+            }
+            _ => {}
+        }
+    }
+    paths.push(directory.to_owned());
+    Ok(())
 }
 
 /// Replaces a file atomically and durably. Several hosts may write the same file at once.

@@ -59,7 +59,7 @@ pub(crate) struct Recovery<'a> {
     pub(crate) successor: Option<&'a Successor>,
 }
 
-/// A server that has reached its target and left recovery.
+/// A server that has reached its target and left recovery. Its files are not durable before [`files::sync_tree`].
 pub(crate) struct Recovered {
     pub(crate) server: Server,
     /// The end of the replayed WAL.
@@ -422,6 +422,8 @@ impl Recovery<'_> {
             let mut settings = vec![
                 ("restore_command", restore_command.clone()),
                 ("recovery_target_timeline", timeline.clone()),
+                // The server would flush each file in turn, again at each checkpoint, and each WAL segment too.
+                ("fsync", "off".to_owned()),
             ];
             settings.extend(own_settings.iter().cloned());
             let at = |lsn| ("recovery_target_lsn", Lsn(lsn).to_string());

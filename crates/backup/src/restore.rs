@@ -231,6 +231,7 @@ fn recover(
     let init_options = separate(&server, progress)?;
     let superuser = server.superuser().to_owned();
     server.stop()?;
+    files::sync_tree(data)?;
     if let Some((founder, founding)) = founder.zip(founding) {
         founder.write(recovery, founding)?;
     }

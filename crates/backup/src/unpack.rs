@@ -63,10 +63,6 @@ pub(crate) fn run(options: Options) -> Result<String> {
     files::remove(&destination.data.join(config_files::SAVED))?;
     files::remove(&destination.data.join("recovery.signal"))?;
     // The server does this when it starts, but after a crash before that the directory would look complete.
-    process::run(
-        process::postgres("initdb")
-            .arg("--sync-only")
-            .arg(&destination.data),
-    )?;
+    files::sync_tree(&destination.data)?;
     Ok(repository.restore_command())
 }

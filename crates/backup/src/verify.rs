@@ -54,6 +54,8 @@ pub(crate) fn run(
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
     let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;
+    // As a restore does.
+    files::sync_tree(&destination.data)?;
     let restore_time = process::now() - started;
     if destination.data.join(SHARDED_FILE).exists() {
         roll_back_prepared(&recovered.server)?;

@@ -257,7 +257,7 @@ impl Site {
         let history = own_history(&self.copy)?;
         fill_histories(recovery.store, &self.copy, &history)?;
         tablespaces::move_home(&self.copy, &self.data)?;
-        process::run(process::postgres("initdb").arg("--sync-only").arg(&self.copy))?;
+        files::sync_tree(&self.copy)?;
         Ok(Prepared {
             timeline: history.timeline,
             lsn: recovered.lsn,
