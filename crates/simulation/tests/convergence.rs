@@ -4,7 +4,10 @@
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
 use pg_ha_replication::conflict::types::ConflictType;
-use pg_ha_simulation::convergence::{Breakage, Summary, run};
+use pg_ha_simulation::convergence::{Breakage, Summary, run, run_with_newcomer};
+
+/// Runs the history of a seed.
+type History = fn(u64, Breakage) -> Result<Summary, String>;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -12,6 +15,15 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 fn all_nodes_converge() {
+    converge(run);
+}
+
+#[test]
+fn a_newcomer_converges() {
+    converge(run_with_newcomer);
+}
+
+fn converge(run: History) {
     let seeds = match number("PG_HA_SEED") {
         Some(seed) => seed..seed + 1,
         None => {
@@ -28,6 +40,8 @@ fn all_nodes_converge() {
                 total.conflicts += summary.conflicts;
                 total.quarantined += summary.quarantined;
                 total.fetched += summary.fetched;
+                total.skipped_tombstones += summary.skipped_tombstones;
+                total.omitted_versions += summary.omitted_versions;
                 total.parked += summary.parked;
                 for (total, found) in total.types.iter_mut().zip(summary.types) {
                     *total += found;
@@ -74,13 +88,32 @@ fn everything_happens() {
 }
 
 #[test]
+fn tombstones_and_versions_are_left_out() {
+    let histories = (0..500).filter_map(|seed| run_with_newcomer(seed, Breakage::None).ok());
+    let found: Vec<Summary> = histories.collect();
+    assert!(found.iter().any(|summary| summary.skipped_tombstones > 0));
+    assert!(found.iter().any(|summary| summary.omitted_versions > 0));
+}
+
+#[test]
 fn broken_rules_are_found_out() {
+    find_out(&Breakage::ALL, run);
+}
+
+#[test]
+fn broken_rules_are_found_out_by_a_newcomer() {
+    find_out(&Breakage::WITH_NEWCOMER, run_with_newcomer);
+}
+
+fn find_out(breakages: &[Breakage], run: History) {
     let mut unnoticed = Vec::new();
-    for broken in Breakage::ALL {
+    for &broken in breakages {
         // These need a rare interleaving of three nodes: use a known history instead of a long search.
         let seeds = match broken {
             Breakage::PrunesBeforeAnnouncing => 1_010_342..1_010_343,
             Breakage::FetchNotAnnounced => 128248..128249,
+            Breakage::SkipsDespiteNewcomer => 14_023..14_024,
+            Breakage::HorizonNotDurable => 51_265..51_266,
             _ => 0..5000,
         };
         let found = seeds

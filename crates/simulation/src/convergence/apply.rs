@@ -8,6 +8,7 @@ use pg_ha_replication::conflict::{
 };
 
 use super::history::World;
+use super::join::copy_version;
 use super::node::Candidate;
 use super::{Breakage, Key, Row, RowStep, Step, Transaction, index_of, version};
 
@@ -118,6 +119,13 @@ impl World {
             change.after = local_state.tombstone;
         }
         let local = node.candidate(step.key);
+        // The applier takes a copied row without a version for one that every writer has seen.
+        if local_state.row == Some(RowVersion::Known(copy_version()))
+            && let Some(omitted) = self.newcomer.as_ref().and_then(|it| it.omitted.get(&step.key))
+            && !transaction.saw(*omitted)
+        {
+            self.hidden_conflicts += 1;
+        }
         let mut remote_row = Candidate {
             row: step.new.clone(),
             version: RowVersion::Known(transaction.version),
@@ -197,14 +205,7 @@ impl World {
         transaction: &Transaction,
         local_state: &LocalRowState,
     ) -> CausalKnowledge {
-        let saw = |version: Version| {
-            let reached = if index_of(version.origin) == from {
-                Some(&transaction.version.timestamp.0)
-            } else {
-                transaction.seen_times.get(index_of(version.origin))
-            };
-            reached.is_some_and(|reached| version.timestamp.0 <= *reached)
-        };
+        let saw = |version: Version| version == copy_version() || transaction.saw(version);
         let seen_by = |version: Version| {
             self.written(version)
                 .and_then(|writer| writer.seen.get(from))
@@ -260,6 +261,11 @@ impl World {
         let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
+        let is_plain = self.settings.merges.is_none() || self.broken == Breakage::SkipsWithMergeColumns;
+        let is_settled = is_plain
+            && step.kind == ChangeKind::Delete
+            && !node.has_parked()
+            && node.is_settled(change.version);
         match plan.write {
             WriteAction::Nothing => {}
             WriteAction::Delete => node.remove(step.key),
@@ -279,8 +285,13 @@ impl World {
                 node.put(step.key, candidate, change.version);
             }
         }
-        if let Some(tombstone) = plan.tombstone {
-            node.record_tombstone(step.key, tombstone);
+        match plan.tombstone {
+            Some(tombstone) if is_settled => {
+                node.note_delete(step.key, tombstone);
+                self.skipped_tombstones += 1;
+            }
+            Some(tombstone) => node.record_tombstone(step.key, tombstone),
+            None => {}
         }
     }
 }

@@ -39,10 +39,32 @@ pub enum Breakage {
     FetchNotAnnounced,
     /// Versions are not compared: the last to arrive wins.
     LastArrivalWins,
+    /// An applied delete gets no tombstone as soon as any peer is past it, rather than all.
+    SkipsByOnePeer,
+    /// An applied delete gets no tombstone although a peer has a subscriber that does not report here.
+    SkipsDespiteNewcomer,
+    /// A settled delete gets no tombstone in a table with merge columns either.
+    SkipsWithMergeColumns,
+    /// The horizon of a join is the applied watermark of its source alone.
+    HorizonOfSource,
+    /// The members report the horizon of a join when the newcomer's slots exist already.
+    HorizonAfterSlots,
+    /// A member reports a horizon that a crash can take back.
+    HorizonNotDurable,
 }
 
 impl Breakage {
-    /// All that are broken.
+    /// The broken rules that [`super::run_with_newcomer`] detects.
+    pub const WITH_NEWCOMER: [Breakage; 6] = [
+        Breakage::SkipsByOnePeer,
+        Breakage::SkipsDespiteNewcomer,
+        Breakage::SkipsWithMergeColumns,
+        Breakage::HorizonOfSource,
+        Breakage::HorizonAfterSlots,
+        Breakage::HorizonNotDurable,
+    ];
+
+    /// The broken rules that [`super::run`] detects.
     pub const ALL: [Breakage; 17] = [
         Breakage::TieByNode,
         Breakage::NoTombstones,

@@ -1,9 +1,12 @@
 //! The event loop: plays one random history and checks its result.
 
+use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::RowVersion;
+use pg_ha_replication::conflict::settled::{PeerReport, settled_until};
 use pg_ha_replication::conflict::types::{ConflictType, Resolution};
 
 use super::expect::expect;
+use super::join::{Newcomer, copy_version};
 use super::node::{self, Node};
 use super::{Breakage, Key, Settings, Transaction, node_id, version};
 use crate::random::Random;
@@ -26,6 +29,13 @@ pub struct World {
     pub(super) backdated: usize,
     /// Rows that were fetched from a provider.
     pub(super) fetched: usize,
+    /// Applied deletes that got no tombstone.
+    pub(super) skipped_tombstones: usize,
+    /// Changes whose writer had not seen a row that was copied without its version.
+    pub(super) hidden_conflicts: usize,
+    pub(super) newcomer: Option<Newcomer>,
+    /// The provider and the subscriber of each stream that delivers nothing for now.
+    pub(super) stalled: Vec<(usize, usize)>,
 }
 
 /// Statistics of a history.
@@ -39,6 +49,10 @@ pub struct Summary {
     pub quarantined: usize,
     /// Rows that were fetched from a provider.
     pub fetched: usize,
+    /// Applied deletes that got no tombstone.
+    pub skipped_tombstones: usize,
+    /// Rows that were copied without their versions.
+    pub omitted_versions: usize,
     /// Rows that are parked at the end, on all nodes.
     pub parked: usize,
     /// How often each type of conflict was reported, in the order of [`ConflictType::ALL`].
@@ -51,11 +65,7 @@ pub fn run(seed: u64, broken: Breakage) -> Result<Summary, String> {
     let settings = Settings::draw(&mut random);
     let mut world = World::new(settings, random, broken);
     world.play();
-    world.deliver_all();
-    world
-        .check()
-        .map_err(|difference| format!("{:#?}\n{difference}", world.settings))?;
-    Ok(world.summary())
+    world.finish()
 }
 
 impl World {
@@ -76,7 +86,32 @@ impl World {
             quarantined: 0,
             backdated: 0,
             fetched: 0,
+            skipped_tombstones: 0,
+            hidden_conflicts: 0,
+            newcomer: None,
+            stalled: Vec::new(),
         }
+    }
+
+    /// Lets everything arrive, and checks the result.
+    pub(super) fn finish(&mut self) -> Result<Summary, String> {
+        self.deliver_all();
+        self.check()
+            .map_err(|difference| format!("{:#?}\n{difference}", self.settings))?;
+        Ok(self.summary())
+    }
+
+    pub(super) fn is_newcomer(&self, index: usize) -> bool {
+        self.newcomer.as_ref().is_some_and(|it| it.index == index)
+    }
+
+    /// Whether the stream between two nodes delivers anything now.
+    fn flows(&self, from: usize, to: usize) -> bool {
+        let awaits_copy = self
+            .newcomer
+            .as_ref()
+            .is_some_and(|it| it.index == to && !it.has_copied);
+        from != to && !awaits_copy && !self.is_newcomer(from) && !self.stalled.contains(&(from, to))
     }
 
     /// The statistics so far.
@@ -86,6 +121,8 @@ impl World {
             conflicts: self.conflicts.len(),
             quarantined: self.quarantined,
             fetched: self.fetched,
+            skipped_tombstones: self.skipped_tombstones,
+            omitted_versions: self.newcomer.as_ref().map_or(0, |it| it.omitted.len()),
             parked: (self.nodes.iter())
                 .map(|node| node.keys().into_iter().filter(|key| node.is_parked(*key)).count())
                 .sum(),
@@ -97,19 +134,23 @@ impl World {
     /// Plays the random events.
     pub fn play(&mut self) {
         for _ in 0..self.settings.events {
-            self.now += self.random.between(0, self.settings.tick);
-            let index = self.random.below(self.nodes.len());
-            let happens = self.random.below(100);
-            if happens < self.settings.crashes {
-                self.crash(index);
-            } else if happens < self.settings.crashes + self.settings.vacuums {
-                let merges = self.settings.merges.is_some();
-                if let Some(node) = self.nodes.get_mut(index) {
-                    node.vacuum(merges);
-                }
-            } else {
-                self.ordinary(index);
+            self.random_event();
+        }
+    }
+
+    pub(super) fn random_event(&mut self) {
+        self.now += self.random.between(0, self.settings.tick);
+        let index = self.random.below(self.nodes.len());
+        let happens = self.random.below(100);
+        if happens < self.settings.crashes {
+            self.crash(index);
+        } else if happens < self.settings.crashes + self.settings.vacuums {
+            let merges = self.settings.merges.is_some();
+            if let Some(node) = self.nodes.get_mut(index) {
+                node.vacuum(merges, self.newcomer.is_some());
             }
+        } else {
+            self.ordinary(index);
         }
     }
 
@@ -122,11 +163,7 @@ impl World {
                 0 => self.repeat(other, index),
                 1 => self.heartbeat(other, index),
                 2 => self.unpark(index),
-                _ => {
-                    if let Some(node) = self.nodes.get_mut(index) {
-                        node.durable = node.state.clone();
-                    }
-                }
+                _ => self.flush(index),
             },
             _ => {
                 let error = self.settings.clock_error;
@@ -140,7 +177,7 @@ impl World {
 
     /// The next transaction of one node arrives at another.
     pub(super) fn deliver(&mut self, from: usize, to: usize) {
-        if from == to {
+        if !self.flows(from, to) {
             return;
         }
         let progress = self.nodes.get(to).and_then(|node| node.state.progress.get(from));
@@ -161,7 +198,9 @@ impl World {
     }
 
     /// An idle node sends its watermark message.
-    fn heartbeat(&mut self, from: usize, to: usize) {
+    pub(super) fn heartbeat(&mut self, from: usize, to: usize) {
+        let flows = self.flows(from, to);
+        let settled = self.settled_until(from, to);
         let (Some(sender), Some(log)) = (self.nodes.get_mut(from), self.logs.get(from)) else {
             return;
         };
@@ -175,12 +214,13 @@ impl World {
         let Some(receiver) = self.nodes.get_mut(to) else {
             return;
         };
-        if from == to || receiver.state.progress.get(from) != Some(&sent) {
+        if !flows || receiver.state.progress.get(from) != Some(&sent) {
             return;
         }
         for (known, value) in [
             (&mut receiver.state.applied_until, floor),
             (&mut receiver.state.reported_watermarks, watermark),
+            (&mut receiver.state.settled_until, settled),
         ] {
             if let Some(known) = known.get_mut(from) {
                 *known = value.max(*known);
@@ -188,8 +228,36 @@ impl World {
         }
     }
 
+    /// What the watermark message of one node proves to another about its need for tombstones.
+    fn settled_until(&self, from: usize, to: usize) -> i64 {
+        let Some(sender) = self.nodes.get(from) else {
+            return i64::MIN;
+        };
+        let providers: Vec<NodeId> = (0..self.nodes.len())
+            .filter(|index| *index != to && !self.is_newcomer(*index))
+            .map(node_id)
+            .collect();
+        let applied = sender.durable.applied_until.iter().enumerate();
+        let report = PeerReport {
+            peer: sender.id,
+            floor: PgTimestamp(sender.durable.floor),
+            applied: &applied
+                .map(|(index, time)| (node_id(index).get(), Some(*time)))
+                .collect(),
+            subscribers: &self.subscribers(from),
+        };
+        // The logs are in the order of their times.
+        settled_until(&report, node_id(to), &providers, 0).0
+    }
+
+    pub(super) fn flush(&mut self, index: usize) {
+        if let Some(node) = self.nodes.get_mut(index) {
+            node.durable = node.state.clone();
+        }
+    }
+
     /// Loses the unflushed state; local commits flush everything before them.
-    fn crash(&mut self, index: usize) {
+    pub(super) fn crash(&mut self, index: usize) {
         if let Some(node) = self.nodes.get_mut(index) {
             node.state = node.durable.clone();
         }
@@ -233,6 +301,12 @@ impl World {
                 self.backdated
             ));
         }
+        if self.hidden_conflicts > 0 {
+            return Err(format!(
+                "{} changes conflict with rows that were copied without their versions",
+                self.hidden_conflicts
+            ));
+        }
         if self.quarantined > 0 {
             // Quarantined changes are visible to the operator, and the nodes differ by them.
             return match self.settings.tombstone_limit {
@@ -261,7 +335,9 @@ impl World {
                         // A version at or below the applied watermark may have been pruned.
                         let known = match found.version {
                             RowVersion::Known(known) => {
-                                known == *version || version.timestamp.0 <= node.applied_watermark()
+                                known == *version
+                                    || known == copy_version()
+                                    || version.timestamp.0 <= node.applied_watermark()
                             }
                             RowVersion::NotAfter(bound) => version.timestamp <= bound,
                         };

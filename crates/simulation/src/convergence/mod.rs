@@ -2,12 +2,13 @@
 //!
 //! [`run`] makes a history from a seed, lets everything arrive, and compares all nodes with each other and with what
 //! [`expect`](mod@expect) computes from the changes alone, whatever the order in which they arrived: rows, parked rows
-//! and true versions.
+//! and true versions. [`run_with_newcomer`] adds backlogs, and a node that starts from a table copy.
 
 mod apply;
 mod breakage;
 mod expect;
 mod history;
+mod join;
 mod node;
 mod settings;
 mod write;
@@ -18,6 +19,7 @@ use pg_ha_replication::conflict::{ChangeKind, Tombstone};
 
 pub use breakage::Breakage;
 pub use history::{Summary, World, run};
+pub use join::run_with_newcomer;
 pub use node::{Candidate, Node};
 pub use settings::Settings;
 
@@ -94,6 +96,18 @@ pub struct Transaction {
     pub fetched_until: i64,
     /// Its changes.
     pub steps: Vec<Step>,
+}
+
+impl Transaction {
+    /// Whether its writer had seen this version.
+    fn saw(&self, version: Version) -> bool {
+        let reached = if version.origin == self.version.origin {
+            Some(&self.version.timestamp.0)
+        } else {
+            self.seen_times.get(index_of(version.origin))
+        };
+        reached.is_some_and(|reached| version.timestamp.0 <= *reached)
+    }
 }
 
 /// The id of the node with this index.

@@ -48,6 +48,9 @@ pub(super) struct State {
     entries: BTreeMap<Key, VersionEntry>,
     pub(super) tombstones: BTreeMap<Key, Tombstone>,
     pub(super) truncated: Option<Tombstone>,
+    /// The tombstones that a table copy gets, since `ha.conflict_horizon` keeps them, and that of a TRUNCATE.
+    retained: BTreeMap<Key, Tombstone>,
+    retained_truncate: Option<Tombstone>,
     /// The newest delete of each key ever known: for the expectation only.
     pub(super) all_tombstones: BTreeMap<Key, Tombstone>,
     /// How many transactions of each node are applied.
@@ -58,6 +61,8 @@ pub(super) struct State {
     pub(super) applied_until: Vec<i64>,
     /// The applied watermark that each node has reported.
     pub(super) reported_watermarks: Vec<i64>,
+    /// For each node: up to when its reports rule out a need for tombstones.
+    pub(super) settled_until: Vec<i64>,
     /// The applied watermark that this node last announced in its stream, which it does seldom.
     pub(super) announced: i64,
     /// The newest commit time on this node, local or applied.
@@ -91,11 +96,14 @@ impl Node {
             entries: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             truncated: None,
+            retained: BTreeMap::new(),
+            retained_truncate: None,
             all_tombstones: BTreeMap::new(),
             progress: vec![0; nodes],
             applied: vec![i64::MIN; nodes],
             applied_until: vec![i64::MIN; nodes],
             reported_watermarks: vec![i64::MIN; nodes],
+            settled_until: vec![i64::MIN; nodes],
             announced: i64::MIN,
             floor: 0,
             fetched_until: i64::MIN,
@@ -144,6 +152,43 @@ impl Node {
         self.state.parked.contains_key(&key)
     }
 
+    pub(super) fn has_parked(&self) -> bool {
+        !self.state.parked.is_empty()
+    }
+
+    /// Leaves a node that only subscribes out of the watermarks.
+    pub(super) fn ignore(&mut self, index: usize) {
+        let state = &mut self.state;
+        for times in [
+            &mut state.applied_until,
+            &mut state.reported_watermarks,
+            &mut state.settled_until,
+        ] {
+            if let Some(time) = times.get_mut(index) {
+                *time = i64::MAX;
+            }
+        }
+        self.durable = self.state.clone();
+    }
+
+    /// Whether an applied delete of this version needs no tombstone, as far as the other nodes are concerned.
+    pub(super) fn is_settled(&self, delete: Version) -> bool {
+        let peers = self.others().filter(|other| *other != index_of(delete.origin));
+        let times = peers.filter_map(|peer| self.state.settled_until.get(peer));
+        let mut are_past = times
+            .filter(|time| **time != i64::MAX)
+            .map(|time| delete.timestamp.0 <= *time);
+        if self.broken == Breakage::SkipsByOnePeer {
+            return are_past.any(|is_past| is_past);
+        }
+        are_past.all(|is_past| is_past)
+    }
+
+    pub(super) fn copy_tombstones(&mut self, source: &Node) {
+        self.state.tombstones.clone_from(&source.state.retained);
+        self.state.truncated = source.state.retained_truncate;
+    }
+
     pub(super) fn row(&self, key: Key) -> Option<&Row> {
         self.state.rows.get(&key).map(|stored| &stored.row)
     }
@@ -166,22 +211,29 @@ impl Node {
         self.state.tombstones.get(&key).copied().max(self.state.truncated)
     }
 
-    pub(super) fn record_tombstone(&mut self, key: Key, tombstone: Tombstone) {
+    /// Notes a delete for the expectation only.
+    pub(super) fn note_delete(&mut self, key: Key, tombstone: Tombstone) {
         let known = self.state.all_tombstones.entry(key).or_insert(tombstone);
         *known = tombstone.max(*known);
+    }
+
+    pub(super) fn record_tombstone(&mut self, key: Key, tombstone: Tombstone) {
+        self.note_delete(key, tombstone);
         if self.broken != Breakage::NoTombstones {
             self.state.tombstones.insert(key, tombstone);
+            let retained = self.state.retained.entry(key).or_insert(tombstone);
+            *retained = tombstone.max(*retained);
         }
     }
 
     /// A TRUNCATE is a delete of each key.
     pub(super) fn truncate(&mut self, tombstone: Tombstone, keys: usize) {
         for key in 0..keys as Key {
-            let known = self.state.all_tombstones.entry(key).or_insert(tombstone);
-            *known = tombstone.max(*known);
+            self.note_delete(key, tombstone);
         }
         if self.broken != Breakage::NoTombstones {
             self.state.truncated = self.state.truncated.max(Some(tombstone));
+            self.state.retained_truncate = self.state.retained_truncate.max(Some(tombstone));
         }
     }
 
@@ -357,8 +409,8 @@ impl Node {
         (0..self.state.applied_until.len()).filter(move |other| *other != here)
     }
 
-    /// Prunes metadata that is no longer needed, and freezes rows.
-    pub(super) fn vacuum(&mut self, merges: bool) {
+    /// Prunes metadata that is no longer needed, and freezes rows unless `keeps_versions` is set.
+    pub(super) fn vacuum(&mut self, merges: bool, keeps_versions: bool) {
         self.unpark(version(self.state.floor, self.id));
         let applied_watermark = self.applied_watermark();
         let horizon = if merges && self.broken != Breakage::PrunesBeforeClusterWatermark {
@@ -373,6 +425,9 @@ impl Node {
         state.truncated = state
             .truncated
             .filter(|tombstone| tombstone.version.timestamp.0 > horizon);
+        if keeps_versions {
+            return;
+        }
         state.frozen = state.frozen.max(applied_watermark);
         let prunable: Vec<Key> = (self.state.entries.iter())
             .filter(|(key, entry)| {

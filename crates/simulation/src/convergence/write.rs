@@ -11,7 +11,7 @@ impl World {
     /// A transaction on one node, unless its clock forbids it or it would change nothing.
     pub(super) fn write(&mut self, index: usize) {
         let Some(node) = self.nodes.get(index) else { return };
-        if self.settings.in_turn && !self.has_everything(index) {
+        if self.is_newcomer(index) || self.settings.in_turn && !self.has_everything(index) {
             return;
         }
         let clock = self.now + node.clock_error;

@@ -28,8 +28,9 @@ const FIRST_STEP_FAULTS: u64 = 1;
 /// The part of `--long`, in which a seed stands for a range of histories that no other run has.
 const NEW_HISTORIES: &str = "long simulation";
 /// The tests whose histories depend on the seeds.
-const SEEDED_TESTS: [&str; 6] = [
+const SEEDED_TESTS: [&str; 7] = [
     "all_nodes_converge",
+    "a_newcomer_converges",
     "groups_keep_their_promises",
     "groups_go_on",
     "two_sites_keep",
