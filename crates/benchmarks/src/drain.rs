@@ -19,8 +19,10 @@ const TRANSACTIONS: usize = 30_000;
 const CLIENTS: usize = 4;
 /// Three updates and an insert.
 const ROWS_PER_TRANSACTION: usize = 4;
-const CONTENTS: &str =
-    "SELECT (SELECT count(*) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts)";
+/// The rows of a backlog of inserts.
+const INSERTS: usize = 300_000;
+const CONTENTS: &str = "SELECT (SELECT count(*) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts), \
+                               (SELECT sum(id) FROM bench_inserts)";
 
 pub(super) fn run(site: &Site<'_>, arguments: &BenchArguments) -> Result<Section> {
     let transactions = arguments.transactions.unwrap_or(site.size(TRANSACTIONS));
@@ -28,13 +30,19 @@ pub(super) fn run(site: &Site<'_>, arguments: &BenchArguments) -> Result<Section
         ("Speed", "rows/s"),
         ("CPU of the sender", "µs/row"),
         ("CPU of the subscriber's workers", "µs/row"),
+        ("The same for inserts, 100 a transaction", "µs/row"),
+        ("The same for inserts, 10,000 a transaction", "µs/row"),
     ];
     let rows = pair::compare(site, arguments, Pair::streaming, figures, |pair, _| {
-        measure(pair, transactions)
+        let [speed, sender, applier] = measure(pair, || tpcb(pair, transactions))?;
+        let [.., short_runs] = measure(pair, || inserts(pair, site.size(INSERTS), 100))?;
+        let [.., long_runs] = measure(pair, || inserts(pair, site.size(INSERTS), 10_000))?;
+        Ok([speed, sender, applier, short_runs, long_runs])
     })?;
     let method = format!(
         "{transactions} TPC-B transactions (scale 10, four row changes each) commit while the subscription is disabled. \
-         They are timed from the start of the stream until the last row is visible."
+         They are timed from the start of the stream until the last row is visible. The other backlogs have 300,000 \
+         rows with ascending keys."
     );
     Ok(section(Page::Replication, "drain", "A backlog", &method, &rows))
 }
@@ -55,11 +63,24 @@ pub(super) fn tpcb(pair: &Pair, transactions: usize) -> Result<usize> {
     Ok(each * CLIENTS * ROWS_PER_TRANSACTION)
 }
 
-fn measure(pair: &Pair, transactions: usize) -> Result<[f64; 3]> {
+/// Commits transactions of `each` inserts on the provider, and returns the number of their rows.
+fn inserts(pair: &Pair, rows: usize, each: usize) -> Result<usize> {
+    let transactions = rows / each;
+    let sql = format!(
+        "DO $$ BEGIN PERFORM set_config('synchronous_commit', 'off', false); FOR i IN 1..{transactions} LOOP \
+         INSERT INTO bench_inserts (part, filler) SELECT i, repeat('x', 40) FROM generate_series(1, {each}); \
+         COMMIT; END LOOP; END $$"
+    );
+    pair.provider.sql(DATABASE, &sql)?;
+    Ok(transactions * each)
+}
+
+/// `write` makes the backlog, and returns the number of its row changes.
+fn measure(pair: &Pair, write: impl FnOnce() -> Result<usize>) -> Result<[f64; 3]> {
     let mut step = Step::begin(&format!("{}: making the backlog", pair.kind.name()));
     pair.enable(false)?;
     pair.wait_for_stream(false)?;
-    let rows = tpcb(pair, transactions)? as f64;
+    let rows = write()? as f64;
     let marker = pair.provider.sql(
         DATABASE,
         &format!("INSERT INTO {MARKER} SELECT count(*) + 1 FROM {MARKER} RETURNING id"),

@@ -203,7 +203,8 @@ impl Kind {
 /// The tables of the pair that drains backlogs, as an array of regclass.
 pub(super) fn stream_tables() -> String {
     format!(
-        "ARRAY['pgbench_accounts', 'pgbench_branches', 'pgbench_tellers', 'bench_latency', '{MARKER}']::regclass[]"
+        "ARRAY['pgbench_accounts', 'pgbench_branches', 'pgbench_tellers', 'bench_latency', 'bench_inserts', \
+         '{MARKER}']::regclass[]"
     )
 }
 

@@ -44,7 +44,8 @@ impl Pair {
                 DATABASE,
                 &format!(
                     "CREATE TABLE {MARKER} (id integer PRIMARY KEY); \
-                     CREATE TABLE bench_latency (id integer PRIMARY KEY)"
+                     CREATE TABLE bench_latency (id integer PRIMARY KEY); \
+                     CREATE TABLE bench_inserts (id bigserial PRIMARY KEY, part integer NOT NULL, filler text)"
                 ),
             )?;
             server.sql(DATABASE, "VACUUM ANALYZE")?;

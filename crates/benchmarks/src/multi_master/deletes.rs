@@ -1,5 +1,7 @@
 //! The cost of single-row deletes outside the session: WAL on the writing node, and CPU of the workers that apply them.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 
 use super::{COLUMNS, insert, one_by_one};
@@ -10,6 +12,8 @@ use crate::report::{Page, Section};
 use crate::{DATABASE, Site, usage, wal};
 
 const ROWS: usize = 30_000;
+/// More than `ha.settle_interval`: after this time the third node has reported that it is past the deletes.
+const SETTLING: Duration = Duration::from_secs(7);
 
 pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
     let rows = compare(
@@ -54,20 +58,31 @@ fn compare(site: &Site<'_>, native: &Mesh, peer: &'static str) -> Result<Vec<Row
     let two = Mesh::start(site, Kind::PgHa, "two", 2, "", &schema())?;
     let three = Mesh::start(site, Kind::PgHa, "three", 3, "", &schema())?;
     let results = site.rotate(&[native, &two], &three, |mesh, round| {
-        measure(mesh, round * rows, rows)
+        let [wal, cpu, speed] = measure(mesh, 2 * round * rows, rows, Duration::ZERO)?;
+        let is_settling = mesh.kind == Kind::PgHa && mesh.nodes.len() > 2;
+        let age = if is_settling { SETTLING } else { Duration::ZERO };
+        let [_, settled_cpu, _] = measure(mesh, (2 * round + 1) * rows, rows, age)?;
+        Ok([wal, cpu, speed, settled_cpu])
     })?;
-    let [native_wal, native_cpu, native_speed] = results[0].clone();
-    let [_, two_cpu, two_speed] = results[1].clone();
+    let [native_wal, native_cpu, native_speed, _] = results[0].clone();
+    let [_, two_cpu, two_speed, two_settled] = results[1].clone();
     Ok(vec![
         Row::new("Speed", "rows/s", peer, native_speed),
         Row::new("Speed", "rows/s", "two nodes", two_speed),
         Row::new("CPU", "µs/row", peer, native_cpu),
         Row::new("CPU", "µs/row", "two nodes", two_cpu),
+        Row::new(
+            "CPU, 7 s after the last delete",
+            "µs/row",
+            "two nodes",
+            two_settled,
+        ),
         Row::new("WAL", "bytes/row", peer, native_wal),
     ])
 }
 
-fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
+/// The backlog waits for `age` before it is applied.
+fn measure(mesh: &Mesh, first: usize, rows: usize, age: Duration) -> Result<[f64; 3]> {
     let writer = &mesh.nodes[0];
     writer.sql(DATABASE, &insert("t", first, rows))?;
     mesh.settle()?;
@@ -78,6 +93,7 @@ fn measure(mesh: &Mesh, first: usize, rows: usize) -> Result<[f64; 3]> {
     let before = wal::position(writer)?;
     writer.sql(DATABASE, &one_by_one("DELETE FROM t WHERE id = i", first, rows))?;
     (2..mesh.nodes.len()).try_for_each(|node| mesh.catch_up(node))?;
+    std::thread::sleep(age);
     let mut seconds = 0.0;
     let used = usage::of_workers(&mesh.nodes[1], || {
         mesh.enable(1, true)?;
