@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -61,11 +62,33 @@ pub(crate) fn postgres(program: &str) -> Command {
 
 /// The major version of PostgreSQL's programs.
 pub(crate) fn major_version() -> Result<u32> {
+    static FOUND: OnceLock<u32> = OnceLock::new();
+    if let Some(found) = FOUND.get() {
+        return Ok(*found);
+    }
     let text = run(postgres("postgres").arg("--version"))?;
     let digits = text
         .split(|c: char| !c.is_ascii_digit())
         .find(|digits| !digits.is_empty());
-    Ok(digits.unwrap_or_default().parse()?)
+    let found = digits.unwrap_or_default().parse()?;
+    Ok(*FOUND.get_or_init(|| found))
+}
+
+/// What `pg_controldata` shows of a data directory.
+pub(crate) struct ControlFile(String);
+
+impl ControlFile {
+    pub(crate) fn read(data: &Path) -> Result<ControlFile> {
+        run(postgres("pg_controldata").arg(data)).map(ControlFile)
+    }
+
+    pub(crate) fn field(&self, label: &str) -> Result<&str> {
+        let mut lines = self.0.lines();
+        let found = lines.find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
+        found
+            .map(str::trim)
+            .ok_or_else(|| Error::new(format!("pg_controldata shows no \"{label}\"")))
+    }
 }
 
 /// Fails unless the programs are of this major version.

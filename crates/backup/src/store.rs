@@ -115,6 +115,11 @@ pub(crate) trait Store {
     /// Unpacks a backup and checks its files.
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()>;
 
+    /// The room that [`Store::extract`] needs for a while, beside that of the result.
+    fn scratch_bytes(&self, _label: &str) -> Result<u64> {
+        Ok(0)
+    }
+
     /// Removes these backups, which are the oldest, the WAL that only they need, and what interrupted backups have left.
     fn expire(&self, expired: &[&Backup]) -> Result<()>;
 

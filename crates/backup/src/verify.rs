@@ -27,7 +27,9 @@ pub(crate) fn run(
     if let Err(error) = store.newest_segment() {
         return Ok(Outcome::Prevented(error.message));
     }
-    let scratch = match prepare(scratch, Path::new(&request.member.data_directory)) {
+    // The restore says what is wrong with a backup that cannot be read.
+    let extra = store.scratch_bytes(label).unwrap_or(0);
+    let scratch = match prepare(scratch, Path::new(&request.member.data_directory), extra) {
         Ok(scratch) => scratch,
         Err(Error { message, .. }) => {
             return Ok(Outcome::Prevented(format!(
@@ -90,14 +92,14 @@ fn roll_back_prepared(server: &Server) -> Result<()> {
 }
 
 /// Creates the scratch directory. It is often on the member's own disk, which must not fill up.
-fn prepare(scratch: &Path, data: &Path) -> Result<Temporary> {
+fn prepare(scratch: &Path, data: &Path, extra: u64) -> Result<Temporary> {
     files::remove(scratch)?;
     let directory = Temporary::at(scratch.to_owned())?;
     let size: u64 = ["base", "global", "pg_tblspc"]
         .iter()
         .map(|name| files::size(&data.join(name)))
         .sum();
-    let needed = size + size / 4 + (128 << 20);
+    let needed = size + size / 4 + extra + (128 << 20);
     let disk = nix::sys::statvfs::statvfs(scratch)?;
     #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
     let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());

@@ -18,6 +18,7 @@
 pub mod backlog;
 pub mod config;
 pub mod group_restore;
+pub mod incremental;
 pub mod job;
 pub mod plan;
 pub mod registry;

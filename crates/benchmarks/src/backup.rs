@@ -2,27 +2,33 @@
 //! primary with one standby and pgbench's tables.
 
 use std::path::PathBuf;
-use std::time::Instant;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use devkit::apt;
 use devkit::console::Step;
-use testkit::cleanup::{self, Resource};
+use testkit::cleanup::{self, Guard, Resource};
 use testkit::command::run as run_command;
 use testkit::group::literal;
 use testkit::instance::group::{Group, MemberLocation};
 use testkit::instance::{Instance, free_port};
 use testkit::server;
 
-use super::figures::{Row, section};
+use super::figures::{Row, Samples, section};
 use super::mesh::LIMIT;
 use super::report::{Page, Section};
 use super::site::Rounds;
 use super::{DATABASE, Site, cpu};
 
 const SCALE: usize = 50;
-/// The peer first.
-const DRIVERS: [&str; 2] = ["pgbackrest", "directory"];
+const TABLES: usize = 2000;
+/// Thousands of rows, whose WAL a restore replays.
+const REPLAYED: usize = 2000;
+/// Changes a hundredth of the pages, each of which has 61 rows.
+const CHANGE: &str = "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid % 6100 = 0";
+const PEER: &str = "pgbackrest";
+const DRIVERS: [&str; 2] = [PEER, "directory"];
 
 struct Bench<'a> {
     site: &'a Site<'a>,
@@ -53,19 +59,48 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     primary.wait_for(DATABASE, "the restart", restarted, LIMIT)?;
     group.wait_until_complete(LIMIT)?;
     let bench = Bench { site, primary };
+    // Some minor releases have it off by default.
+    bench.sql("SELECT ha.parameter_set(name, 'on') FROM pg_settings WHERE name = 'summarize_wal'")?;
+    step.progress("restores");
+    let empty = bench.restores(&[])?;
+    let rows = site.size(REPLAYED) * 1000;
+    let write =
+        format!("CREATE TABLE replayed AS SELECT id, md5(id::text) FROM generate_series(1, {rows}) id");
+    let with_wal = bench.restores(&[&write, "DROP TABLE replayed"])?;
+    let for_each_table = |statement: &str| {
+        let tables = site.size(TABLES);
+        bench.sql(&format!(
+            "DO $$ BEGIN FOR i IN 1..{tables} LOOP EXECUTE format('{statement}', i); COMMIT; END LOOP; END $$"
+        ))
+    };
+    for_each_table(
+        "CREATE TABLE t%1$s (id bigserial PRIMARY KEY, v text); INSERT INTO t%1$s DEFAULT VALUES",
+    )?;
+    let with_tables = bench.restores(&[])?;
+    for_each_table("DROP TABLE t%s")?;
     step.progress("loading");
-    let site = site.with_rounds(Rounds::up_to(5));
-    let [load] = site.alternate(DRIVERS, |driver, _| bench.with_repository(driver, Bench::load))?;
-    let [backup, restore, megabytes, share] = site.alternate(DRIVERS, |driver, round| {
+    let site = site.with_rounds(Rounds::exactly(3));
+    let [load] = site.alternate(DRIVERS, |driver, _| {
+        bench.with_repository(driver, || bench.load())
+    })?;
+    let [backup, restore, megabytes, share, next] = site.alternate(DRIVERS, |driver, round| {
         step.progress(&format!("round {round}, {driver}"));
-        bench.with_repository(driver, Bench::back_up_and_restore)
+        bench.with_repository(driver, || bench.back_up_and_restore(driver))
     })?;
     step.done("");
     let row = |work, unit, samples| Row::new(work, unit, "pgBackRest", samples);
     let rows = [
         row("Full backup", "s", backup),
         row("Restore", "s", restore),
+        row("Restore of an empty database", "s", empty),
+        row("The same, and the WAL of 2 million rows", "s", with_wal),
+        row("Restore of 2,000 small tables", "s", with_tables),
         row("Size of the backup", "MB", megabytes),
+        row(
+            "Size of the next one, after changes in 1% of the pages",
+            "MB",
+            next,
+        ),
         // pgBackRest's processes are no children of the postmaster, and its backup does not run on a standby.
         row(
             "CPU of the primary during the backup",
@@ -75,8 +110,9 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         row("Bulk load, until its WAL is archived", "s", load),
     ];
     let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 in one \
-                  process. `directory` backs up the standby and pgBackRest the primary. A restore ends when the server accepts \
-                  writes.";
+                  process. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
+                  pgBackRest's own and a start of the server, and ends when that accepts writes. Before PostgreSQL 17 every \
+                  backup of `directory` is full.";
     Ok(section(
         Page::Backup,
         "backup",
@@ -100,18 +136,23 @@ impl Bench<'_> {
         self.site.user.inside(&self.site.directory.join(name))
     }
 
-    /// Runs `work` while the driver has a new repository.
-    fn with_repository<T>(&self, driver: &str, work: fn(&Self) -> Result<T>) -> Result<T> {
-        let repository = self.site.directory.join("repository");
+    /// Gives the driver a new repository, which goes with the result.
+    fn configure(&self, driver: &str) -> Result<Guard> {
+        let repository = self.site.directory.join(driver);
         std::fs::create_dir(&repository)?;
         self.site.user.chown(&repository)?;
-        let _repository = cleanup::guard(Resource::Directory(repository));
-        let location = literal(&self.inside("repository").to_string_lossy());
+        let repository = cleanup::guard(Resource::Directory(repository));
+        let location = literal(&self.inside(driver).to_string_lossy());
         self.sql(&format!(
             "SELECT ha.backup_configure('{driver}', {location}, NULL, verify_schedule => NULL)"
         ))?;
-        self.wait_for_archive()?;
-        let figures = work(self)?;
+        self.wait_for_archive().map(|()| repository)
+    }
+
+    /// Runs `work` while the driver has a new repository.
+    fn with_repository<T>(&self, driver: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let _repository = self.configure(driver)?;
+        let figures = work()?;
         self.sql("SELECT ha.backup_disable()")?;
         Ok(figures)
     }
@@ -136,40 +177,104 @@ impl Bench<'_> {
         ]);
         let load = timed(|| run_command(&mut pgbench).map(drop))?;
         let behind = timed(|| self.wait_for_archive())?;
-        let replayed = "SELECT bool_and(replay_lsn >= sent_lsn) FROM pg_stat_replication";
-        self.sql("CHECKPOINT")?;
-        self.primary.wait_for(DATABASE, "the standby", replayed, LIMIT)?;
+        self.checkpoint()?;
         Ok([load + behind])
     }
 
-    /// The seconds of both, the backup's size, and the primary's share of a core during the backup.
-    fn back_up_and_restore(&self) -> Result<[f64; 4]> {
-        let before = cpu::server(self.primary)?;
-        let backup = timed(|| {
-            let wait = format!(
-                "SELECT ha.backup_wait(ha.backup_start(), '{} s')",
-                LIMIT.as_secs()
-            );
-            ensure!(self.sql(&wait)? == "t", "the backup did not end");
-            Ok(())
-        })?;
-        let share = (cpu::server(self.primary)? - before) / backup * 100.0;
-        let megabytes = self
-            .sql("SELECT max(bytes) / 1048576.0 FROM ha.backups")?
-            .parse()?;
-        Ok([backup, self.restore()?, megabytes, share])
+    fn back_up(&self) -> Result<()> {
+        let wait = format!(
+            "SELECT ha.backup_wait(ha.backup_start(), '{} s')",
+            LIMIT.as_secs()
+        );
+        ensure!(self.sql(&wait)? == "t", "the backup did not end");
+        Ok(())
     }
 
-    fn restore(&self) -> Result<f64> {
+    fn last_megabytes(&self) -> Result<f64> {
+        let sql = "SELECT bytes / 1048576.0 FROM ha.backups ORDER BY backup_id DESC LIMIT 1";
+        Ok(self.sql(sql)?.parse()?)
+    }
+
+    /// A backup of the standby begins at the last checkpoint that it has replayed.
+    fn checkpoint(&self) -> Result<()> {
+        self.sql("CHECKPOINT")?;
+        self.sql(
+            "SET synchronous_commit = remote_apply; SELECT pg_logical_emit_message(true, 'replayed', '')",
+        )
+        .map(drop)
+    }
+
+    /// The seconds of both, the backup's size, the primary's share of a core during the backup, and the size of the next
+    /// backup after scattered changes.
+    fn back_up_and_restore(&self, driver: &str) -> Result<[f64; 5]> {
+        let before = cpu::server(self.primary)?;
+        let backup = timed(|| self.back_up())?;
+        let share = (cpu::server(self.primary)? - before) / backup * 100.0;
+        let megabytes = self.last_megabytes()?;
+        let restore = self.restore(driver)?;
+        self.sql(CHANGE)?;
+        self.checkpoint()?;
+        self.back_up()?;
+        Ok([backup, restore, megabytes, share, self.last_megabytes()?])
+    }
+
+    /// The seconds of restoring a backup of the present data, and the WAL of the statements `then`.
+    fn restores(&self, then: &[&str]) -> Result<Samples> {
+        self.checkpoint()?;
+        let mut repositories = Vec::new();
+        for driver in DRIVERS {
+            repositories.push(self.configure(driver)?);
+            self.back_up()?;
+            then.iter()
+                .try_for_each(|statement| self.sql(statement).map(drop))?;
+            self.wait_for_archive()?;
+            self.sql("SELECT ha.backup_disable()")?;
+        }
+        let site = self.site.with_rounds(Rounds::exactly(3));
+        let [seconds] = site.alternate(DRIVERS, |driver, _| Ok([self.restore(driver)?]))?;
+        Ok(seconds)
+    }
+
+    fn restore(&self, driver: &str) -> Result<f64> {
         let data = self.site.directory.join("restored");
         let _data = cleanup::guard(Resource::Directory(data.clone()));
         let _server = cleanup::guard(Resource::Server(data));
-        let mut command = server::program(self.site.user, &self.site.prefix.bin.join("pg_ha"), &[], &[]);
-        command.args(["restore", "--port", &free_port(7810)?.to_string(), "--from"]);
+        let port = free_port(7810)?.to_string();
+        if driver == PEER {
+            return timed(|| self.restore_with_pgbackrest(&port));
+        }
+        let mut command = self.program("pg_ha");
+        command.args(["restore", "--port", &port, "--from"]);
         command
-            .arg(self.inside("repository"))
+            .arg(self.inside(driver))
             .arg("-D")
             .arg(self.inside("restored"));
         timed(|| run_command(&mut command).map(drop))
+    }
+
+    fn program(&self, name: &str) -> Command {
+        server::program(self.site.user, &self.site.prefix.bin.join(name), &[], &[])
+    }
+
+    /// Without any program of pg_ha's.
+    fn restore_with_pgbackrest(&self, port: &str) -> Result<()> {
+        let data = self.inside("restored");
+        let mut restore = self.site.user.command(PEER);
+        restore.args("restore --no-config --stanza=pg_ha --log-level-file=off --archive-mode=off".split(' '));
+        restore.arg(format!("--repo1-path={}", self.inside(PEER).display()));
+        run_command(restore.arg(format!("--pg1-path={}", data.display())))?;
+        let mut start = self.program("pg_ctl");
+        let options = format!("-p {port} -c shared_preload_libraries= -c hot_standby=off");
+        start
+            .args(["start", "--no-wait", "-o", &options, "-D"])
+            .arg(&data);
+        run_command(start.arg("-l").arg(self.inside("restored.log")))?;
+        let lock_file = self.site.directory.join("restored/postmaster.pid");
+        let is_ready = || std::fs::read_to_string(&lock_file).is_ok_and(|text| text.contains("\nready"));
+        ensure!(
+            testkit::poll(LIMIT, Duration::from_millis(10), is_ready),
+            "pgBackRest's server does not start"
+        );
+        Ok(())
     }
 }

@@ -449,6 +449,8 @@ impl Controller {
         let Some(promotion) = &mut self.promoting else {
             return;
         };
+        // A server that archives ends its recovery only after its summarizer, which may sleep for 30 s.
+        crate::pg::compat::wal::wake_summarizer();
         let replayed = wal::replayed();
         if promotion.replayed != replayed {
             (promotion.replayed, promotion.last_progress) = (replayed, Instant::now());

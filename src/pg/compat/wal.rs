@@ -1,5 +1,6 @@
 //! Checkpoints, recovery conflicts, and reading the WAL.
 
+use pg_ha_model::Lsn;
 use pgrx::pg_sys;
 
 /// The flag for a checkpoint that is not spread over time.
@@ -59,5 +60,37 @@ pub(crate) unsafe fn find_next_record(reader: *mut pg_sys::XLogReaderState, star
         return pg_sys::XLogFindNextRecord(reader, start);
         #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
         return pg_sys::XLogFindNextRecord(reader, start, &mut std::ptr::null_mut());
+    }
+}
+
+/// Whether the server has a WAL summarizer, as from 17 on.
+pub(crate) const HAS_SUMMARIES: bool = cfg!(not(any(feature = "pg15", feature = "pg16")));
+
+/// How far the WAL summarizer has read; 0 if there has been none.
+pub(crate) fn summarizer_position() -> Lsn {
+    #[cfg(any(feature = "pg15", feature = "pg16"))]
+    return Lsn(0);
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    {
+        let (mut timeline, mut stored, mut read, mut pid) = (0, 0, 0, 0);
+        // SAFETY: copies four words of shared memory under their lock, which nobody holds for longer.
+        unsafe {
+            pg_sys::GetWalSummarizerState(&raw mut timeline, &raw mut stored, &raw mut read, &raw mut pid);
+        }
+        Lsn(read)
+    }
+}
+
+/// Ends a pause of the WAL summarizer, if one runs.
+pub(crate) fn wake_summarizer() {
+    #[cfg(feature = "pg17")]
+    // SAFETY: sets a latch in shared memory.
+    unsafe {
+        pg_sys::SetWalSummarizerLatch();
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    // SAFETY: sets a latch in shared memory.
+    unsafe {
+        pg_sys::WakeupWalSummarizer();
     }
 }

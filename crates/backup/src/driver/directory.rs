@@ -10,6 +10,7 @@
 
 mod archive;
 mod base;
+mod combine;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -197,6 +198,10 @@ impl Store for Directory {
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
         process::require_major_version(self.marker()?.major_version)?;
         base::extract(self, backup, destination, progress)
+    }
+
+    fn scratch_bytes(&self, label: &str) -> Result<u64> {
+        base::incremental_bytes(self, label)
     }
 
     fn expire(&self, expired: &[&Backup]) -> Result<()> {

@@ -34,15 +34,8 @@ pub(crate) struct Control {
 
 impl Control {
     pub(crate) fn read(data: &Path) -> Result<Control> {
-        let text = process::run(process::postgres("pg_controldata").arg(data))?;
-        let value = |label: &str| {
-            let found = text
-                .lines()
-                .find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
-            found
-                .map(str::trim)
-                .ok_or_else(|| Error::new(format!("pg_controldata shows no \"{label}\"")))
-        };
+        let file = process::ControlFile::read(data)?;
+        let value = |label: &str| file.field(label);
         // The WAL may raise it.
         let prepared = value("max_prepared_xacts setting")?.parse::<u32>()?.max(200);
         let next_xid = value("Latest checkpoint's NextXID")?.rsplit(':').next();

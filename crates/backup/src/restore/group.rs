@@ -130,6 +130,16 @@ fn read_text(path: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(path)?).into_owned())
 }
 
+/// The most room that unpacking this backup, or else any, needs beside its result.
+fn scratch_bytes(store: &dyn Store, label: Option<&str>) -> Result<u64> {
+    let mut backups = store.list()?;
+    backups.retain(|backup| label.is_none_or(|label| label == backup.label));
+    let sizes = backups
+        .iter()
+        .filter_map(|backup| store.scratch_bytes(&backup.label).ok());
+    Ok(sizes.max().unwrap_or(0))
+}
+
 impl Site {
     fn store(&self) -> Result<Option<Box<dyn Store>>> {
         self.repository.as_ref().map(driver::open).transpose()
@@ -211,7 +221,7 @@ impl Site {
         self.discard()?;
         files::ensure_directory(&self.data.join(DIRECTORY))?;
         files::create_private(&self.copy)?;
-        self.require_space()?;
+        self.require_space(scratch_bytes(&*store, choice.backup.as_deref())?)?;
         let destination = Destination {
             data: self.copy.clone(),
             tablespaces: tablespaces::unpacked(&self.copy),
@@ -267,12 +277,12 @@ impl Site {
     }
 
     /// The member's disk must not fill up while it serves.
-    fn require_space(&self) -> Result<()> {
+    fn require_space(&self, extra: u64) -> Result<()> {
         let size: u64 = ["base", "global", "pg_tblspc"]
             .iter()
             .map(|name| files::size(&self.data.join(name)))
             .sum();
-        let needed = size + size / 10 + (128 << 20);
+        let needed = size + size / 10 + extra + (128 << 20);
         let disk = nix::sys::statvfs::statvfs(&self.copy)?;
         #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
         let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());

@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod defaults;
 mod failover;
 mod fixture;
+mod incremental;
 mod last_wal;
 mod recovery;
 mod remedies;
@@ -24,6 +25,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     worst_night::SCENARIOS,
     sites::SCENARIOS,
     restore::SCENARIOS,
+    incremental::SCENARIOS,
     repository::SCENARIOS,
     recovery::SCENARIOS,
     tools::SCENARIOS,

@@ -132,6 +132,10 @@ fn full(stage: &Stage, driver: &'static str) -> Result<()> {
     test.expect(archiver, "0 | NULL")?;
     test.verify("6")?;
     test.expect(STATES, "expired expired expired failed expired completed")?;
+    if is_recent {
+        // Before some minor release it is a finding.
+        test.exec("SELECT ha.parameter_set('summarize_wal', 'off')")?;
+    }
     test.expect_findings("none")
 }
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use fs_err as fs;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_model::Lsn;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::Directory;
+use super::{Directory, combine};
 use crate::error::{Context, Error, Result};
 use crate::files::{self, Temporary};
 use crate::process;
@@ -23,6 +23,21 @@ const PARTIAL: &str = ".partial";
 const DESCRIPTION: &str = "backup.json";
 const MANIFEST: &str = "backup_manifest";
 
+/// The content of [`DESCRIPTION`].
+#[derive(Serialize, Deserialize)]
+struct Description {
+    #[serde(flatten)]
+    backup: Backup,
+    /// The cluster's data page checksum version. `pg_checksums` changes all pages without WAL.
+    #[serde(default)]
+    checksums: Option<u32>,
+}
+
+fn description(directory: &Directory, label: &str) -> Result<Description> {
+    let content = fs::read(path_of(directory, label).join(DESCRIPTION))?;
+    Ok(serde_json::from_slice(&content)?)
+}
+
 fn path_of(directory: &Directory, label: &str) -> PathBuf {
     directory.root.join("base").join(label)
 }
@@ -31,17 +46,15 @@ fn path_of(directory: &Directory, label: &str) -> PathBuf {
 /// restore would pass it over in silence.
 pub(super) fn list(directory: &Directory) -> Result<Vec<Backup>> {
     let read = |label: String| {
-        let path = path_of(directory, &label).join(DESCRIPTION);
-        let parsed = || -> Result<Backup> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-        let backup =
-            parsed().context(|| format!("backup {label} has a damaged or missing \"{DESCRIPTION}\""));
+        let backup = description(directory, &label)
+            .context(|| format!("backup {label} has a damaged or missing \"{DESCRIPTION}\""));
         let hint = || {
             format!(
                 "Move \"{}\" out of the repository.",
                 path_of(directory, &label).display()
             )
         };
-        let backup = backup.map_err(|error| error.hint(hint()))?;
+        let backup = backup.map_err(|error| error.hint(hint()))?.backup;
         Ok(Backup { label, ..backup })
     };
     let labels = files::names(&directory.root.join("base"))?.into_iter();
@@ -79,12 +92,15 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
     let label = process::timestamp();
     let path = path_of(directory, &label);
     let partial = Temporary::at(files::with_suffix(&path, PARTIAL))?;
-    let has_tablespaces =
-        !files::names(&Path::new(&order.member.data_directory).join("pg_tblspc"))?.is_empty();
+    let data = Path::new(&order.member.data_directory);
+    let has_tablespaces = !files::names(&data.join("pg_tblspc"))?.is_empty();
+    let control = process::ControlFile::read(data)?;
+    let checksums = Some(control.field("Data page checksum version")?.parse()?);
     let can_combine = process::major_version()? >= 17 && !has_tablespaces;
     let mut parent = order
         .parent
         .filter(|_| can_combine)
+        .filter(|parent| description(directory, &parent.label).is_ok_and(|it| it.checksums == checksums))
         .map(|parent| parent.label.clone());
     let mut compress = true;
     loop {
@@ -141,7 +157,7 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
     }
     files::write_durably(
         &partial.path().join(DESCRIPTION),
-        &serde_json::to_vec_pretty(&backup)?,
+        &serde_json::to_vec_pretty(&Description { backup, checksums })?,
     )?;
     fs::rename(partial.path(), &path)?;
     files::sync_parent(&path)
@@ -151,6 +167,21 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
 struct Manifest {
     #[serde(rename = "WAL-Ranges")]
     ranges: Vec<Range>,
+    #[serde(rename = "Files")]
+    files: Vec<ListedFile>,
+}
+
+impl Manifest {
+    fn read(backup: &Path) -> Result<Manifest> {
+        let file = fs::File::open(backup.join(MANIFEST))?;
+        Ok(serde_json::from_reader(BufReader::new(file))?)
+    }
+}
+
+#[derive(Deserialize)]
+struct ListedFile {
+    #[serde(rename = "Size")]
+    size: u64,
 }
 
 #[derive(Deserialize)]
@@ -165,7 +196,7 @@ struct Range {
 
 /// What the files of a backup that has just finished say about it.
 fn describe(path: &Path) -> Result<Backup> {
-    let manifest: Manifest = serde_json::from_reader(BufReader::new(fs::File::open(path.join(MANIFEST))?))?;
+    let manifest = Manifest::read(path)?;
     let by_timeline = |range: &&Range| range.timeline;
     let (first, last) = (manifest.ranges.iter().min_by_key(by_timeline))
         .zip(manifest.ranges.iter().max_by_key(by_timeline))
@@ -188,35 +219,35 @@ pub(super) fn extract(
     destination: &Destination,
     progress: &Progress,
 ) -> Result<()> {
+    unpack(&path_of(directory, &backup.label), destination, progress)?;
     let Some(parent) = &backup.parent else {
-        return unpack(&path_of(directory, &backup.label), destination, progress);
+        return Ok(());
     };
+    if !files::names(&destination.data.join("pg_tblspc"))?.is_empty() {
+        return Err(
+            Error::new("cannot restore an incremental backup with tablespaces")
+                .hint(format!("Restore its full backup with --backup {parent}.")),
+        );
+    }
     // Within the data directory, which may be a mount point.
     let work = Temporary::at(destination.data.join("pg_ha_combine"))?;
-    let mut command = process::postgres("pg_combinebackup");
-    for label in [parent, &backup.label] {
-        let part = Destination {
-            data: work.path().join(label),
-            tablespaces: work.path().join("tablespaces"),
-        };
-        files::create_private(&part.data)?;
-        unpack(&path_of(directory, label), &part, progress)?;
-        fs::copy(path_of(directory, label).join(MANIFEST), part.data.join(MANIFEST))?;
-        // It names the original locations of tablespaces, of which these backups have none.
-        files::remove(&part.data.join("tablespace_map"))?;
-        command.arg(part.data);
-    }
+    let full = Destination {
+        data: work.path().join("data"),
+        tablespaces: work.path().join("tablespaces"),
+    };
+    files::create_private(&full.data)?;
+    unpack(&path_of(directory, parent), &full, progress)?;
     progress.step("combining the incremental backup with its full backup");
-    let combined = work.path().join("combined");
-    process::run(
-        command
-            .args(["--no-manifest", "--no-sync", "--output"])
-            .arg(&combined),
-    )?;
-    for name in files::names(&combined)? {
-        fs::rename(combined.join(&name), destination.data.join(&name))?;
+    combine::run(&destination.data, &full.data)
+}
+
+/// The unpacked size of a backup that is incremental, and otherwise 0.
+pub(super) fn incremental_bytes(directory: &Directory, label: &str) -> Result<u64> {
+    if description(directory, label)?.backup.parent.is_none() {
+        return Ok(0);
     }
-    Ok(())
+    let files = Manifest::read(&path_of(directory, label))?.files;
+    Ok(files.iter().map(|file| file.size).sum())
 }
 
 /// Unpacks the archives of one backup, and compares the result with its manifest.
