@@ -40,6 +40,7 @@ mod session;
 mod sharding;
 mod site;
 mod sites;
+mod statements;
 mod usage;
 mod wal;
 
@@ -106,6 +107,7 @@ const PARTS: &[(&str, Part)] = &[
     ("parallel", |site, _| parallel::run(site)),
     ("groups", |site, _| groups::run(site)),
     ("cluster", |site, _| cluster::run(site)),
+    ("statements", |site, _| statements::run(site)),
     ("import", |site, arguments| {
         import::run(site, arguments.only.as_deref())
     }),
