@@ -17,7 +17,7 @@ use crate::logical::consistency::advisory::{self, proxies};
 use crate::logical::consistency::{admission, commit, writer};
 use crate::logical::ddl::{commit_check, freezer};
 use crate::logical::large_object::capture as large_objects;
-use crate::logical::{clock, ddl, lag_control, sequence};
+use crate::logical::{clock, ddl, lag_control, large_object, sequence};
 use crate::pg::{access_changes, xact};
 use crate::router::session::{self, second_attempt, tags};
 use crate::shard;
@@ -69,6 +69,9 @@ fn each_due(event: Event, mut run: impl FnMut(fn(Event))) {
     // It writes rows, which the features below must see.
     if large_objects::awaits(event) {
         run(large_objects::on_transaction_event);
+    }
+    if large_object::patch::awaits(event) {
+        run(large_object::apply::on_transaction_event);
     }
     if event == XACT_EVENT_COMMIT && parked_rows::awaits_commit() {
         run(|_| parked_rows::committed());

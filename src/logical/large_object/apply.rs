@@ -5,10 +5,11 @@
 
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT};
 
-use super::chunks;
 use super::storage::{self, Access, CHUNK_SIZE};
-use crate::pg::error::{Report, SqlResult};
+use super::{chunks, patch};
+use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{bgworker, large_object as native, memory, origin, spi};
 
@@ -39,11 +40,35 @@ pub(crate) fn on_change(change: Change) -> SqlResult<()> {
         .detail("Its rows are the large objects of all nodes.")
         .hint("Remove objects with lo_unlink(). To empty the table and keep them, call ha.replicate_large_objects(false).")),
         Change::Truncate => storage::unlink_each(chunks::OBJECTS),
+        Change::Row { object, chunk: 0, is_insert: false } if patch::is_possible(object)? => {
+            patch::at_commit(object);
+            Ok(())
+        }
         Change::Row { object, chunk: 0, is_insert } => rebuild(object, is_insert),
+        Change::Row { object, .. } if patch::is_due(object) => Ok(()),
         Change::Row { object, chunk, .. } => write_chunk(object, chunk),
     }
     };
     memory::with_temporary(|| as_extension_owner(|| chunks::syncing(apply)))
+}
+
+/// Before the commit, brings the objects up to date whose headers have changed.
+pub(crate) fn on_transaction_event(event: Event) {
+    let objects = patch::take_due();
+    if event == XACT_EVENT_ABORT {
+        return;
+    }
+    let update = |object| {
+        memory::with_temporary(|| {
+            if patch::is_possible(object)? && patch::write_differences(object)? {
+                return Ok(());
+            }
+            rebuild(object, false)
+        })
+    };
+    or_raise(bgworker::with_latest_snapshot(|| {
+        as_extension_owner(|| chunks::syncing(|| objects.into_iter().try_for_each(update)))
+    }));
 }
 
 /// The statement that writes the chunks of the object `$1` that belong to its header and meet a condition.

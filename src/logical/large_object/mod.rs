@@ -8,6 +8,7 @@
 pub(crate) mod apply;
 pub(crate) mod capture;
 pub(crate) mod chunks;
+pub(crate) mod patch;
 pub(crate) mod storage;
 pub(crate) mod transfer;
 pub(crate) mod wrappers;

@@ -24,6 +24,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "large_objects_patched",
+        "a small change makes the other node write a whole object again, or leaves it with other contents",
+        patched,
+    )
+    .full_only(),
+    Scenario::new(
         "large_objects_tools",
         "the JDBC driver's large objects are not replicated, or pg_dump or vacuumlo fails",
         tools,
@@ -162,6 +168,40 @@ fn two_writers(stage: &Stage) -> Result<()> {
     agree(&cluster, &[1, 2])?;
     let rest = "SELECT convert_from(lo_get(2), 'UTF8'), count(*) FROM pg_largeobject_metadata";
     two.expect(rest, "First again | 3")
+}
+
+fn patched(stage: &Stage) -> Result<()> {
+    let before = "SELECT lo_from_bytea(1, convert_to(repeat('abc', 800000), 'UTF8')), lo_create(2)";
+    let cluster = pair(stage, 2, before)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec(SWITCH_ON)?;
+    agree(&cluster, &[1, 2])?;
+    // The pages that the last transaction has written.
+    let written = "SELECT count(*) FROM pg_largeobject
+                    WHERE loid = 1 AND xmin = (SELECT xmin FROM ha.large_object_chunks WHERE large_object = 1 AND chunk = 0)";
+    for (change, pages) in [
+        ("lo_put(1, 2400000, convert_to(repeat('d', 4096), 'UTF8'))", "3"),
+        ("lo_put(1, 5, 'e'), lo_put(1, 1048575, 'fg')", "3"),
+        // A chunk of zeros after a hole, and the rest of the former last chunk.
+        (r"lo_put(1, 5 * 1048576, '\x00')", "364"),
+    ] {
+        one.exec(&format!("SELECT {change}"))?;
+        agree(&cluster, &[1, 2])?;
+        two.expect(written, pages)?;
+    }
+    for change in [
+        "SELECT lo_truncate(lo_open(1, 131072), 1500000), lo_put(2, 0, 'first')",
+        "SELECT lo_truncate(lo_open(1, 131072), 0), lo_put(1, 3000000, 'after a hole')",
+        "SELECT lo_put(1, 0, 'h'); GRANT SELECT ON LARGE OBJECT 1 TO PUBLIC",
+        "SELECT lo_put(1, 1, 'i'), lo_truncate(lo_open(2, 131072), 0)",
+        "SELECT lo_unlink(1), lo_from_bytea(1, 'again')",
+    ] {
+        one.exec(change)?;
+        agree(&cluster, &[1, 2])?;
+        // It sends each object whose digest is not that of its rows.
+        two.expect(SWITCH_ON, "0")?;
+    }
+    Ok(())
 }
 
 const JDBC: &str = r#"
