@@ -365,6 +365,29 @@ COMMENT ON FUNCTION ha.forget_dropped_tables() IS
     'event trigger: removes dropped tables and sequences from their replication sets, and deletes what pg_ha has stored '
     'about dropped objects';
 
+-- Work for each table or statement ----------------------------------------------------------------------------
+
+-- In PL/pgSQL, which keeps its plan.
+CREATE OR REPLACE FUNCTION ha.hide_triggers(triggers oid[]) RETURNS void
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off AS $$
+BEGIN
+    WITH RECURSIVE family (oid) AS (
+        SELECT oid FROM pg_trigger
+         WHERE oid = ANY (triggers)
+           AND (tgfoid = 'ha.merge_columns()'::regprocedure AND tgname = '~ha_merge_columns'
+                OR tgfoid = 'ha.remember_delete()'::regprocedure AND tgname ~ '^ha_remember_delete_\d+$')
+        UNION
+        SELECT d.objid FROM family f
+          JOIN pg_depend d ON d.refclassid = 'pg_trigger'::regclass AND d.refobjid = f.oid AND d.deptype = 'P')
+    UPDATE pg_trigger SET tgisinternal = true, tgenabled = 'O'
+     WHERE oid = ANY (ARRAY(SELECT oid FROM family)) AND NOT tgisinternal;
+END
+$$;
+
+-- Each freeze looks for tables that are being copied.
+CREATE INDEX subscription_tables_not_ready ON ha.subscription_tables (table_id) WHERE state <> 'ready';
+
 -- Large objects -----------------------------------------------------------------------------------------------
 
 -- obj_description() would be planned again for each object.

@@ -728,13 +728,15 @@ GRANT EXECUTE ON FUNCTION ha.has_read_lease(integer) TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.hide_triggers(triggers oid[])
  RETURNS void
- LANGUAGE sql
+ LANGUAGE plpgsql
  SET search_path TO 'pg_catalog', 'pg_temp'
+ SET plan_cache_mode TO 'force_generic_plan'
  SET enable_seqscan TO 'off'
  SET enable_hashjoin TO 'off'
  SET enable_mergejoin TO 'off'
  SET jit TO 'off'
 AS $function$
+BEGIN
     WITH RECURSIVE family (oid) AS (
         SELECT oid FROM pg_trigger
          WHERE oid = ANY (triggers)
@@ -744,7 +746,8 @@ AS $function$
         SELECT d.objid FROM family f
           JOIN pg_depend d ON d.refclassid = 'pg_trigger'::regclass AND d.refobjid = f.oid AND d.deptype = 'P')
     UPDATE pg_trigger SET tgisinternal = true, tgenabled = 'O'
-     WHERE oid = ANY (ARRAY(SELECT oid FROM family)) AND NOT tgisinternal
+     WHERE oid = ANY (ARRAY(SELECT oid FROM family)) AND NOT tgisinternal;
+END
 $function$;
 
 CREATE OR REPLACE FUNCTION ha.history_read(OUT epoch bigint, OUT node_name name, OUT timeline integer, OUT start_lsn pg_lsn, OUT started_at timestamp with time zone, OUT reason text, OUT generation integer)

@@ -496,6 +496,7 @@ CREATE TABLE ha.subscription_tables (
     FOREIGN KEY (subscription_id) REFERENCES ha.subscription_catalog(subscription_id) ON DELETE CASCADE,
     UNIQUE (subscription_id, nspname, relname)
 );
+CREATE INDEX subscription_tables_not_ready ON ha.subscription_tables USING btree (table_id) WHERE (state <> 'ready'::text);
 GRANT SELECT ON ha.subscription_tables TO pg_monitor;
 
 CREATE VIEW ha.subscriptions AS

@@ -3,7 +3,7 @@
 use pgrx::pg_sys::Oid;
 
 use crate::pg::lock::NamedLock;
-use crate::pg::spi::{Error, read, read_one};
+use crate::pg::spi::{Error, look_up, read, read_one};
 use crate::shmem::tokens;
 
 /// Held by the session that runs this group's attempt at the DDL lock.
@@ -58,7 +58,7 @@ pub(crate) fn holders(lock: NamedLock) -> Result<Vec<i32>, Error> {
 
 /// The processes that wait for `blocker`, and are among `waiters` or keep one of those waiting.
 pub(crate) fn blocked_by(blocker: i32, waiters: Vec<i32>) -> Result<Vec<i32>, Error> {
-    read(
+    look_up(
         "WITH RECURSIVE chain (pid) AS (SELECT unnest($1) UNION SELECT unnest(pg_blocking_pids(pid)) FROM chain) \
          SELECT pid FROM chain WHERE $2 = ANY (pg_blocking_pids(pid))",
         &[waiters.into(), blocker.into()],

@@ -60,13 +60,16 @@ impl Scope {
                 .iter()
                 .map(|(table, part)| (*table, Some(part.clone()))),
         ) {
-            found.extend(oids(
+            found.extend(spi::look_up(
                 "SELECT CASE conrelid WHEN $1 THEN confrelid ELSE conrelid END FROM pg_constraint \
-                  WHERE contype = 'f' AND $1 IN (conrelid, confrelid) \
+                  WHERE oid = ANY (ARRAY(SELECT objid FROM pg_depend WHERE classid = 'pg_constraint'::regclass \
+                                            AND refclassid = 'pg_class'::regclass AND refobjid = $1)) \
+                    AND contype = 'f' AND $1 IN (conrelid, confrelid) \
                     AND ($2 IS NULL OR conname::text = $2 \
                          OR (SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2) \
                             = ANY (CASE conrelid WHEN $1 THEN conkey ELSE confkey END))",
                 &[table.into(), part.into()],
+                |row| row.get::<Oid>(1),
             )?);
         }
         if let Some(parent) = self.parent {

@@ -37,7 +37,7 @@ const FEW_PAGES: u32 = 2;
 const PLANNING_COST: f64 = 150.0;
 
 /// The types of constants that mean the same in every session and at any time. The server tracks relations and schemas.
-const PLAIN_TYPES: [Oid; 21] = [
+const PLAIN_TYPES: [Oid; 22] = [
     pg_sys::BOOLOID,
     pg_sys::BYTEAOID,
     pg_sys::CHAROID,
@@ -54,6 +54,7 @@ const PLAIN_TYPES: [Oid; 21] = [
     pg_sys::NUMERICOID,
     pg_sys::OIDOID,
     pg_sys::OIDARRAYOID,
+    pg_sys::PG_LSNOID,
     pg_sys::REGCLASSOID,
     pg_sys::REGNAMESPACEOID,
     pg_sys::TEXTOID,
