@@ -177,6 +177,7 @@ extern "C-unwind" fn object_changed(
         }
         pg_sys::ObjectAccessType::OAT_POST_CREATE if is_relation => {
             or_raise(ddl::extension::relation_created(object));
+            ddl::rebuilds::note_created_relation();
             reads::note_created(object);
             restore::note_created(object);
             rewrite::alter_table::relation_created(object)

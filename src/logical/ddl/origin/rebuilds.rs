@@ -18,6 +18,7 @@ use crate::logical::ddl::replay::jobs;
 use crate::logical::ddl::{context, copied_indexes, privileged, privileges};
 use crate::pg::compat::repack::Repack;
 use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::utility::{AfterStep, Statement, find_table, is_on, may_rewrite_table, members};
 use crate::pg::{bgworker, datum, index_build, relation, server, session, spi, xact};
 
@@ -42,9 +43,27 @@ pub(crate) fn keep_leftovers_invalid(statement: &mut Statement) -> Option<AfterS
     if statement.may_commit() {
         at_each_commit(Rc::clone(&since));
     }
+    // ADD COLUMN rebuilds indexes only with a new relation for the rows. The search for them reads all of pg_index.
+    let created = only_adds_columns(statement).then(|| CREATED_RELATIONS.get());
     Some(AfterStep::new(move || {
-        or_raise(since.take().map_or(Ok(()), leftovers::keep_invalid))
+        let since = since.take().filter(|_| created != Some(CREATED_RELATIONS.get()));
+        or_raise(since.map_or(Ok(()), leftovers::keep_invalid));
     }))
+}
+
+/// How many relations this process has created.
+static CREATED_RELATIONS: ProcessCell<u64> = ProcessCell::new(0);
+
+/// A report of the object access hook.
+pub(crate) fn note_created_relation() {
+    CREATED_RELATIONS.set(CREATED_RELATIONS.get() + 1);
+}
+
+/// Whether it is an ALTER TABLE of whose commands only ADD COLUMN may rewrite the table.
+fn only_adds_columns(statement: &Statement) -> bool {
+    let mut kinds = statement.alter_commands().map(|command| command.subtype);
+    statement.node::<pg_sys::AlterTableStmt>().is_some()
+        && kinds.all(|kind| kind == pg_sys::AlterTableType::AT_AddColumn || !may_rewrite_table(kind))
 }
 
 fn may_rebuild(statement: &Statement) -> bool {
