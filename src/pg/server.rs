@@ -9,6 +9,7 @@ use pg_ha_model::{Millis, raw_text};
 use pgrx::pg_sys;
 
 use super::encoding;
+use super::process_cell::ProcessCell;
 use crate::pg::compat;
 
 /// Whether the postmaster is loading `shared_preload_libraries` right now.
@@ -37,8 +38,26 @@ pub(crate) fn exit_without_cleanup() -> ! {
 
 /// Whether the extension is created in this database. In a transaction.
 pub(crate) fn has_extension() -> bool {
-    // SAFETY: a look-up by a nul-terminated name.
-    unsafe { pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true) != pg_sys::InvalidOid }
+    /// A table of the extension, or 0. The server caches tables but not extensions, and one DDL statement asks many times.
+    static MEMBER: ProcessCell<pg_sys::Oid> = ProcessCell::new(pg_sys::InvalidOid);
+    // SAFETY: in a transaction; look-ups by nul-terminated names, and by an OID that need not exist.
+    unsafe {
+        pg_sys::AcceptInvalidationMessages();
+        if MEMBER.get() != pg_sys::InvalidOid && pg_sys::get_rel_relkind(MEMBER.get()) != 0 {
+            return true;
+        }
+        MEMBER.set(pg_sys::InvalidOid);
+        let extension = pg_sys::get_extension_oid(c"pg_ha".as_ptr(), true);
+        if extension == pg_sys::InvalidOid {
+            return false;
+        }
+        let schema = pg_sys::get_namespace_oid(c"ha".as_ptr(), true);
+        let table = pg_sys::get_relname_relid(c"node_catalog".as_ptr(), schema);
+        if pg_sys::getExtensionOfObject(pg_sys::RelationRelationId, table) == extension {
+            MEMBER.set(table);
+        }
+        true
+    }
 }
 
 /// Whether this is the extension's schema. Any role could create a schema `ha` in a database without the extension.

@@ -13,6 +13,7 @@ use super::fills::derive;
 use super::sources::{self, Source};
 use super::{checks, drops, reads};
 use crate::logical::catalog::dormancy::{self, State};
+use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::row_filter;
 use crate::logical::ddl::{context, expressions, private, privileged};
@@ -20,7 +21,7 @@ use crate::logical::repset::tables;
 use crate::node::release::has_catalog;
 use crate::pg::error::{Report, SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
-use crate::pg::{datum, held_locks, permissions, relation, server, session, spi};
+use crate::pg::{datum, held_locks, permissions, relation, server, session, spi, systable};
 
 /// What is done after a statement, as a superuser.
 type Step = Box<dyn FnOnce() -> SqlResult<()>>;
@@ -100,7 +101,11 @@ fn check(table: Oid) -> SqlResult<()> {
             .into_iter()
             .any(|it| residency::effective(it).is_partial())
     };
-    if private::is_committed() || !is_partial() || is_restore && !super::has_other_groups()? {
+    if private::is_committed()
+        || restricts_nothing()
+        || !is_partial()
+        || is_restore && !super::has_other_groups()?
+    {
         return Ok(());
     }
     if COMPLETES_TABLE.get() {
@@ -108,6 +113,13 @@ fn check(table: Oid) -> SqlResult<()> {
     } else {
         checks::require_valid(table)
     }
+}
+
+/// Whether no table can have a row filter or a column list, as while multi-master is dormant.
+fn restricts_nothing() -> bool {
+    [c"replication_set_tables", c"residency_rules"]
+        .into_iter()
+        .all(|name| extension_relation(name).is_some_and(systable::is_surely_empty))
 }
 
 fn drop_objects() -> Step {
@@ -126,7 +138,7 @@ fn drop_objects() -> Step {
 fn check_locked() -> SqlResult<()> {
     let is_table = |oid: Oid| matches!(relation::kind(oid), 'r' | 'p');
     let locked = held_locks::relations(pg_sys::AccessExclusiveLock, is_table);
-    if locked.is_empty() {
+    if locked.is_empty() || restricts_nothing() {
         return Ok(());
     }
     restricted("row_filter IS NOT NULL OR columns IS NOT NULL")?
