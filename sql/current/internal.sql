@@ -527,6 +527,13 @@ CREATE OR REPLACE FUNCTION ha.extension_is_local(extension name)
 AS '$libdir/pg_ha', $function$extension_is_local_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.extension_is_local(name) TO PUBLIC;
 
+CREATE OR REPLACE FUNCTION ha.failover_is_paused()
+ RETURNS boolean
+ LANGUAGE c
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$failover_is_paused_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.failover_is_paused() TO pg_monitor;
+
 CREATE OR REPLACE FUNCTION ha.filter_accepts(relation oid, row_filter text, fields record)
  RETURNS boolean
  LANGUAGE c
@@ -1199,6 +1206,14 @@ CREATE OR REPLACE FUNCTION ha.rebalance_read()
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$rebalance_read_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.rebalance_read() TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.recent_findings()
+ RETURNS jsonb
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$recent_findings_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.recent_findings() TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.region_states(OUT region text, OUT votes boolean, OUT relay text, OUT bytes_behind bigint, OUT time_behind interval, OUT reason text, OUT is_remote boolean)
  RETURNS SETOF record
