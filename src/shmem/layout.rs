@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, AtomicU64};
 
+use pg_ha_join::horizon::{Finished, Horizon};
 use pg_ha_model::NodeId;
 use pg_ha_replication::consistency::confirmation::Confirmation;
 
@@ -86,6 +87,10 @@ pub(crate) struct Database {
     pub(crate) cleanup_worker_pid: AtomicI32,
     /// Process id of the join worker, 0 while there is none.
     pub(crate) join_worker_pid: AtomicI32,
+    /// These three belong to `logical/join/horizon.rs`.
+    pub(crate) join_horizon: Guarded<Horizon>,
+    pub(crate) finished: Guarded<Finished>,
+    pub(crate) is_watermark_wanted: AtomicBool,
     /// It refuses writes because it joins or has parted.
     pub(crate) is_closed: AtomicBool,
     /// Its supervisor has read the catalogs, and has stored its members, since the server started.
@@ -547,6 +552,8 @@ impl Database {
     pub(super) fn assign_locks(&self) {
         self.registration.assign_lock(0);
         self.local.assign_lock(0);
+        self.join_horizon.assign_lock(0);
+        self.finished.assign_lock(0);
         self.nodes.assign_lock(1);
         self.freeze.state.assign_lock(7);
         for subscription in &self.subscriptions {

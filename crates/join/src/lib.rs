@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod checks;
+pub mod horizon;
 pub mod lock_wait;
 pub mod move_clients;
 pub mod part;

@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::horizon::Finished;
 use crate::step::Step;
 use crate::terms::{Choices, Term};
 
@@ -91,6 +92,8 @@ pub enum Request {
     Subscribe { group: String, sets: Vec<String> },
     /// Drops the subscription to a group, if there is one.
     Unsubscribe { group: String },
+    /// Makes all that the group has applied durable. Only for a group with [`Description::applied_until`].
+    Flush,
     /// Writes a sync event and returns its LSN.
     Marker,
     /// Waits briefly for a group's sync event. Returns whether it is applied.
@@ -193,6 +196,10 @@ pub struct Description {
     pub local_unlogged: Vec<String>,
     /// It has joined for a major upgrade, and refuses writes until it gets the clients.
     pub awaits_clients: bool,
+    /// The commit time up to which it has applied all its providers.
+    pub applied_until: Option<i64>,
+    /// As of the last reservation.
+    pub finished: Finished,
 }
 
 impl Description {

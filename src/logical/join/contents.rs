@@ -355,22 +355,28 @@ pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<
     )?)
 }
 
-/// Fills a materialized view, and gathers a relation's statistics.
-pub(super) fn analyze(name: &str, is_view: bool) -> SqlResult<()> {
+/// Fills the materialized views among these relations, and gathers the statistics of all.
+pub(super) fn analyze(relations: &[(String, bool)]) -> SqlResult<()> {
     without_triggers(|| {
-        let oid = oid_of(name)?;
-        let owner = relation::owner(oid).ok_or(spi::Error::Null { column: 1 })?;
-        let run = |scope: Scope, statement: String| {
-            scope
-                .with_users_path()
-                .run(|| spi::execute_for_user(&statement, &[]))
-        };
-        if is_view {
-            // The view's query is its owner's choice, as on a plain server.
-            let scope = Scope::of_author(Author::none()).session_of((owner, session::is_superuser(owner)));
-            run(scope, format!("REFRESH MATERIALIZED VIEW {name}"))?;
-        }
-        run(Scope::of_maintenance(oid), format!("ANALYZE {name}"))?;
-        Ok(())
+        relations
+            .iter()
+            .try_for_each(|(name, is_view)| analyze_one(name, *is_view))
     })
+}
+
+fn analyze_one(name: &str, is_view: bool) -> SqlResult<()> {
+    let oid = oid_of(name)?;
+    let owner = relation::owner(oid).ok_or(spi::Error::Null { column: 1 })?;
+    let run = |scope: Scope, statement: String| {
+        scope
+            .with_users_path()
+            .run(|| spi::execute_for_user(&statement, &[]))
+    };
+    if is_view {
+        // The view's query is its owner's choice, as on a plain server.
+        let scope = Scope::of_author(Author::none()).session_of((owner, session::is_superuser(owner)));
+        run(scope, format!("REFRESH MATERIALIZED VIEW {name}"))?;
+    }
+    run(Scope::of_maintenance(oid), format!("ANALYZE {name}"))?;
+    Ok(())
 }

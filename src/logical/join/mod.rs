@@ -7,6 +7,7 @@ pub(crate) mod contents;
 pub(crate) mod ddl;
 mod extensions;
 pub(crate) mod gate;
+mod horizon;
 mod large_objects;
 pub(crate) mod member;
 pub(crate) mod move_clients;

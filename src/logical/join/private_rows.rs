@@ -191,7 +191,7 @@ pub(super) fn serve(group: i32, step: PartnerStep) -> SqlResult<bool> {
 fn refresh() -> SqlResult<()> {
     let sql = "SELECT oid FROM pg_class WHERE relkind = 'm' AND relispopulated AND ha.residency_of(oid) = 'local' ORDER BY 1";
     for table in [tables()?, spi::read(sql, &[], |row| row.get(1))?].concat() {
-        contents::analyze(&residency::quoted(table), relation::kind(table) == 'm')?;
+        contents::analyze(&[(residency::quoted(table), relation::kind(table) == 'm')])?;
     }
     Ok(())
 }

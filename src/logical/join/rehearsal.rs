@@ -21,7 +21,7 @@ pub(crate) fn analyze(relation: &str) -> SqlResult<()> {
         if is_view && owners::lends_rights(oid) {
             return Ok(());
         }
-        contents::analyze(name, is_view)
+        contents::analyze(&[(name.to_owned(), is_view)])
     })
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::member::{GroupConnection, invalid};
 use super::private_rows;
-use super::{contents, move_clients, retire, switch_large_objects, terms};
+use super::{contents, horizon, move_clients, retire, switch_large_objects, terms};
 use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::subscriptions::{self, Subscription};
@@ -73,6 +73,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
             require_reachable(&applicant, &dsn, &local)?;
             dormancy::explain::require_joinable()?;
             terms::require_level_for(&applicant)?;
+            horizon::note_finished()?;
             json(reserve(&applicant))
         }
         Request::CheckTerms { terms } => json(terms::require_possible(&terms)),
@@ -86,6 +87,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Release { name } => json(release(&name)),
         Request::Subscribe { group, sets } => json(subscribe(&local, &group, &sets)),
         Request::Unsubscribe { group } => json(unsubscribe(&local, &group)),
+        Request::Flush => json(horizon::flush()),
         Request::Marker => json(sync_event::sync_event()),
         Request::Await { group, lsn } => json(await_marker(&group, lsn)),
         Request::Fence { closed } => json(fence(&local, closed)),
@@ -155,6 +157,8 @@ fn describe(local: &Node) -> SqlResult<Description> {
         choices: choices::get(),
         local_unlogged: choices::local_unlogged()?,
         awaits_clients: choices::awaits_clients(),
+        applied_until: horizon::applied_until()?,
+        finished: horizon::finished(),
         ..stored
     })
 }
@@ -261,6 +265,7 @@ fn take_turn(applicant: &Applicant, local: &Node) -> SqlResult<Option<String>> {
     )?;
     if reason.is_none() {
         joins::set_turn(&applicant.name, true)?;
+        horizon::request_watermark();
     }
     Ok(reason)
 }

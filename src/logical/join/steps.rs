@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
-use super::{cancel, contents, ddl, terms, tokens};
+use super::{cancel, contents, ddl, horizon, terms, tokens};
 use crate::guc;
 use crate::logical::catalog::residency::Change;
 use crate::logical::catalog::sequences::SequenceValue;
@@ -31,6 +31,9 @@ const MAX_ROUNDS: usize = 10;
 
 /// How long to wait for standbys to copy the new slots. A standby may be down.
 const SLOT_COPY_WAIT: Duration = Duration::from_secs(10);
+
+/// How many tables one transaction analyzes.
+const ANALYZED_TOGETHER: usize = 50;
 
 pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
     let mut nodes = attempt.state.nodes.clone();
@@ -96,6 +99,9 @@ pub(super) fn slots(attempt: &Attempt) -> SqlResult<()> {
 
 fn create_slots(attempt: &Attempt) -> SqlResult<()> {
     let (here, mut members) = (attempt.connect_here()?, attempt.connect_all()?);
+    if here.about.providers.is_empty() {
+        horizon::establish(&mut members)?;
+    }
     for index in 1..members.len() {
         if here.about.provider(members[index].name()).is_none() {
             let sets = plan::sets_of(&members[index].about, &descriptions(&members));
@@ -243,15 +249,24 @@ pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
     // Materialized views may read them.
     attempt.commit(|| contents::copy_unlogged_tables(&source, &inventory))?;
     attempt.keep([source]);
-    for (relation, is_view) in transaction(|| contents::relations_to_analyze(&inventory.populated_views))? {
-        // A view that cannot be filled here says so when it is read, and need not hold up the join.
-        if let Err(error) = transaction(|| contents::analyze(&relation, is_view)) {
-            let verb = if is_view { "refresh" } else { "analyze" };
-            let message = format!("the join could not {verb} {relation}: {error}");
-            events::record("join", Severity::Warning, &message, json!({"relation": relation}));
+    let relations = transaction(|| contents::relations_to_analyze(&inventory.populated_views))?;
+    // A commit takes longer than a small table. A view is never refreshed twice.
+    let runs = relations.chunk_by(|(_, is_view), (_, next_is_view)| !is_view && !next_is_view);
+    for batch in runs.flat_map(|run| run.chunks(ANALYZED_TOGETHER)) {
+        if batch.len() == 1 || transaction(|| contents::analyze(batch)).is_err() {
+            batch.iter().for_each(analyze_or_warn);
         }
     }
     attempt.finish(|| Ok(()))
+}
+
+/// A view that cannot be filled here says so when it is read, and need not hold up the join.
+fn analyze_or_warn(listed @ (relation, is_view): &(String, bool)) {
+    if let Err(error) = transaction(|| contents::analyze(std::slice::from_ref(listed))) {
+        let verb = if *is_view { "refresh" } else { "analyze" };
+        let message = format!("the join could not {verb} {relation}: {error}");
+        events::record("join", Severity::Warning, &message, json!({"relation": relation}));
+    }
 }
 
 fn has_slot(provider: &GroupConnection, subscription: &Provider) -> bool {

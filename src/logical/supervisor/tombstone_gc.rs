@@ -2,7 +2,7 @@
 //! change can need any more.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
@@ -17,7 +17,7 @@ use crate::logical::clock::{self, advance, file};
 use crate::logical::conflict::recent_tombstones;
 use crate::node::events::{self, Severity};
 use crate::pg::error::{LastLogged, Report};
-use crate::pg::{self, bgworker, server, xact};
+use crate::pg::{self, bgworker, server, wal, xact};
 use crate::shmem::tombstone_hints::{self, TombstoneScope};
 use crate::shmem::{self, watermarks};
 
@@ -100,7 +100,14 @@ impl TombstoneGc {
 
     /// Updates and sends the watermarks and prunes, as far as due; returns the time until the next check.
     pub(super) fn maintain(&mut self, here: NodeId, subscriptions: &[PlannedSubscription]) -> Duration {
-        let next = match self.next_send_in() {
+        let is_wanted =
+            shmem::database().is_some_and(|database| database.is_watermark_wanted.swap(false, AcqRel));
+        let due_in = if is_wanted {
+            Duration::ZERO
+        } else {
+            self.next_send_in()
+        };
+        let next = match due_in {
             Duration::ZERO => {
                 // If slow commits keep a new floor from being found, the last one is still true.
                 let floor = advance::finished_by(server::finished_commits());
@@ -108,6 +115,10 @@ impl TombstoneGc {
                 let mut message = self.update_watermarks(here, subscriptions, self.last_floor);
                 describe_gap(&mut message);
                 self.send_watermark(&message);
+                if is_wanted {
+                    // Walsenders read only what is flushed.
+                    server::flush_wal(wal::end_of_records());
+                }
                 guc::watermark_interval()
             }
             later => {

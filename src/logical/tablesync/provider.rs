@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pg_ha_join::horizon::Horizon;
 use pg_ha_model::NodeId;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::origin::dedup::TableShape;
@@ -46,6 +47,8 @@ pub(super) struct SnapshotInfo {
     pub(super) start: u64,
     /// Commits before this time (TimestampTz) are older than the conflict horizon.
     pub(super) horizon: i64,
+    /// In a join, the versions up to this horizon are not needed either.
+    pub(super) join_horizon: Option<Horizon>,
     /// The provider knows nodes other than itself and this one.
     pub(super) others: bool,
     /// The provider received rows by a table sync within the conflict horizon.
@@ -101,6 +104,7 @@ pub(super) fn open_snapshot(
     Ok(SnapshotInfo {
         start,
         horizon: number(&row, 0)?,
+        join_horizon: None,
         others: text(&row, 1)? == "t",
         copied: text(&row, 2)? == "t",
         pruned: match row.get(3) {
@@ -290,15 +294,32 @@ impl ProviderTable {
         &self,
         target: &Target,
         key: &KeyExpression,
-        &SnapshotInfo { horizon, copied, .. }: &SnapshotInfo,
+        snapshot: &SnapshotInfo,
         limit: i32,
         provider: NodeId,
     ) -> String {
         let name = self.table.qualified_name();
         let only = if self.only { "ONLY " } else { "" };
         let condition = self.condition.as_deref().unwrap_or("true");
-        let since =
-            format!("timestamptz '2000-01-01 00:00:00+00' + interval '1 microsecond' * {horizon}::bigint");
+        let copied = snapshot.copied;
+        // A parked row is ranked against the rows in the table, however old they are.
+        let join_horizon = snapshot.join_horizon.filter(|_| !self.has_parked_rows);
+        let oldest = join_horizon.map_or(snapshot.horizon, |known| snapshot.horizon.max(known.time + 1));
+        // As a subquery it is evaluated once.
+        let since = format!(
+            "(SELECT timestamptz '2000-01-01 00:00:00+00' + interval '1 microsecond' * {oldest}::bigint)"
+        );
+        let mut is_new = format!("pg_catalog.pg_xact_commit_timestamp(xmin) >= {since}");
+        // The commit timestamps of scattered transactions are read from disk, one page for each row.
+        if let Some(Horizon {
+            transaction: first @ 1..,
+            ..
+        }) = join_horizon
+        {
+            is_new = format!(
+                "CASE WHEN pg_catalog.age(xmin) <= (SELECT pg_catalog.age('{first}'::xid8::xid)) THEN {is_new} END"
+            );
+        }
         let oid = self.oid;
         let (columns, digest) = (&key.columns, &key.digest);
         // Rows that an ALTER TABLE rewrote are older than its transaction.
@@ -316,7 +337,7 @@ impl ProviderTable {
                        FROM (SELECT {columns}, tableoid AS ha_table, pg_catalog.pg_xact_commit_timestamp(xmin) AS ha_at, \
                                     pg_catalog.pg_xact_commit_timestamp_origin(xmin) AS ha_origin, xmin AS ha_xmin \
                                FROM {only}{name} \
-                              WHERE pg_catalog.pg_xact_commit_timestamp(xmin) >= {since} AND ({condition}) AND {changed} \
+                              WHERE {is_new} AND ({condition}) AND {changed} \
                               ORDER BY ha_at DESC LIMIT {limit}) youngest) r \
                LEFT JOIN ha.origin_ids o ON o.roident = (r.ha_origin).roident \
                LEFT JOIN ha.row_versions v \

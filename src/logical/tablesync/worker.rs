@@ -416,9 +416,13 @@ fn sync_tables(work: &SyncJob, connection: &mut Connection) -> Result<(), Failur
     let start = snapshot.start;
     let mut progress =
         wait_for_provider::of_third_nodes(work, provider::progress_at(connection, start, &before)?);
+    let is_joining =
+        bgworker::with_latest_snapshot(join_state::read)?.is_some_and(|join| join.step.is_joining());
+    snapshot.join_horizon = shmem::database()
+        .map(|database| database.join_horizon.read(|known| *known))
+        .filter(|known| is_joining && known.source == i32::from(work.provider.get()));
     let checks = bgworker::with_latest_snapshot(|| {
         let names = work.pieces.iter().map(|piece| piece.table.qualified_name());
-        let is_joining = join_state::read()?.is_some_and(|join| join.step.is_joining());
         SuspendedChecks::of(names.collect(), is_joining)
     })?;
     copy_tables(work, connection, &snapshot)?;

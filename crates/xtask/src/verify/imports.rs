@@ -150,6 +150,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
             BASE,
             &[
                 CATALOG,
+                CLOCK,
                 SEQUENCE,
                 LARGE_OBJECT,
                 DORMANCY,
@@ -274,7 +275,7 @@ const IMPORT_LAYERS: &[&str] = &[
     "source::login source source::seal source::selection source::tables source::reopening source::publication \
      source::lockout",
     "copy::staleness copy::schema copy::deferred copy::keys copy::server_log copy::stream copy::discard copy::views \
-     copy::remainder copy::model copy::rehearsal copy::realign copy::database copy",
+     copy::remainder copy::small_tables copy::model copy::rehearsal copy::realign copy::database copy",
     "checks::role_names checks::existing checks::members checks::survey checks",
     // What the options ask for.
     "status start cancel cutover::pause cutover::opening cutover::finish cutover",

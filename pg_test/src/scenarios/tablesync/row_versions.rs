@@ -9,6 +9,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
+use crate::scenarios::membership::support::{call, dormant, wait_ready};
 use crate::scenarios::support::{disable, enable};
 
 const fn scenario(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Scenario {
@@ -22,6 +23,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         versions,
     )
     .full_only(),
+    scenario(
+        "copies_join_horizon",
+        "a join copies the versions of rows that all groups have, or none of a row that one of them lacks",
+        join_horizon,
+    ),
     scenario(
         "copies_third_node",
         "a copy replaces what a third node has changed here with what its provider has not got from it \
@@ -136,6 +142,52 @@ fn versions(stage: &Stage) -> Result<()> {
         "versions of a dropped table are left"
     );
     Ok(())
+}
+
+/// Waits until these nodes know that they have all that was written so far.
+fn settle(nodes: &[&Node]) -> Result<()> {
+    let now = nodes[0].text("SELECT (extract(epoch FROM now() - '2000-01-01 00:00+00') * 1e6)::bigint")?;
+    let has_passed = format!(
+        r#"SELECT (ha.join_request('{{"request": "describe"}}') ->> 'applied_until')::bigint > {now} IS TRUE"#
+    );
+    wait::until("the watermarks have passed the rows", TIMEOUT, || {
+        let mut passed = true;
+        for node in nodes {
+            // An idle node sends no watermark.
+            node.exec("SELECT ha.sync_event()")?;
+            passed &= node.text(&has_passed)? == "t";
+        }
+        Ok(Probe::when(passed, "not yet"))
+    })
+}
+
+fn join_first(cluster: &Cluster, number: usize) -> Result<()> {
+    let node = cluster.node(number)?;
+    node.exec(&call(cluster, number, 1)?)?;
+    wait_ready(node)
+}
+
+fn join_horizon(stage: &Stage) -> Result<()> {
+    let schema = "CREATE TABLE rows (id int PRIMARY KEY, v text);
+                  INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 1000) g";
+    let cluster = dormant(stage, Plan::nodes(4).with("ha.settle_interval", "100ms"), schema)?;
+    let (first, second) = (cluster.node(1)?, cluster.node(2)?);
+    let versions = "SELECT count(*) FROM ha.row_versions WHERE relation = 'rows'::regclass";
+    join_first(&cluster, 2)?;
+    settle(&[first, second])?;
+    join_first(&cluster, 3)?;
+    cluster.node(3)?.expect(versions, "0")?;
+
+    // The source has all that the others have written, but one of them lacks its last change.
+    settle(&[first, second, cluster.node(3)?])?;
+    second.exec("SELECT ha.sub_disable('from_n1')")?;
+    first.exec("UPDATE rows SET v = 'older' WHERE id <= 10")?;
+    join_first(&cluster, 4)?;
+    cluster.node(4)?.expect(versions, "10")?;
+    second.exec("UPDATE rows SET v = 'newer' WHERE id BETWEEN 6 AND 20")?;
+    second.exec("SELECT ha.sub_enable('from_n1')")?;
+    cluster.sync_all()?;
+    compare::identical(&cluster, &["rows"])
 }
 
 fn third_node(stage: &Stage) -> Result<()> {
