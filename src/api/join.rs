@@ -69,7 +69,7 @@ fn node_part(node_name: Option<Name>, force: Option<bool>) {
 
 #[pg_extern(sql = false)]
 fn restore_statement(statement: Option<Text>, owner: Option<Text>) {
-    or_raise(schema_restore::restore_statement(Part {
+    or_raise(schema_restore::restore_statement(&Part {
         owner: optional(owner),
         text: text("statement", statement),
         ..Part::default()

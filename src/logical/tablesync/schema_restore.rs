@@ -74,16 +74,23 @@ pub(crate) fn restore(script: &str, extensions: Vec<Extension>) -> SqlResult<()>
     restore_parts(&dump_script::adapt(script, &subscriber))
 }
 
-/// Runs a statement for the command. Its tables may have rows, for which the server evaluates the owner's expressions. So
-/// the owner is the session user, as in a join's refresh of a materialized view.
-pub(crate) fn restore_statement(part: Part) -> SqlResult<()> {
+/// Runs statements of one owner for the command. Their tables may have rows, for which the server evaluates the owner's
+/// expressions. So the owner is the session user, as in a join's refresh of a materialized view.
+pub(crate) fn restore_statement(part: &Part) -> SqlResult<()> {
     let owner = part.owner.as_deref().map(role_oid).transpose()?;
     let scope = match owner.filter(|owner| !session::is_superuser(*owner)) {
         // The server tries a routine's SET ROLE as the session user, and runs nothing of it.
         Some(owner) if !dump_script::sets_user(&part.text) => Scope::unchanged().session_of((owner, false)),
         _ => Scope::unchanged(),
     };
-    scope.run(|| restore_parts(&[part]))
+    // The rights that one statement needs must not depend on those that come with it.
+    let alone = |command: &str| Part {
+        owner: part.owner.clone(),
+        text: command.to_owned(),
+        ..Part::default()
+    };
+    let parts: Vec<Part> = part.commands().into_iter().map(alone).collect();
+    scope.run(|| restore_parts(&parts))
 }
 
 /// Runs parts of a dump in the current transaction.

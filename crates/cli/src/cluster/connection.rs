@@ -156,7 +156,19 @@ impl Connection {
 
     /// Fails unless the server accepts a logical replication connection with the same login.
     pub(crate) fn try_logical_replication(&self) -> Result<()> {
-        Connection::log_in(&with(&self.parameters, &[("replication", "database")])?, "").map(drop)
+        self.again_for_logical_replication().map(drop)
+    }
+
+    /// Such a connection. It takes only [`Connection::command`].
+    pub(crate) fn again_for_logical_replication(&self) -> Result<Connection> {
+        Connection::log_in(&self.parameters_with(&[("replication", "database")])?, "")
+    }
+
+    /// Runs a command of the replication protocol.
+    pub(crate) fn command(&self, text: &str) -> Result<Rows> {
+        let text = c_string(text)?;
+        // SAFETY: the connection is valid, and the argument is a C string. The result is ours.
+        unsafe { self.take(pq::PQexec(self.raw, text.as_ptr())) }
     }
 
     /// The server's major version.

@@ -9,17 +9,17 @@ use super::realign::Realignment;
 use super::remainder::{self, Copier};
 use super::schema::{self, Schema};
 use super::staleness::{self, Snapshot, Staleness};
-use super::{deferred, discard, keys, rehearsal, stream};
+use super::{deferred, discard, keys, rehearsal, small_tables, stream};
 use crate::cluster::connection::Connection;
 use crate::host::programs::Programs;
 use crate::import::group::{self, Group};
 use crate::import::options::STAYS_OPEN;
 use crate::import::record::{Choices, CopyState, History, LateStatement};
 use crate::import::source::publication::Publication;
-use crate::import::source::tables::{self, Relation};
+use crate::import::source::tables::{self, Kind, Relation};
 use crate::import::source::{Source, lockout};
-use crate::import::sql;
-use crate::terminal::error::Result;
+use crate::import::{jobs, sql};
+use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 use crate::terminal::report::Report;
 
@@ -167,7 +167,7 @@ impl<'a> Database<'a> {
         }
         self.copy_extension_rows(group)?;
         copy.filter(|copy| !copy.is_subscribed)
-            .map_or(Ok(()), |copy| self.subscribe(copy))?;
+            .map_or(Ok(()), |copy| self.subscribe(group, copy))?;
         keys::start(&self.here)
     }
 
@@ -178,11 +178,22 @@ impl<'a> Database<'a> {
             return Ok(());
         }
         let relations = self.relations()?;
-        let copier = Copier {
-            reader: self.there().again_with(&[])?,
-            writer: group.log_in_as_role(&self.name, &group.new_login()?)?,
-        };
-        remainder::copy_tables(&mut [copier], tables::needed_early(&relations, &self.here)?)
+        remainder::copy_tables(
+            &mut self.copiers(group, 1)?,
+            tables::needed_early(&relations, &self.here)?,
+        )
+    }
+
+    fn copiers(&self, group: &Group<'_>, count: usize) -> Result<Vec<Copier>> {
+        let login = group.new_login()?;
+        let mut copiers = Vec::new();
+        for _ in 0..count {
+            copiers.push(Copier {
+                reader: self.there().again_with(&[])?,
+                writer: group.log_in_as_role(&self.name, &login)?,
+            });
+        }
+        Ok(copiers)
     }
 
     /// A model with the source's schema. The model must outlive its database's connection.
@@ -190,7 +201,7 @@ impl<'a> Database<'a> {
         let mut model = Model::start(&self.here, self.programs, &self.choices)?;
         model.add_database(self.there())?;
         model.add_roles(&self.here, self.there())?;
-        let restored = model.restore(schema, self.there())?;
+        let restored = model.restore(schema, self.there(), true)?;
         if !self.choices.skip_failed {
             let mut report = self.report();
             rehearsal::report_failures(&restored.failures, &self.choices, &mut report);
@@ -235,12 +246,14 @@ impl<'a> Database<'a> {
         differences.extend(schema.differences(&dump, origin, here)?);
         copy.differences = Some(differences);
         self.report_differences(copy);
-        let late_keys = keys::choose(&self.relations()?, &self.choices);
+        let relations = self.relations()?;
+        let late_keys = keys::choose(&relations, &self.choices);
         sql::transaction(here, || {
             copy.late = self.relax(here)?;
             // A foreign key costs nothing now: it is not checked for the rows that arrive.
             let mut indexes = deferred::candidates(here, !self.choices.offline, &late_keys)?;
             indexes.retain(|candidate| candidate.root.is_some());
+            deferred::keep_worthwhile(&mut indexes, &relations);
             deferred::defer(here, &dump, &indexes, copy)?;
             copy.save(here)
         })
@@ -349,7 +362,7 @@ impl<'a> Database<'a> {
         Report::about(self.name.clone())
     }
 
-    fn subscribe(&self, mut copy: CopyState) -> Result<()> {
+    fn subscribe(&self, group: &Group<'_>, mut copy: CopyState) -> Result<()> {
         let here = &self.here;
         self.step(if self.choices.offline {
             "prepare the source for the cut-over"
@@ -357,8 +370,68 @@ impl<'a> Database<'a> {
             "publish the tables"
         });
         let is_in_use = stream::exists(here)?;
-        self.publication
-            .publish(&self.relations()?, &self.choices, is_in_use)?;
+        let relations = self.relations()?;
+        let small = small_tables::choose(&relations, &self.choices);
+        let mut is_subscribed = false;
+        if !is_in_use && !small.is_empty() {
+            let outcome = self.subscribe_with(group, &small, &relations, &mut copy);
+            // The subscription's own copy keeps trying, and a later run deals with what has changed on the source.
+            if let Some(error) = sql::failure(outcome)? {
+                self.step(&format!(
+                    "leave the small tables to the subscription: {}",
+                    error.message
+                ));
+                stream::empty_unsubscribed(here)?;
+            } else {
+                is_subscribed = true;
+            }
+        }
+        if !is_subscribed {
+            self.publish(&relations, &mut copy, is_in_use)?;
+            if !self.choices.offline {
+                self.step("subscribe");
+                stream::subscribe(here, &self.publication, &self.login)?;
+            }
+        } else if !stream::tables(here)?.iter().eq(copy.followed.keys()) {
+            stream::refresh(here)?;
+        }
+        copy.is_subscribed = true;
+        copy.save(here)
+    }
+
+    /// Publishes all tables, and subscribes to the `small` ones with their rows. The subscription commits after the rows, so
+    /// without it the next run removes them.
+    fn subscribe_with(
+        &self,
+        group: &Group<'_>,
+        small: &[&Relation],
+        relations: &[Relation],
+        copy: &mut CopyState,
+    ) -> Result<()> {
+        let (here, publication) = (&self.here, &self.publication);
+        let mut copiers = self.copiers(group, jobs::workers(small.len()))?;
+        // An interrupted run has published the others too.
+        copy.followed.clear();
+        copy.save(here)?;
+        publication.retain(&small.iter().map(|table| table.name.clone()).collect())?;
+        publication.publish(small, &self.choices, false)?;
+        sql::transaction(here, || {
+            stream::create(here, publication, &self.login, false)?;
+            let subscribed = stream::tables(here)?;
+            if subscribed != small.iter().map(|table| table.name.clone()).collect() {
+                return Err(Error::new("the source's tables have changed"));
+            }
+            self.publish(relations, copy, false)?;
+            self.step(&format!("subscribe, and copy {} small tables", small.len()));
+            let snapshot = publication.create_slot_with_snapshot()?;
+            small_tables::copy(&mut copiers, &snapshot.name, small)?;
+            stream::hand_over(here)
+        })
+    }
+
+    fn publish(&self, relations: &[Relation], copy: &mut CopyState, is_in_use: bool) -> Result<()> {
+        let all: Vec<&Relation> = tables::of_kind(relations, Kind::Table).collect();
+        self.publication.publish(&all, &self.choices, is_in_use)?;
         // The signatures are taken before the first row is read.
         let relations = self.relations()?;
         let mut signatures = self.publication.signatures(&relations)?;
@@ -373,13 +446,7 @@ impl<'a> Database<'a> {
             copy.files.insert(table.name.clone(), table.files.clone());
         }
         copy.followed.extend(signatures);
-        copy.save(here)?;
-        if !self.choices.offline {
-            self.step("subscribe");
-            stream::subscribe(here, &self.publication, &self.login)?;
-        }
-        copy.is_subscribed = true;
-        copy.save(here)
+        copy.save(&self.here)
     }
 
     pub(crate) fn report_differences(&self, copy: &CopyState) {

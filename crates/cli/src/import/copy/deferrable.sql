@@ -27,6 +27,9 @@ SELECT ARRAY[o.class, o.oid]::bigint[] AS object, (pg_identify_object(o.class, o
        t.relowner::regrole AS owner, root::bigint, CASE WHEN is_key THEN relation::bigint END AS key_of,
        (SELECT format('"%s"."%s"', replace(nspname, '"', '""'), replace(relname, '"', '""'))
           FROM pg_class i JOIN pg_namespace n ON n.oid = relnamespace WHERE i.oid = index) AS index,
+       (SELECT format('"%s"."%s"', replace(nspname, '"', '""'), replace(t.relname, '"', '""'))
+          FROM pg_index JOIN pg_namespace n ON n.oid = t.relnamespace
+         WHERE indexrelid = index AND indexprs IS NULL AND indpred IS NULL AND pg_partition_root(index) IS NULL) AS plain_on,
        root IS NULL AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE (srrelid, srsubstate) = (relation, 'r')) AS blocks_truncate,
        CASE WHEN root <> index THEN NULL
             WHEN conname IS NULL THEN format('DROP INDEX %s', o.oid::regclass)

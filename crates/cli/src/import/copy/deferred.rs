@@ -8,12 +8,16 @@ use super::schema;
 use crate::cluster::connection::Connection;
 use crate::import::entries::{Dump, Entry, Object};
 use crate::import::record::{CopyState, Deferred, LateStatement};
+use crate::import::source::tables::Relation;
 use crate::import::{group, jobs, sql};
 use crate::terminal::error::Result;
 
 const FOREIGN_KEY_VIOLATION: &str = "23503";
 /// How often a build may lose a deadlock, with the subscription or with another build.
 const ATTEMPTS: usize = 10;
+
+/// In a table up to this size, an index costs less row by row than to drop and build it.
+const SMALL_TABLE: i64 = 256 << 10;
 
 /// A row of `deferrable.sql`.
 #[derive(Deserialize)]
@@ -26,6 +30,8 @@ pub(crate) struct Deferrable {
     /// The OID of the topmost index of its partitioned table, or its own. A foreign key has none.
     pub(crate) root: Option<u32>,
     key_of: Option<u32>,
+    /// The table, if this is an index of its own that evaluates no expression, which could read other tables.
+    plain_on: Option<String>,
     /// Whether it is a foreign key from a table that a replicated TRUNCATE does not include.
     pub(crate) blocks_truncate: bool,
     /// Only a root and a foreign key have one.
@@ -43,6 +49,21 @@ pub(crate) fn candidates(
         include_str!("deferrable.sql"),
         &[&keeps_keys.to_string(), &sql::json(late_keys)],
     )
+}
+
+/// Removes the candidates that can as well stay, given the source's relations.
+pub(crate) fn keep_worthwhile(candidates: &mut Vec<Deferrable>, relations: &[Relation]) {
+    let small: BTreeSet<&String> = relations
+        .iter()
+        .filter(|table| table.size.is_some_and(|size| size <= SMALL_TABLE))
+        .map(|table| &table.name)
+        .collect();
+    candidates.retain(|candidate| {
+        !candidate
+            .plain_on
+            .as_ref()
+            .is_some_and(|table| small.contains(table))
+    });
 }
 
 /// The entries of these objects in a verbose dump, and those that add to them, each with its digest.

@@ -10,6 +10,7 @@ pub(super) mod rehearsal;
 pub(super) mod remainder;
 pub(super) mod schema;
 pub(super) mod server_log;
+pub(super) mod small_tables;
 pub(super) mod staleness;
 pub(super) mod stream;
 pub(super) mod views;

@@ -34,7 +34,7 @@ pub(crate) struct Restored {
     pub(crate) connection: Connection,
     /// The statements that have failed, with their errors.
     pub(crate) failures: Vec<String>,
-    /// How its dump differs from the source's, apart from the renames.
+    /// How its dump differs from the source's, apart from the renames, if that was asked.
     pub(crate) differences: Vec<String>,
 }
 
@@ -104,8 +104,14 @@ impl<'a> Model<'a> {
         })
     }
 
-    /// Restores the schema of the database that `there` is connected to, as far as that is possible.
-    pub(crate) fn restore(&self, schema: &Schema, there: &Connection) -> Result<Restored> {
+    /// Restores the schema of the database that `there` is connected to, as far as that is possible. The
+    /// differences take another dump.
+    pub(crate) fn restore(
+        &self,
+        schema: &Schema,
+        there: &Connection,
+        lists_differences: bool,
+    ) -> Result<Restored> {
         let connection = group::connect(&self.first, &there.database())?;
         let renamer = connection.again_with(&[("user", RENAMER)])?;
         let mut renames = Vec::new();
@@ -124,6 +130,9 @@ impl<'a> Model<'a> {
             schema.restore(there, &connection, &BTreeSet::new(), true)
         })
         .and_then(|failures| {
+            if !lists_differences {
+                return Ok((failures, Vec::new()));
+            }
             Ok((
                 failures,
                 schema.differences(&schema::read_here(self.programs, &renamer)?, there, &renamer)?,

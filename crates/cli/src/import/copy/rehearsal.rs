@@ -48,7 +48,10 @@ pub(crate) fn run(
     for name in model.databases() {
         report.subject = Some(name.clone());
         let there = source.connect(name)?;
-        let restored = sql::in_database(name, try_restore(&model, programs, &there, &plan.choices, report))?;
+        let restored = sql::in_database(
+            name,
+            try_restore(&model, programs, &there, &plan.choices, lists_differences, report),
+        )?;
         let Some(restored) = restored else { continue };
         if lists_differences && (restored.failures.is_empty() || plan.choices.skip_failed) {
             report.note(SCHEMA_DIFFERENCES, &restored.differences, "");
@@ -68,6 +71,7 @@ fn try_restore(
     programs: &Programs,
     there: &Connection,
     choices: &Choices,
+    lists_differences: bool,
     report: &mut Report,
 ) -> Result<Option<Restored>> {
     let schema = match Schema::read(programs, there, choices, &[]) {
@@ -82,7 +86,7 @@ fn try_restore(
             return Ok(None);
         }
     };
-    match model.restore(&schema, there) {
+    match model.restore(&schema, there, lists_differences) {
         Err(error) if error.sqlstate() == sql::OUT_OF_MEMORY => {
             report_locks(error, report);
             Ok(None)

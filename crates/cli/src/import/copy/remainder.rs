@@ -32,7 +32,7 @@ const PIECES: &str = "\
                     OFFSET 0) sized) starts";
 
 /// The options of a COPY. Without a conversion, the bytes of an `SQL_ASCII` database arrive as they are.
-fn unconverted(there: &Connection) -> Result<String> {
+pub(crate) fn unconverted(there: &Connection) -> Result<String> {
     let encoding = there.value("SELECT getdatabaseencoding()", &[])?;
     Ok(format!("(ENCODING '{}')", encoding.unwrap_or_default()))
 }

@@ -1,6 +1,7 @@
 //! The schema: its dump, its restore, and what must wait until the rows are complete.
 
 use std::collections::BTreeSet;
+use std::slice;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
 use pg_ha_replication::dump_script::{self, Extension, Part, Subscriber};
@@ -13,11 +14,38 @@ use crate::import::entries::{self, Dump};
 use crate::import::group::{self, ROLE};
 use crate::import::record::{Choices, LateStatement};
 use crate::import::roles::access;
-use crate::import::sql;
+use crate::import::{jobs, sql};
 use crate::terminal::error::{Error, Result};
+use crate::terminal::output;
 use crate::terminal::report::Report;
 
 const EXTENSIONS: &str = "SELECT extname, extversion, pg_get_userbyid(extowner) AS owner FROM pg_extension";
+
+/// How many statements one call runs. Each call is a subtransaction, whose end takes longer the more relations the
+/// transaction has created. After a failure, the statements of a call run again one by one.
+const BATCH: usize = 250;
+
+/// One statement of a dump.
+struct Statement<'a> {
+    part: &'a Part,
+    text: &'a str,
+    /// Whether it needs nothing but [`group::as_restore`], with its owner as the session user.
+    is_plain: bool,
+}
+
+impl<'a> Statement<'a> {
+    fn all_of(part: &'a Part) -> impl Iterator<Item = Statement<'a>> {
+        part.commands().into_iter().map(move |text| Statement {
+            part,
+            text,
+            is_plain: !part.is_setting && part.role.is_none() && !dump_script::sets_user(text),
+        })
+    }
+
+    fn goes_with(&self, next: &Self) -> bool {
+        self.is_plain && next.is_plain && self.part.owner == next.part.owner
+    }
+}
 
 /// The schema of a database of the source.
 pub(crate) struct Schema {
@@ -53,15 +81,23 @@ impl Schema {
         let script = dump::with_column_order(self.dump.script_beyond(known), there)?;
         let subscriber = dump::subscriber(here, extensions(there, here)?)?;
         let mut failures = Vec::new();
-        for part in dump_script::adapt(&script, &subscriber) {
-            for statement in part.commands() {
+        let parts = dump_script::adapt(&script, &subscriber);
+        let statements: Vec<Statement<'_>> = parts.iter().flat_map(Statement::all_of).collect();
+        for batch in statements
+            .chunk_by(Statement::goes_with)
+            .flat_map(|alike| alike.chunks(BATCH))
+        {
+            if batch.len() > 1 && sql::attempt(here, || run_together(here, batch))?.is_none() {
+                continue;
+            }
+            for Statement { part, text, .. } in batch {
                 let failure = if tolerant {
-                    sql::attempt(here, || run(here, &part, statement))?
+                    sql::attempt(here, || run(here, part, text))?
                 } else {
-                    sql::failure(run(here, &part, statement))?
+                    sql::failure(run(here, part, text))?
                 };
                 let Some(error) = failure else { continue };
-                let failure = format!("{}: {}", dump::heading(statement), error.message);
+                let failure = format!("{}: {}", dump::heading(text), error.message);
                 if !tolerant || error.sqlstate() == sql::OUT_OF_MEMORY {
                     return Err(Error {
                         message: failure,
@@ -122,6 +158,14 @@ fn extensions(there: &Connection, here: &Connection) -> Result<Vec<Extension>> {
         });
     }
     Ok(extensions)
+}
+
+fn run_together(here: &Connection, batch: &[Statement<'_>]) -> Result<()> {
+    let texts: Vec<&str> = batch.iter().map(|statement| statement.text).collect();
+    let owner = batch
+        .first()
+        .and_then(|statement| statement.part.owner.as_deref());
+    group::as_restore(here, &texts.join("\n"), owner)
 }
 
 fn run(here: &Connection, part: &Part, statement: &str) -> Result<()> {
@@ -215,20 +259,45 @@ pub(crate) fn run_late(here: &Connection, late: &[LateStatement]) -> Result<()> 
         .try_for_each(|statement| group::as_restore(here, &statement.text, statement.owner.as_deref()))
 }
 
+#[derive(Deserialize)]
+struct Unanalyzed {
+    name: String,
+    owner: String,
+}
+
 /// Computes the statistics that the application's first queries need.
 pub(crate) fn analyze(here: &Connection) -> Result<()> {
+    /// The tables of one transaction. A commit can take longer than a small table.
+    const TABLES: usize = 20;
     let query = "SELECT oid::regclass AS name, relowner::regrole AS owner FROM pg_class \
                   WHERE oid >= 16384 AND relkind IN ('r', 'p') AND NOT relispartition AND relpersistence = 'p' \
-                    AND relnamespace <> 'ha'::regnamespace";
-    for row in here.query(query, &[])?.iter() {
-        let statement = format!("ANALYZE {}", row.text("name"));
-        if let Some(error) = sql::failure(group::as_restore(here, &statement, row.get("owner")))? {
-            crate::terminal::output::warn(&format!(
-                "could not analyze {}: {}",
-                row.text("name"),
-                error.message
-            ));
-        }
+                    AND relnamespace <> 'ha'::regnamespace ORDER BY relowner, oid";
+    let tables: Vec<Unanalyzed> = sql::rows(here, query, &[])?;
+    let owned = tables.chunk_by(|one, next| one.owner == next.owner);
+    let batches: Vec<&[Unanalyzed]> = owned.flat_map(|tables| tables.chunks(TABLES)).collect();
+    let mut workers = Vec::new();
+    for _ in 0..jobs::workers(batches.len()) {
+        workers.push(group::connect(here, &here.database())?);
     }
-    Ok(())
+    jobs::run("statistics", &mut workers, &batches, |worker, batch| {
+        if try_analyze(worker, batch)?.is_none() {
+            return Ok(());
+        }
+        for table in *batch {
+            if let Some(error) = try_analyze(worker, slice::from_ref(table))? {
+                output::warn(&format!("could not analyze {}: {}", table.name, error.message));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The tables have one owner.
+fn try_analyze(here: &Connection, tables: &[Unanalyzed]) -> Result<Option<Error>> {
+    let statements: Vec<String> = tables
+        .iter()
+        .map(|table| format!("ANALYZE {};", table.name))
+        .collect();
+    let owner = tables.first().map(|table| table.owner.as_str());
+    sql::failure(group::as_restore(here, &statements.join("\n"), owner))
 }

@@ -105,19 +105,31 @@ pub(crate) fn subscribe(here: &Connection, publication: &Publication, source: &C
         return refresh(here);
     }
     publication.create_slot()?;
-    // PostgreSQL 15 gives a subscription only to a superuser. No other transaction sees the role as one.
+    sql::transaction(here, || {
+        create(here, publication, source, true).and_then(|()| hand_over(here))
+    })
+}
+
+/// Creates the subscription for the tables that are published now, and needs no slot yet. Unless it `copies`, it takes
+/// their rows to be those of the slot's snapshot. In a transaction, which must end with [`hand_over`].
+pub(crate) fn create(
+    here: &Connection,
+    publication: &Publication,
+    source: &Conninfo,
+    copies: bool,
+) -> Result<()> {
+    let options = format!("slot_name = '{}', copy_data = {copies}", publication.slot);
+    here.execute(&creation(here, source, &publication.name, &options), &[])
+}
+
+/// PostgreSQL 15 gives a subscription only to a superuser. No other transaction sees the role as one.
+pub(crate) fn hand_over(here: &Connection) -> Result<()> {
     let statements = [
-        creation(
-            here,
-            source,
-            &publication.name,
-            &format!("slot_name = '{}'", publication.slot),
-        ),
         format!("ALTER ROLE {ROLE} SUPERUSER"),
         format!("ALTER SUBSCRIPTION {NAME} OWNER TO {ROLE}"),
         format!("ALTER ROLE {ROLE} NOSUPERUSER"),
     ];
-    sql::transaction(here, || sql::execute_all(here, statements))
+    sql::execute_all(here, statements)
 }
 
 /// Gives the subscription another login, such as a new password.

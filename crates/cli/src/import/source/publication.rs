@@ -8,7 +8,7 @@ use pg_ha_model::sql::quote_literal;
 use serde::{Deserialize, Serialize};
 
 use super::reopening::Reopening;
-use super::tables::{self, Kind, Relation, Route};
+use super::tables::{self, Relation, Route};
 use crate::cluster::connection::Connection;
 use crate::import::record::Choices;
 use crate::import::sql;
@@ -18,6 +18,9 @@ use crate::terminal::poll::Poll;
 
 /// How long a table may stay too busy for a lock, or a slot in use.
 const BUSY_LIMIT: Duration = Duration::from_secs(60);
+
+/// How many tables one statement publishes.
+const BATCH: usize = 50;
 
 pub(crate) const FOREIGN_ADVICE: &str =
     "If an import has created it, log in as that role. Otherwise drop the publication on the source.";
@@ -29,6 +32,12 @@ pub(crate) struct Changes {
     full_identity: Vec<u32>,
     /// While the writers are kept out: a value that no other attempt has, and the steps that let them in.
     pub(crate) lockout: Option<(String, Vec<Reopening>)>,
+}
+
+/// A snapshot that shows exactly the commits which a new slot does not send. It lasts as long as this value.
+pub(crate) struct SlotSnapshot {
+    pub(crate) name: String,
+    _exporter: Connection,
 }
 
 pub(crate) struct Publication {
@@ -203,21 +212,20 @@ impl Publication {
         })
     }
 
-    /// Publishes the tables whose route is the stream. With `is_in_use`, a subscription reads the publication already.
-    pub(crate) fn publish(&self, relations: &[Relation], choices: &Choices, is_in_use: bool) -> Result<()> {
-        let name = &self.name;
+    /// Publishes those of the tables whose route is the stream. With `is_in_use`, a subscription reads the publication
+    /// already.
+    pub(crate) fn publish(&self, tables: &[&Relation], choices: &Choices, is_in_use: bool) -> Result<()> {
         if self.changes()?.is_none() {
             self.alter(self.creation())?;
         }
         let mut changes = self.changes()?.unwrap_or_default();
-        let published = self.signatures(relations)?;
-        for table in
-            tables::of_kind(relations, Kind::Table).filter(|table| !published.contains_key(&table.name))
-        {
-            let add = format!("ALTER PUBLICATION {name} ADD TABLE ONLY {}", table.name);
+        let published = BTreeSet::from_iter(self.tables()?);
+        let mut plain = Vec::new();
+        for table in tables.iter().filter(|table| !published.contains(&table.name)) {
+            let add = self.addition(&[&table.name]);
             match table.route(choices) {
                 Route::CutOver(_) => {}
-                Route::Stream if !is_in_use => self.alter([add])?,
+                Route::Stream if !is_in_use => plain.push(table.name.as_str()),
                 // Older minor releases can skip a table's changes if a transaction that writes it spans its addition.
                 Route::Stream => self.with_brief_lock(&table.name, "SHARE ROW EXCLUSIVE", &[add])?,
                 Route::StreamWholeRows => {
@@ -231,7 +239,28 @@ impl Publication {
                 }
             }
         }
-        Ok(())
+        plain
+            .chunks(BATCH)
+            .try_for_each(|tables| self.add_together(tables))
+    }
+
+    fn addition(&self, tables: &[&str]) -> String {
+        format!(
+            "ALTER PUBLICATION {} ADD TABLE ONLY {}",
+            self.name,
+            tables.join(", ONLY ")
+        )
+    }
+
+    /// It hardly waits for a lock while it holds others, so that the application's DDL is no victim of a deadlock.
+    fn add_together(&self, tables: &[&str]) -> Result<()> {
+        let statements = ["SET LOCAL lock_timeout = '10ms'", &self.addition(tables)];
+        if sql::failure(self.alter(statements))?.is_none() {
+            return Ok(());
+        }
+        tables
+            .iter()
+            .try_for_each(|table| self.alter([self.addition(&[table])]))
     }
 
     /// Runs statements under a strong lock, for which the application's statements never wait long.
@@ -271,18 +300,41 @@ impl Publication {
         self.there.column(query, &[&sql::json(names), &self.group_id])
     }
 
-    pub(crate) fn create_slot(&self) -> Result<()> {
+    fn prepare_slot(&self) -> Result<()> {
         self.drop_slots()?;
         let older =
             "SELECT FROM pg_stat_activity WHERE backend_xid IS NOT NULL AND now() - xact_start > '5 s'";
         if self.there.exists(older, &[])? {
             output::step("  waiting for the source's open transactions to end");
         }
+        Ok(())
+    }
+
+    pub(crate) fn create_slot(&self) -> Result<()> {
+        self.prepare_slot()?;
         self.there.execute("SET lock_timeout = 0", &[])?;
         let create = "SELECT pg_create_logical_replication_slot($1, 'pgoutput')";
         self.there
             .cancelable(|there| there.execute(create, &[&self.slot]))?;
         self.there.execute("SET lock_timeout = '30s'", &[])
+    }
+
+    /// This takes a walsender, and the copies of other databases may be using all of them.
+    pub(crate) fn create_slot_with_snapshot(&self) -> Result<SlotSnapshot> {
+        self.prepare_slot()?;
+        let exporter = self.there.again_for_logical_replication()?;
+        if exporter.major() >= 17 {
+            exporter.command("SET transaction_timeout = 0")?;
+        }
+        let create = format!(
+            "CREATE_REPLICATION_SLOT {} LOGICAL pgoutput EXPORT_SNAPSHOT",
+            self.slot
+        );
+        let created = exporter.cancelable(|exporter| exporter.command(&create))?;
+        Ok(SlotSnapshot {
+            name: created.iter().map(|row| row.text("snapshot_name")).collect(),
+            _exporter: exporter,
+        })
     }
 
     /// Drops the slot, and those that the copies of single tables have left.

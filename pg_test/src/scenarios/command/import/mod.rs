@@ -77,6 +77,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .weight(2)
     .full_only(),
     Scenario::new("import_many_tables", "an import of 2,000 tables fails half-way", rehearsal::many_tables).weight(2).full_only(),
+    Scenario::new("import_small_tables", "small tables take a slot each, or lose or double a change at their snapshot", rehearsal::small_tables).full_only(),
     Scenario::new("import_migrations", "a migration stops an import unnoticed, or makes it copy the whole database again", migrations::run)
     .full_only(),
     Scenario::new("import_service_rds", "the application loses the rights that it has as a member of postgres", |stage| services::run(stage, &services::RDS)).run_by(POSTGRES).full_only(),

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use testkit::command::trimmed_output;
 
 use super::super::operator::Operator;
-use super::servers::{ADMIN, Servers, expect};
+use super::servers::{ADMIN, Servers, expect, follow};
 use crate::runner::scenario::Stage;
 
 const ROLES: &str = "CREATE ROLE admin LOGIN REPLICATION PASSWORD 'a long secret';
@@ -266,4 +266,45 @@ pub(super) fn many_tables(stage: &Stage) -> Result<()> {
     let rows = servers.on_group("shop", "SELECT count(*) FROM t2000")?;
     ensure_rows!(rows == "1", "the last table has {rows} rows");
     Ok(())
+}
+
+/// Twelve small tables and a large one. In `wiki`, a check refuses the command's own copy.
+const SMALL_TABLES: &str = "CREATE DATABASE shop OWNER shop;
+    CREATE DATABASE wiki OWNER shop;
+    \\connect shop
+    SET ROLE shop;
+    SELECT format('CREATE TABLE t%1$s (id int PRIMARY KEY, name int); INSERT INTO t%1$s VALUES (1, 2)', n) FROM generate_series(1, 12) n \\gexec
+    CREATE TABLE large (id int PRIMARY KEY, padding char(1000));
+    INSERT INTO large SELECT generate_series(1, 10000), '';
+    \\connect wiki
+    SET ROLE shop;
+    SELECT format('CREATE TABLE t%1$s (id int PRIMARY KEY, name int); INSERT INTO t%1$s VALUES (1, 2)', n) FROM generate_series(1, 30) n \\gexec
+    CREATE TABLE z (id int PRIMARY KEY CHECK (current_setting('application_name') <> 'pg_ha import'));
+    INSERT INTO z SELECT generate_series(1, 1000)";
+
+pub(super) fn small_tables(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let servers = Servers::start(stage, &user, false)?;
+    servers.load("postgres", &format!("{ROLES}{SMALL_TABLES}"))?;
+    servers.init(&[])?;
+    let writer = servers.start_writer(ADMIN, "shop")?;
+    // All tables are published by then, and no subscription has committed.
+    let killed = follow(
+        &mut servers.import(&[])?,
+        |step| Ok(step.contains("small tables")),
+    )?;
+    let steps = ["wiki: leave the small tables", "14 of 14", "31 of 31"];
+    let report = killed.text + &expect(&mut servers.import(&[])?, true, &steps)?;
+    let by_workers =
+        "SELECT string_agg(srrelid::regclass::text, ' ') FROM pg_subscription_rel WHERE srsublsn IS NOT NULL";
+    let copied = servers.on_group("shop", by_workers)?;
+    ensure!(
+        copied.ends_with("large") && !copied.contains(' '),
+        "workers have copied {copied}"
+    );
+    servers.in_shop("UPDATE t1 SET name = 3; DELETE FROM large WHERE id = 1")?;
+    let schemas = servers.source_schemas(&["shop", "wiki"])?;
+    servers.finish()?;
+    servers.ensure_imported(&schemas, &["shop", "wiki"], &report)?;
+    servers.ensure_written("shop", writer)
 }
