@@ -37,6 +37,8 @@ pub(super) struct Scan {
 pub(super) enum Request {
     /// [`Shape::query`]
     Shape,
+    /// The same, with [`Shape::known_sums`] if the table is small and all its rows are replicated.
+    ShapeWithSums { max_rate: u64 },
     /// [`Shape::sums`]
     Sums(Scan),
     /// [`Shape::listing`] of these buckets. Each row of the answer has many lines.
@@ -71,21 +73,57 @@ pub(super) fn invalid(detail: String) -> Report {
     .detail(detail)
 }
 
-/// The shape of a local table as JSON, if there is such a table.
-fn shape_json(table: &str) -> SqlResult<Option<String>> {
+/// The shape of a local table, if there is such a table.
+fn shape_of(table: &str) -> SqlResult<Option<Shape>> {
     let Some(json) = spi::look_up(&Shape::query(), &[table.into()], |row| row.get::<String>(1))?.pop() else {
         return Ok(None);
     };
     let mut shape = Shape::parse(&json)?;
     shape.restrict();
-    Ok(serde_json::to_string(&shape).ok())
+    Ok(Some(shape))
+}
+
+fn json_of(shape: &Shape) -> Option<String> {
+    serde_json::to_string(shape).ok()
+}
+
+fn with_sums(mut shape: Shape, max_rate: u64) -> SqlResult<Shape> {
+    if shape.is_small()
+        && shape.is_replicated
+        && !shape.has_row_filter
+        && is_permitted(&shape, "SELECT", "true")?
+    {
+        let mut sent = shape.clone();
+        sent.columns.retain(|column| column.is_sent);
+        let _pace = Pace::begin(max_rate, None);
+        shape.known_sums = Some(sums(&sent)?.unwrap_or_default());
+    }
+    Ok(shape)
+}
+
+fn sums(shape: &Shape) -> SqlResult<Option<String>> {
+    // The planner expects a group for each row. It would sort the table, or allocate a large hash table.
+    let settings = [(c"enable_sort", c"off"), (c"work_mem", c"4MB")];
+    let read = || spi::read_one(&shape.sums(), &[], |row| row.maybe::<String>(1));
+    Ok(server::with_settings(&settings, || as_owner(shape, Operation::Read, read))?.flatten())
 }
 
 /// The shape of a local table. The connecting role must have all of `privileges` on it, unless the table is in a
 /// replication set and `trusted`, an SQL condition, holds.
 pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> SqlResult<Shape> {
-    let json = shape_json(table)?.ok_or_else(|| invalid(format!("Table {table} does not exist.")))?;
-    let shape = Shape::parse(&json)?;
+    let shape = shape_of(table)?.ok_or_else(|| invalid(format!("Table {table} does not exist.")))?;
+    if !is_permitted(&shape, privileges, trusted)? {
+        return Err(Report::new(
+            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("permission denied for table {table}"),
+        )
+        .detail("The connection's role needs privileges of its own on this table.")
+        .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
+    }
+    Ok(shape)
+}
+
+fn is_permitted(shape: &Shape, privileges: &str, trusted: &str) -> SqlResult<bool> {
     let query = format!(
         "SELECT EXISTS (SELECT FROM ha.replication_set_tables \
                          WHERE relation = ANY ($1::regclass || ARRAY(SELECT pg_partition_ancestors($1))) \
@@ -99,15 +137,7 @@ pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> S
         privileges.into(),
         scope::callers().into(),
     ];
-    if spi::look_up(&query, &arguments, |row| row.get::<bool>(1))? != [true] {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("permission denied for table {table}"),
-        )
-        .detail("The connection's role needs privileges of its own on this table.")
-        .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
-    }
-    Ok(shape)
+    Ok(spi::look_up(&query, &arguments, |row| row.get::<bool>(1))? == [true])
 }
 
 /// Runs `work` as the table's owner.
@@ -164,14 +194,14 @@ pub(crate) fn compare_rows(table: String, request: &str) -> SqlResult<Answer> {
         Ok((shape, Pace::begin(scan.max_rate, scan.progress)))
     };
     match request {
-        Request::Shape => Ok(one_text(shape_json(&table)?)),
+        Request::Shape => Ok(one_text(shape_of(&table)?.as_ref().and_then(json_of))),
+        Request::ShapeWithSums { max_rate } => {
+            let shape = shape_of(&table)?.map(|shape| with_sums(shape, max_rate));
+            Ok(one_text(shape.transpose()?.as_ref().and_then(json_of)))
+        }
         Request::Sums(scan) => {
             let (shape, _pace) = begin(scan)?;
-            // The planner expects a group for each row. It would sort the table, or allocate a large hash table.
-            let settings = [(c"enable_sort", c"off"), (c"work_mem", c"4MB")];
-            let read = || spi::read_one(&shape.sums(), &[], |row| row.maybe::<String>(1));
-            let sums = server::with_settings(&settings, || as_owner(&shape, Operation::Read, read))?;
-            Ok(one_text(sums.flatten()))
+            Ok(one_text(sums(&shape)?))
         }
         Request::Listing(scan, buckets) => {
             let (shape, pace) = begin(scan)?;

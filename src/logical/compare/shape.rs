@@ -15,6 +15,8 @@ use crate::pg::origin::ADVANCED;
 /// Rows are summed into this many buckets by the hash of their key.
 const BUCKETS: u32 = 8192;
 
+const SMALL_BYTES: u64 = 256 * 1024;
+
 /// A column that is not generated.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Column {
@@ -66,6 +68,9 @@ pub(super) struct Shape {
     pub(super) columns: Vec<Column>,
     /// In the order of the index; empty if there is none.
     pub(super) key: Vec<KeyColumn>,
+    /// The result of [`Shape::sums`] for the columns that are sent, if the node has added it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) known_sums: Option<String>,
 }
 
 /// The text of a column by its output function, or NULL.
@@ -164,6 +169,10 @@ impl Shape {
         })?;
         shape.columns.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(shape)
+    }
+
+    pub(super) fn is_small(&self) -> bool {
+        self.bytes <= SMALL_BYTES
     }
 
     /// Leaves out what this node keeps to itself.

@@ -1,4 +1,4 @@
-//! Small tables are compared in batches, with two round trips for each batch. Only those that are not found equal in that
+//! Small tables are compared in batches, mostly with one round trip for each batch. Only those that are not found equal in that
 //! way need a comparison of their own.
 
 use std::collections::BTreeMap;
@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use super::cluster::Cluster;
 use super::comparison::Comparison;
 use super::read_rows::Request;
+use super::shape::Shape;
+use crate::guc;
 use crate::pg::error::SqlResult;
 
 /// The most tables in a batch. One statement keeps them all locked.
 pub(super) const BATCH: usize = 100;
-const SMALL_BYTES: u64 = 256 * 1024;
 
 /// The finished comparisons of the tables that are small and equal, by name.
 pub(super) fn equal_among(
@@ -22,40 +23,56 @@ pub(super) fn equal_among(
     if tables.len() < 8 {
         return Ok(BTreeMap::new());
     }
-    // An error comes back in the comparison of the table that causes it.
-    compare(cluster, tables, groups).or_else(|_| cluster.reset().map(|()| BTreeMap::new()))
+    // `Release::PREVIOUS` knows only the second. Any other error comes back in the comparison of the table that causes it.
+    let max_rate = guc::compare_max_rate();
+    for request in [Request::ShapeWithSums { max_rate }, Request::Shape] {
+        match compare(cluster, tables, groups, &request) {
+            Ok(equal) => return Ok(equal),
+            Err(_) => cluster.reset()?,
+        }
+    }
+    Ok(BTreeMap::new())
 }
 
 fn compare(
     cluster: &mut Cluster,
     tables: &[String],
     groups: [usize; 2],
+    request: &Request,
 ) -> SqlResult<BTreeMap<String, Comparison>> {
-    let queries = groups.map(|_| {
-        tables
-            .iter()
-            .map(|table| Request::Shape.query(table, 1))
-            .collect()
-    });
-    let mut small = BTreeMap::new();
+    let queries = groups.map(|_| tables.iter().map(|table| request.query(table, 1)).collect());
+    let mut equal = BTreeMap::new();
+    let mut unread = BTreeMap::new();
     for (table, shapes) in tables.iter().zip(values(cluster, groups, queries)?) {
         if let Ok(comparison) = Comparison::of_shapes(cluster, table, groups, shapes)
             && comparison.reject_filtered().is_ok()
-            && comparison.shapes.iter().all(|shape| shape.bytes <= SMALL_BYTES)
+            && comparison.shapes.iter().all(Shape::is_small)
         {
-            small.insert(table.clone(), comparison);
+            let [one, other] = comparison
+                .shapes
+                .each_ref()
+                .map(|shape| shape.known_sums.as_ref());
+            // Each node has left out only the columns that it does not send itself.
+            if one.is_none() || other.is_none() || comparison.is_partial {
+                unread.insert(table.clone(), comparison);
+            } else if one == other {
+                equal.insert(table.clone(), comparison);
+            }
         }
     }
-    let queries = [0, 1].map(|side| {
-        small
-            .values()
-            .map(|found| found.sums_query(cluster, side))
-            .collect()
-    });
-    let mut sums = values(cluster, groups, queries)?.into_iter();
-    small.retain(|_, _| sums.next().is_some_and(|[one, other]| one == other));
-    small.values_mut().for_each(Comparison::set_equal);
-    Ok(small)
+    if !unread.is_empty() {
+        let queries = [0, 1].map(|side| {
+            unread
+                .values()
+                .map(|found| found.sums_query(cluster, side))
+                .collect()
+        });
+        let mut sums = values(cluster, groups, queries)?.into_iter();
+        unread.retain(|_, _| sums.next().is_some_and(|[one, other]| one == other));
+        equal.append(&mut unread);
+    }
+    equal.values_mut().for_each(Comparison::set_equal);
+    Ok(equal)
 }
 
 /// Runs each group's queries as one statement. Returns both groups' values for each place in the lists.

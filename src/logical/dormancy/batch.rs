@@ -48,6 +48,13 @@ pub(super) struct Item {
 }
 
 impl Item {
+    pub(super) fn of_sequence(oid: Oid) -> Item {
+        Item {
+            oid,
+            kind: Kind::Sequence,
+        }
+    }
+
     /// The relation with its partitions, which are certain once it is locked.
     fn relations(self) -> Vec<Oid> {
         match self.kind {

@@ -26,6 +26,9 @@ use crate::node::peer::groups;
 use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
 use crate::pg::{lock_table, snapshot, spi, subxact, xact};
 
+/// About as many as a batch converts.
+const MANY_TABLES: usize = 100;
+
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Goal {
@@ -135,7 +138,7 @@ fn wake(request: &Request, extent: Extent) -> SqlResult<Progress> {
     }
     // In this order: the list has the tables of a transaction that is no longer among the holders.
     let has_open_ddl = !lock_table::transactions_holding(&UNCAPTURED_DDL.tag()).is_empty();
-    let items = privileged(|| items("SELECT relation FROM ha.due_tables", lone::pending(stride)?))?;
+    let items = privileged(|| due_items(stride, extent))?;
     if !items.is_empty() {
         return batch::convert(items, request, extent, false, |item| match item.kind {
             Kind::Sequence => lone::interleave(item.oid),
@@ -157,6 +160,16 @@ fn wake(request: &Request, extent: Extent) -> SqlResult<Progress> {
         record("multi_master_woken", "multi-master is awake");
     }
     Ok(Progress::Done)
+}
+
+/// The tables and sequences that waking has yet to convert. It is empty only if there are none.
+fn due_items(stride: i32, extent: Extent) -> SqlResult<Vec<Item>> {
+    let mut items = tables_of("SELECT relation FROM ha.due_tables")?;
+    // Each batch would list all sequences, and reach none of them.
+    if extent == Extent::All || items.len() < MANY_TABLES {
+        items.extend(lone::pending(stride)?.into_iter().map(Item::of_sequence));
+    }
+    Ok(items)
 }
 
 /// Fails if a sequence has too few values left to divide them among the groups.
@@ -204,7 +217,8 @@ fn dissolve(request: &Request, extent: Extent) -> SqlResult<Progress> {
         record("multi_master_dissolved", "multi-master is dormant");
         return Ok(Progress::More);
     }
-    let items = items(CONVERTED, lone::interleaved()?)?;
+    let mut items = tables_of(CONVERTED)?;
+    items.extend(lone::interleaved()?.into_iter().map(Item::of_sequence));
     if items.is_empty() {
         if choices::get().is_some_and(|choices| choices.join_sends_large_objects) {
             chunks::stop_sending()?;
@@ -272,10 +286,13 @@ fn require_alone() -> SqlResult<()> {
     }
 }
 
-/// The tables that a query returns, and then these sequences.
-fn items(tables: &str, sequences: Vec<Oid>) -> SqlResult<Vec<Item>> {
-    let query = format!("SELECT oid, relkind = 'p' FROM pg_class WHERE oid IN ({tables}) ORDER BY 1");
-    let mut items = spi::read(&query, &[], |row| {
+/// The tables that a fixed query returns. The sets have no statistics yet, and a free plan would scan them for each table.
+fn tables_of(tables: &str) -> SqlResult<Vec<Item>> {
+    let query = format!(
+        "SELECT oid, relkind = 'p' FROM ({tables}) listed (relation), \
+                LATERAL (SELECT oid, relkind FROM pg_class WHERE oid = relation OFFSET 0) c ORDER BY 1"
+    );
+    Ok(spi::look_up(&query, &[], |row| {
         let kind = if row.get(2)? {
             Kind::Partitioned
         } else {
@@ -285,12 +302,7 @@ fn items(tables: &str, sequences: Vec<Oid>) -> SqlResult<Vec<Item>> {
             oid: row.get(1)?,
             kind,
         })
-    })?;
-    items.extend(sequences.into_iter().map(|oid| Item {
-        oid,
-        kind: Kind::Sequence,
-    }));
-    Ok(items)
+    })?)
 }
 
 fn record(kind: &'static str, message: &'static str) {

@@ -80,7 +80,7 @@ fn run(stage: &Stage, count: usize) -> Result<()> {
             node.expect("SELECT ha.wait_for_join('5 min')", "t")
         })?;
         ensure!(
-            (1..15).contains(&copies) && comparisons == 2,
+            (1..15).contains(&copies) && comparisons == 1,
             "{copies} and {comparisons} requests for 42 tables"
         );
         ensure!(
@@ -88,7 +88,7 @@ fn run(stage: &Stage, count: usize) -> Result<()> {
             "the source has not dumped its schema"
         );
         node.expect(
-            "SELECT state, count(*) FROM ha.comparisons GROUP BY 1",
+            "SELECT state, count(*) FROM ha.comparisons WHERE relation::text !~ '^ha[.]' GROUP BY 1",
             "equal | 42",
         )?;
     }
