@@ -24,11 +24,18 @@ const STATEMENTS: usize = 20;
 const DRAWS: usize = 1_000_000;
 const NEXTVAL_RUNS: usize = 5;
 const SCALE: usize = 20;
+pub(super) const TABLES: usize = 2_000;
+/// A schema is restored in one transaction.
+const MANY_LOCKS: &str = "max_locks_per_transaction = 256\n";
 const PLAIN: &str = "plain server";
 const DUMP: &str = "pg_dump, pg_restore";
 
 pub(super) fn start(site: &Site<'_>, kind: Kind, name: &str) -> Result<Instance> {
-    let server = site.start(kind, name, "")?;
+    start_with(site, kind, name, "")
+}
+
+fn start_with(site: &Site<'_>, kind: Kind, name: &str, settings: &str) -> Result<Instance> {
+    let server = site.start(kind, name, settings)?;
     server.sql("postgres", &format!("CREATE DATABASE {DATABASE}"))?;
     if kind == Kind::PgHa {
         server.sql(DATABASE, "CREATE EXTENSION pg_ha")?;
@@ -199,6 +206,51 @@ fn measure(site: &Site<'_>, wagtail: &Application, kind: Kind, round: usize) -> 
     ])
 }
 
+/// Creates tables of 100 rows, each with a serial key and a second index.
+pub(super) fn create_small_tables(server: &Instance, owner: &str, count: usize) -> Result<()> {
+    let block = format!(
+        "DO $$ BEGIN FOR n IN 1..{count} LOOP \
+             SET LOCAL ROLE {owner}; SET LOCAL synchronous_commit = off; \
+             EXECUTE format('CREATE TABLE t%1$s (id bigserial PRIMARY KEY, k integer NOT NULL, v text); \
+                             CREATE INDEX ON t%1$s (k); \
+                             INSERT INTO t%1$s (k, v) SELECT g, md5(g::text) FROM generate_series(1, 100) g', n); \
+             COMMIT; \
+         END LOOP; END $$"
+    );
+    server.sql(DATABASE, &block).map(drop)
+}
+
+/// The seconds in which an empty server gets many small tables: by a join that wakes multi-master, or from a dump.
+fn copy_small_tables(site: &Site<'_>, kind: Kind, round: usize) -> Result<[f64; 1]> {
+    let node = |number| {
+        start_with(
+            site,
+            kind,
+            &format!("{}_tables_r{round}_{number}", kind.name()),
+            MANY_LOCKS,
+        )
+    };
+    let (source, target) = (node(1)?, node(2)?);
+    let count = site.size(TABLES);
+    create_small_tables(&source, "NONE", count)?;
+    if kind == Kind::PgHa {
+        let dsn = literal(&source.dsn(DATABASE));
+        let create = format!(
+            "SELECT ha.node_create('{}', {dsn}); SELECT ha.ddl_start_at(0, 'dormant')",
+            source.name
+        );
+        source.sql(DATABASE, &create)?;
+    }
+    source.sql(DATABASE, "CHECKPOINT")?;
+    let time = seconds(|| match kind {
+        Kind::PgHa => join(&target, &source),
+        _ => dump_and_restore(&source, &target),
+    })?;
+    let rows = target.sql(DATABASE, &format!("SELECT count(*) FROM t{count}"))?;
+    ensure!(rows == "100", "{} lacks rows", target.name);
+    Ok([time])
+}
+
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     if !application::is_available() {
         apt::install(&[application::PACKAGE])?;
@@ -209,16 +261,23 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         .alternate([Kind::Native, Kind::PgHa], |kind, round| {
             measure(site, &wagtail, kind, round)
         })?;
+    let [tables] = site
+        .with_rounds(Rounds::exactly(3))
+        .alternate([Kind::Native, Kind::PgHa], |kind, round| {
+            copy_small_tables(site, kind, round)
+        })?;
     let rows = [
         Row::new("`ADD COLUMN` until it is visible everywhere", "ms", PLAIN, ddl),
         Row::new("`nextval`", "ns", PLAIN, draws),
         Row::new("Wagtail's migrations", "s", PLAIN, migrations),
         Row::new("Join of the third group", "s", DUMP, joins),
         Row::new("Longest commit during the join", "ms", DUMP, pauses),
+        Row::new("Join of the second group, 2,000 tables", "s", DUMP, tables),
     ];
     let method = "three groups in schema mode `automatic`, beside one server without the extension. In a round, DDL is the median \
                   of 20 statements, and `nextval` the best of 5 runs. The join copies pgbench's tables of scale 20 while the other \
-                  two groups each insert up to 100 rows a second; the plain server runs `pg_dump` piped into `pg_restore` instead.";
+                  two groups each insert up to 100 rows a second; the plain server runs `pg_dump` piped into `pg_restore` instead. \
+                  Each of the 2,000 tables has 100 rows, a sequence and two indexes, and that join wakes multi-master.";
     Ok(section(
         Page::Cluster,
         "cluster",

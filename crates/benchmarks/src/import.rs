@@ -13,11 +13,10 @@ use super::figures::figure;
 use super::ratio::Ratio;
 use super::report::{Page, Section, median, strings};
 use super::site::Site;
-use super::{DATABASE, default_setup};
+use super::{DATABASE, cluster, default_setup};
 
 const JOBS: &str = "2";
-/// pgbench's scales.
-const SCALES: [usize; 2] = [10, 100];
+const INPUTS: [Input; 3] = [Input::Scale(10), Input::Scale(100), Input::SmallTables];
 /// From a server's port to its router's.
 const ROUTER_OFFSET: u16 = 1000;
 const STEP_LIMIT: Duration = Duration::from_secs(180);
@@ -25,8 +24,48 @@ const STEP_LIMIT: Duration = Duration::from_secs(180);
 /// The last one's order is unrelated to that of the rows.
 const INDEXES: &str = "CREATE INDEX ON pgbench_accounts (bid); CREATE INDEX ON pgbench_accounts (abalance); \
                        CREATE INDEX ON pgbench_accounts (bid, abalance); CREATE INDEX ON pgbench_accounts (hashint4(aid))";
-const CONTENTS: &str =
-    "SELECT count(*), (SELECT count(*) FROM pg_indexes WHERE schemaname = 'public') FROM pgbench_accounts";
+
+#[derive(Clone, Copy)]
+enum Input {
+    /// pgbench's tables.
+    Scale(usize),
+    SmallTables,
+}
+
+impl Input {
+    fn parse(text: &str) -> Result<Input> {
+        if text == "tables" {
+            return Ok(Input::SmallTables);
+        }
+        text.parse()
+            .map(Input::Scale)
+            .context("--only must list scales, or \"tables\"")
+    }
+
+    /// Its scale, or its number of tables.
+    fn size(self, site: &Site<'_>) -> usize {
+        site.size(match self {
+            Input::Scale(scale) => scale,
+            Input::SmallTables => cluster::TABLES,
+        })
+    }
+
+    fn name(self, site: &Site<'_>) -> String {
+        match self {
+            Input::Scale(_) => format!("scale {}", self.size(site)),
+            Input::SmallTables => format!("{} tables", self.size(site)),
+        }
+    }
+
+    /// A query whose result a copy must keep.
+    fn contents(self, site: &Site<'_>) -> String {
+        let table = match self {
+            Input::Scale(_) => "pgbench_accounts".to_owned(),
+            Input::SmallTables => format!("t{}", self.size(site)),
+        };
+        format!("SELECT count(*), (SELECT count(*) FROM pg_indexes WHERE schemaname = 'public') FROM {table}")
+    }
+}
 
 /// Moves the source's database into an empty group. Returns the seconds of the copy and of the pause.
 type Method = fn(&Site<'_>, &Instance, &Instance) -> Result<[f64; 2]>;
@@ -39,24 +78,20 @@ const METHODS: [(&str, Method); 4] = [
     ("pg_ha import --offline", offline),
 ];
 
-/// `only` lists scales.
+/// `only` lists inputs.
 pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
     apt::install(&["pgcopydb".to_owned()])?;
-    let scales: Vec<usize> = match only {
-        Some(list) => list
-            .split(',')
-            .map(str::parse)
-            .collect::<Result<_, _>>()
-            .context("--only must list scales")?,
-        None => SCALES.to_vec(),
+    let inputs: Vec<Input> = match only {
+        Some(list) => list.split(',').map(Input::parse).collect::<Result<_>>()?,
+        None => INPUTS.to_vec(),
     };
     let mut rows = Vec::new();
-    for scale in scales.into_iter().map(|scale| site.size(scale)) {
-        let samples = measure(site, scale)?;
+    for input in inputs {
+        let samples = measure(site, input)?;
         for ((name, _), own) in METHODS.iter().zip(&samples) {
             let [copy, pause] = [0, 1].map(|place| figure(median(own.iter().map(|sample| sample[place]))));
             let mut row = vec![
-                scale.to_string(),
+                input.name(site),
                 (*name).to_owned(),
                 own.len().to_string(),
                 copy,
@@ -74,9 +109,9 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
         name: "import".to_owned(),
         title: "Moving a database in".to_owned(),
         preface: format!(
-            "`cargo bench-peers --parts import`: pgbench's tables with four more indexes on `pgbench_accounts`, from an \
-             idle server into a new group of one on the same host. The ratios are those of the copy. \
-             `--only 10` measures one scale.\n\n\
+            "`cargo bench-peers --parts import`: pgbench's tables with four more indexes on `pgbench_accounts`, or \
+             tables of 100 rows with a sequence and two indexes, from an idle server into a new group of one on the \
+             same host. The ratios are those of the copy. `--only 10` or `--only tables` measures one input.\n\n\
              - The peers run {JOBS} jobs, and the dump is not compressed. They follow no changes, so their whole copy is \
              the pause.\n\
              - The copy of `pg_ha import` is the first command, with its rehearsal, indexes and statistics. A client \
@@ -85,7 +120,7 @@ pub(super) fn run(site: &Site<'_>, only: Option<&str>) -> Result<Section> {
              - With `--offline`, the copy and the pause are the whole of `--finish --no-compare`."
         ),
         header: strings([
-            "scale",
+            "input",
             "method",
             "rounds",
             "copy s",
@@ -103,20 +138,24 @@ fn copy_times(samples: &[[f64; 2]]) -> Vec<f64> {
 }
 
 /// Each method's results, one for each round.
-fn measure(site: &Site<'_>, scale: usize) -> Result<[Vec<[f64; 2]>; METHODS.len()]> {
-    let source = source(site, scale)?;
-    let expected = source.sql(DATABASE, CONTENTS)?;
+fn measure(site: &Site<'_>, input: Input) -> Result<[Vec<[f64; 2]>; METHODS.len()]> {
+    let source = source(site, input)?;
+    let contents = input.contents(site);
+    let expected = source.sql(DATABASE, &contents)?;
     let mut samples = METHODS.map(|_| Vec::new());
     for round in 0..site.rounds.fewest {
         for turn in 0..METHODS.len() {
             let number = (round + turn) % METHODS.len();
             let (name, method) = METHODS[number];
-            let group = default_setup::member(site, &format!("group{scale}r{round}m{number}"))?;
+            let group = default_setup::member(site, &format!("group{}r{round}m{number}", input.size(site)))?;
             let [copy, pause] = method(site, &source, &group)?;
-            say!("scale {scale}, {name}: copy {copy:.2} s, pause {pause:.2} s");
+            say!(
+                "{}, {name}: copy {copy:.2} s, pause {pause:.2} s",
+                input.name(site)
+            );
             samples[number].push([copy, pause]);
             ensure!(
-                group.sql(DATABASE, CONTENTS)? == expected,
+                group.sql(DATABASE, &contents)? == expected,
                 "{name} has lost rows or indexes"
             );
             let data = group.paths.data.clone();
@@ -134,8 +173,9 @@ fn measure(site: &Site<'_>, scale: usize) -> Result<[Vec<[f64; 2]>; METHODS.len(
 }
 
 /// A server whose database belongs to an ordinary role, as that of `pg_ha init` does.
-fn source(site: &Site<'_>, scale: usize) -> Result<Instance> {
-    let source = default_setup::plain(site, &format!("source{scale}"), "logical")?;
+fn source(site: &Site<'_>, input: Input) -> Result<Instance> {
+    let size = input.size(site);
+    let source = default_setup::plain(site, &format!("source{size}"), "logical")?;
     for statement in [
         format!("CREATE ROLE {DATABASE} LOGIN; CREATE ROLE admin LOGIN REPLICATION IN ROLE {DATABASE}"),
         format!("DROP DATABASE {DATABASE}"),
@@ -143,17 +183,20 @@ fn source(site: &Site<'_>, scale: usize) -> Result<Instance> {
     ] {
         source.sql("postgres", &statement)?;
     }
-    let owner = format!("{} user={DATABASE}", source.dsn(DATABASE));
-    run_program(
-        source
-            .client("pgbench")
-            .args(["-iq", "-s", &scale.to_string(), &owner]),
-    )?;
-    let keys = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY";
-    source.sql(
-        DATABASE,
-        &format!("SET ROLE {DATABASE}; {keys}; {INDEXES}; {}", writer::TABLE),
-    )?;
+    match input {
+        Input::Scale(_) => {
+            let owner = format!("{} user={DATABASE}", source.dsn(DATABASE));
+            run_program(
+                source
+                    .client("pgbench")
+                    .args(["-iq", "-s", &size.to_string(), &owner]),
+            )?;
+            let keys = "ALTER TABLE pgbench_history ADD id bigserial PRIMARY KEY";
+            source.sql(DATABASE, &format!("SET ROLE {DATABASE}; {keys}; {INDEXES}"))?;
+        }
+        Input::SmallTables => cluster::create_small_tables(&source, DATABASE, size)?,
+    }
+    source.sql(DATABASE, &format!("SET ROLE {DATABASE}; {}", writer::TABLE))?;
     source.sql(DATABASE, "CHECKPOINT")?;
     Ok(source)
 }
