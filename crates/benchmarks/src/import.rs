@@ -162,6 +162,10 @@ fn measure(site: &Site<'_>, input: Input) -> Result<[Vec<[f64; 2]>; METHODS.len(
             drop(group);
             std::fs::remove_dir_all(data).ok();
             // An import leaves the source closed.
+            source.sql(
+                "postgres",
+                &format!("ALTER DATABASE {DATABASE} ALLOW_CONNECTIONS true"),
+            )?;
             source.sql("postgres", &format!("ALTER DATABASE {DATABASE} RESET ALL"))?;
             source.sql(
                 "postgres",
