@@ -90,6 +90,8 @@ impl Dispatcher {
         let only_inserts = target.is_mirrored && operation == Operation::Insert;
         let check_preparable = || is_prepare.then(|| two_phase::check_preparable(target, only_inserts));
         check_preparable().transpose()?;
+        let is_settled =
+            operation == Operation::Delete && !is_prepare && self.stream.settles(remote.timestamp);
         let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
         let context = self
             .stream
@@ -103,11 +105,7 @@ impl Dispatcher {
             &mut self.stream.origins,
         )
         .with_pre_image(pre_image);
-        resolver.is_settled = operation == Operation::Delete
-            && tombstone_hints::records_remote()
-            && !is_prepare
-            && self.stream.retry.is_none()
-            && self.stream.overlapping.is_settled(remote.timestamp);
+        resolver.is_settled = is_settled;
         let is_tentative = is_prepare || self.stream.is_writer;
         let outcome = if is_tentative {
             // Do not fetch TOAST values. Those of a prepared transaction are not visible on the provider.
@@ -161,6 +159,11 @@ fn plan_of(outcome: Outcome, target: &Target) -> Result<Plan, ApplierError> {
 }
 
 impl StreamState {
+    /// Whether a delete that was committed at this time needs no tombstone for other nodes.
+    fn settles(&mut self, time: PgTimestamp) -> bool {
+        tombstone_hints::records_remote() && self.retry.is_none() && self.overlapping.is_settled(time)
+    }
+
     /// What the writer of a change of this transaction had seen.
     pub(super) fn causal_context<'a>(
         &self,
