@@ -191,6 +191,17 @@ fn client_statement() -> &'static [u8] {
     }
 }
 
+/// Whether the client has sent this text. Unlike [`client_statement`], it does not measure a long script.
+fn is_client_statement(text: &str) -> bool {
+    // SAFETY: null, or a text that ends with a zero byte, beyond which nothing is read.
+    unsafe {
+        let sent = pg_sys::debug_query_string;
+        !sent.is_null()
+            && std::slice::from_raw_parts(sent.cast::<u8>(), libc::strnlen(sent, text.len() + 1))
+                == text.as_bytes()
+    }
+}
+
 /// Whether the running statement is a `BEGIN` that the router has answered already.
 fn is_deferred_begin() -> bool {
     let text = client_statement();
@@ -276,9 +287,7 @@ unsafe extern "C-unwind" fn after_analysis(
     reach_begin_point();
     // SAFETY: the hook's own arguments, passed on to the previous hook.
     unsafe {
-        if (*query).commandType == pg_sys::CmdType::CMD_UTILITY
-            && client_statement() == TEXT_BETWEEN.as_bytes()
-        {
+        if (*query).commandType == pg_sys::CmdType::CMD_UTILITY && is_client_statement(TEXT_BETWEEN) {
             directive::before_parse_ends();
         }
         statements::after_analysis((*state).p_sourcetext);
