@@ -425,6 +425,7 @@ impl<'a> Database<'a> {
             self.step(&format!("subscribe, and copy {} small tables", small.len()));
             let snapshot = publication.create_slot_with_snapshot()?;
             small_tables::copy(&mut copiers, &snapshot.name, small)?;
+            publication.keep_slot(snapshot)?;
             stream::hand_over(here)
         })
     }

@@ -34,7 +34,8 @@ pub(crate) struct Changes {
     pub(crate) lockout: Option<(String, Vec<Reopening>)>,
 }
 
-/// A snapshot that shows exactly the commits which a new slot does not send. It lasts as long as this value.
+/// A snapshot that shows exactly the commits which a new slot does not send. Both last as long as this value, so that an
+/// interrupted copy leaves no slot that retains the source's WAL unseen.
 pub(crate) struct SlotSnapshot {
     pub(crate) name: String,
     _exporter: Connection,
@@ -327,8 +328,8 @@ impl Publication {
             exporter.command("SET transaction_timeout = 0")?;
         }
         let create = format!(
-            "CREATE_REPLICATION_SLOT {} LOGICAL pgoutput EXPORT_SNAPSHOT",
-            self.slot
+            "CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput EXPORT_SNAPSHOT",
+            self.temporary_slot()
         );
         let created = exporter.cancelable(|exporter| exporter.command(&create))?;
         Ok(SlotSnapshot {
@@ -337,16 +338,29 @@ impl Publication {
         })
     }
 
+    fn temporary_slot(&self) -> String {
+        format!("{}_new", self.slot)
+    }
+
+    /// Creates the subscription's slot, at the position of the snapshot.
+    pub(crate) fn keep_slot(&self, _snapshot: SlotSnapshot) -> Result<()> {
+        let copy = "SELECT pg_copy_logical_replication_slot($1, $2, false)";
+        self.there.execute(copy, &[&self.temporary_slot(), &self.slot])
+    }
+
     /// Drops the slot, and those that the copies of single tables have left.
     pub(crate) fn drop_slots(&self) -> Result<()> {
         let ours = "FROM pg_replication_slots WHERE database = current_database() \
-                     AND (slot_name = $1 OR slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || $2 || '$'))";
+                     AND (slot_name IN ($1, $3) OR slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || $2 || '$'))";
         let remove = format!(
             "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE pg_drop_replication_slot(slot_name)::text END {ours}"
         );
         let mut poll = Poll::within(BUSY_LIMIT);
         loop {
-            match self.there.exists(&remove, &[&self.slot, &self.group_id]) {
+            match self
+                .there
+                .exists(&remove, &[&self.slot, &self.group_id, &self.temporary_slot()])
+            {
                 Ok(false) => return Ok(()),
                 // It has come into use, or is gone.
                 Err(error) if !matches!(error.sqlstate(), "55006" | "42704") => return Err(error),

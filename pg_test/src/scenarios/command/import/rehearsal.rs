@@ -7,6 +7,7 @@ use testkit::command::trimmed_output;
 
 use super::super::operator::Operator;
 use super::servers::{ADMIN, Servers, expect, follow};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
 const ROLES: &str = "CREATE ROLE admin LOGIN REPLICATION PASSWORD 'a long secret';
@@ -268,12 +269,13 @@ pub(super) fn many_tables(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Twelve small tables and a large one. In `wiki`, a check refuses the command's own copy.
+/// Twelve small tables and a large one. In `shop` a check delays the command's own copy, and in `wiki` one refuses it.
 const SMALL_TABLES: &str = "CREATE DATABASE shop OWNER shop;
     CREATE DATABASE wiki OWNER shop;
     \\connect shop
     SET ROLE shop;
     SELECT format('CREATE TABLE t%1$s (id int PRIMARY KEY, name int); INSERT INTO t%1$s VALUES (1, 2)', n) FROM generate_series(1, 12) n \\gexec
+    ALTER TABLE t12 ADD CHECK (pg_sleep(3) IS NOT NULL);
     CREATE TABLE large (id int PRIMARY KEY, padding char(1000));
     INSERT INTO large SELECT generate_series(1, 10000), '';
     \\connect wiki
@@ -282,19 +284,34 @@ const SMALL_TABLES: &str = "CREATE DATABASE shop OWNER shop;
     CREATE TABLE z (id int PRIMARY KEY CHECK (current_setting('application_name') <> 'pg_ha import'));
     INSERT INTO z SELECT generate_series(1, 1000)";
 
+fn await_count(what: &str, wanted: &str, count: impl Fn() -> Result<String>) -> Result<()> {
+    wait::until(what, TIMEOUT, || {
+        count().map(|found| Probe::when(found == wanted, found))
+    })
+}
+
 pub(super) fn small_tables(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
     let servers = Servers::start(stage, &user, false)?;
     servers.load("postgres", &format!("{ROLES}{SMALL_TABLES}"))?;
     servers.init(&[])?;
     let writer = servers.start_writer(ADMIN, "shop")?;
+    let trust = ["--trust-role", "shop"];
     // All tables are published by then, and no subscription has committed.
-    let killed = follow(
-        &mut servers.import(&[])?,
-        |step| Ok(step.contains("small tables")),
-    )?;
+    let killed = follow(&mut servers.import(&trust)?, |step| {
+        let is_copying = step.contains("small tables");
+        if is_copying {
+            let sleepers =
+                "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query ~ '^COPY'";
+            await_count("the copy sleeps", "1", || servers.on_group("shop", sleepers))?;
+        }
+        Ok(is_copying)
+    })?;
+    await_count("the source has no slot", "0", || {
+        servers.in_shop("SELECT count(*) FROM pg_replication_slots")
+    })?;
     let steps = ["wiki: leave the small tables", "14 of 14", "31 of 31"];
-    let report = killed.text + &expect(&mut servers.import(&[])?, true, &steps)?;
+    let report = killed.text + &expect(&mut servers.import(&trust)?, true, &steps)?;
     let by_workers =
         "SELECT string_agg(srrelid::regclass::text, ' ') FROM pg_subscription_rel WHERE srsublsn IS NOT NULL";
     let copied = servers.on_group("shop", by_workers)?;
