@@ -13,7 +13,7 @@ use super::tables::TableChecks;
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, inval};
-use crate::{shmem, status};
+use crate::status;
 
 /// The longest rest. Several databases share it, because each run takes one of them.
 const REST: Duration = Duration::from_secs(600);
@@ -22,8 +22,8 @@ const REST: Duration = Duration::from_secs(600);
 #[derive(PartialEq)]
 struct Signs {
     findings: BTreeSet<String>,
-    /// They count changes of relations and roles, reloads, and the sessions' doctors that have found something else.
-    generations: [u64; 3],
+    /// They count changes of relations and roles, and reloads.
+    generations: [u64; 2],
     state: u64,
 }
 
@@ -41,28 +41,29 @@ thread_local! {
 
 fn signs(local: &[Check]) -> SqlResult<Signs> {
     inval::register();
-    let contradictions = shmem::findings::with(|stored| stored.contradictions);
     Ok(Signs {
         findings: names(local),
-        generations: [inval::generation(), bgworker::reloads(), contradictions],
+        generations: [inval::generation(), bgworker::reloads()],
         state: stored::state()?,
     })
 }
 
 pub(super) fn checks() -> SqlResult<Vec<Check>> {
+    let run = Run::begin_if_wanted()?;
     let mut local = super::checks(Scope::Local, &mut TableChecks::skipped())?;
     let signs = signs(&local)?;
     if let Some(rest) = RESTING
         .take()
-        .filter(|rest| rest.signs == signs && Instant::now() < rest.until)
+        .filter(|rest| run.is_none() && rest.signs == signs && Instant::now() < rest.until)
     {
         local.extend_from_slice(&rest.passed);
         RESTING.set(Some(rest));
         return Ok(local);
     }
-    let run = Run::begin()?;
     let all = super::all_checks(true)?;
-    run.store(&all);
+    if let Some(run) = run {
+        run.store(&all);
+    }
     // A group that is down has the name of a local finding, but says more.
     if names(&all) == signs.findings && super::group::reaches_all(&all) {
         let is_other = |check: &&Check| local.iter().all(|own| own.name != check.name);

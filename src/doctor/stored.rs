@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::atomic::Ordering::Acquire;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 use pg_ha_model::PgTimestamp;
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,18 @@ impl Run {
         })
     }
 
+    /// Begins a run of the monitor, if the findings are to be renewed. No check rests in it, or their age would be false.
+    pub(super) fn begin_if_wanted() -> SqlResult<Option<Run>> {
+        if !findings::with(|stored| std::mem::take(&mut stored.is_wanted)) {
+            return Ok(None);
+        }
+        for database in shmem::databases::all() {
+            database.table_checks_due_at.store(0, Relaxed);
+            database.healthy_at.store(0, Relaxed);
+        }
+        Run::begin().map(Some)
+    }
+
     /// Ends a run of the monitor.
     pub(super) fn store(self, checks: &[Check]) {
         let mut failed: Vec<Check> = checks.iter().filter(|check| !check.ok).cloned().collect();
@@ -67,7 +79,6 @@ impl Run {
             stored.schedule.note_full_run(self.began, ended);
             if differs {
                 stored.report.clear();
-                stored.contradictions += 1;
             }
         });
     }

@@ -14,8 +14,8 @@ pub(crate) struct Findings {
     pub(crate) schedule: Schedule,
     /// JSON; empty if there are none to show.
     pub(crate) report: Text<MAX_BYTES>,
-    /// How often a session's doctor has found something else.
-    pub(crate) contradictions: u64,
+    /// The monitor's next doctor is to renew them.
+    pub(crate) is_wanted: bool,
 }
 
 /// `change` runs under a lightweight lock.
@@ -30,5 +30,9 @@ pub(crate) fn is_followed() -> bool {
 /// Whether the monitor is to renew them now.
 pub(crate) fn take_run() -> bool {
     let now = PgTimestamp(pg::now());
-    with(|findings| findings.schedule.take_run(now))
+    with(|findings| {
+        let is_due = findings.schedule.take_run(now);
+        findings.is_wanted |= is_due;
+        is_due
+    })
 }

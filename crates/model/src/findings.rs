@@ -33,7 +33,7 @@ impl Schedule {
         self.cost = now.0 - began.0;
     }
 
-    /// The monitor has run the checks that were due, which may be a part.
+    /// The monitor has run them. Its caches are warm, so a session may take longer.
     pub fn note_periodic_run(&mut self, began: PgTimestamp, now: PgTimestamp) {
         self.cost = self.cost.max(now.0 - began.0);
     }
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_run_does_not_make_the_doctor_quick() {
+    fn a_run_of_the_monitor_does_not_make_the_doctor_quick() {
         let mut schedule = followed();
         schedule.note_periodic_run(at(3), at(3));
         assert!(schedule.accepts(at(3), at(4)));
