@@ -357,14 +357,14 @@ impl<'j> StreamResolver<'j> {
 
     /// Whether it is beyond doubt that the writer had seen the row, and that all it had seen is here.
     fn certain(&self, row: Option<RowVersion>) -> bool {
-        let CausalContext::Stream { seen, .. } = &self.context else {
+        let CausalContext::Stream { seen, watermark, .. } = &self.context else {
             return true;
         };
         let saw = match row {
             // The changes of its own node arrive in order.
             Some(RowVersion::Known(version)) => {
                 version.origin == self.own.origin
-                    || seen.surely_covers(version)
+                    || seen.surely_covers(version, *watermark)
                     || self.saw_beyond_gap(version)
             }
             _ => true,

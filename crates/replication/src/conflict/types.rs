@@ -152,7 +152,7 @@ pub struct VersionVector {
 }
 
 impl VersionVector {
-    /// `since`: when the subscription was created; older versions count as seen.
+    /// `since`: when the subscription was created. Older versions of an origin without an entry count as seen.
     pub fn new(since: PgTimestamp) -> VersionVector {
         VersionVector {
             since,
@@ -179,9 +179,10 @@ impl VersionVector {
     }
 
     /// Like [`VersionVector::covers`], but without false positives: commits with close timestamps may be in the WAL in
-    /// the opposite order, see [`surely_before`].
-    pub fn surely_covers(&self, version: Version) -> bool {
-        version.timestamp < self.since
+    /// the opposite order, see [`surely_before`], and the writer's node may have been behind when the subscription was
+    /// created. `watermark`: that node's applied watermark.
+    pub fn surely_covers(&self, version: Version, watermark: PgTimestamp) -> bool {
+        version.timestamp < self.since.min(watermark)
             || self
                 .newest
                 .get(&version.origin)
@@ -190,11 +191,13 @@ impl VersionVector {
 
     /// Whether the writer had seen this version of a row.
     pub fn covers(&self, version: Version) -> bool {
-        version.timestamp < self.since || self.explicitly_covers(version)
+        match self.newest.get(&version.origin) {
+            Some(newest) => version.timestamp <= *newest,
+            None => version.timestamp < self.since,
+        }
     }
 
-    /// Like [`VersionVector::covers`], but by the received entries alone, even for versions older than the
-    /// subscription.
+    /// Like [`VersionVector::covers`], but by the received entries alone.
     pub fn explicitly_covers(&self, version: Version) -> bool {
         self.newest
             .get(&version.origin)
@@ -228,15 +231,25 @@ mod tests {
     }
 
     #[test]
+    fn a_writer_that_was_behind_has_not_seen_all_that_is_older_than_the_subscription() {
+        let mut seen = VersionVector::new(PgTimestamp(100));
+        assert!(seen.surely_covers(version(49, 3), PgTimestamp(50)));
+        assert!(!seen.surely_covers(version(70, 3), PgTimestamp(50)));
+        seen.advance(version(0, 3).origin, PgTimestamp(60));
+        assert!(seen.covers(version(60, 3)));
+        assert!(!seen.covers(version(70, 3)));
+    }
+
+    #[test]
     fn commits_that_are_close_may_have_come_the_other_way_round() {
         let mut seen = VersionVector::new(PgTimestamp(100));
         seen.advance(version(0, 3).origin, PgTimestamp(101 + COMMIT_ORDER_MARGIN));
-        assert!(seen.surely_covers(version(99, 3)));
-        assert!(seen.surely_covers(version(101, 3)));
-        assert!(!seen.surely_covers(version(102, 3)));
-        assert!(!seen.surely_covers(version(100 + COMMIT_ORDER_MARGIN, 3)));
-        assert!(seen.surely_covers(version(101 + COMMIT_ORDER_MARGIN, 3)));
-        assert!(!seen.surely_covers(version(102 + COMMIT_ORDER_MARGIN, 3)));
+        assert!(seen.surely_covers(version(99, 3), PgTimestamp::BEGIN));
+        assert!(seen.surely_covers(version(101, 3), PgTimestamp::BEGIN));
+        assert!(!seen.surely_covers(version(102, 3), PgTimestamp::BEGIN));
+        assert!(!seen.surely_covers(version(100 + COMMIT_ORDER_MARGIN, 3), PgTimestamp::BEGIN));
+        assert!(seen.surely_covers(version(101 + COMMIT_ORDER_MARGIN, 3), PgTimestamp::BEGIN));
+        assert!(!seen.surely_covers(version(102 + COMMIT_ORDER_MARGIN, 3), PgTimestamp::BEGIN));
     }
 
     #[test]

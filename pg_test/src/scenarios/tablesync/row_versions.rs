@@ -168,8 +168,9 @@ fn join_first(cluster: &Cluster, number: usize) -> Result<()> {
 }
 
 fn join_horizon(stage: &Stage) -> Result<()> {
-    let schema = "CREATE TABLE rows (id int PRIMARY KEY, v text);
-                  INSERT INTO rows SELECT g, 'made' FROM generate_series(1, 1000) g";
+    let schema = "CREATE TABLE rows (id int PRIMARY KEY, v text, large text);
+                  ALTER TABLE rows ALTER large SET STORAGE EXTERNAL;
+                  INSERT INTO rows SELECT g, 'made', repeat('made', 1000) FROM generate_series(1, 1000) g";
     let cluster = dormant(stage, Plan::nodes(4).with("ha.settle_interval", "100ms"), schema)?;
     let (first, second) = (cluster.node(1)?, cluster.node(2)?);
     let versions = "SELECT count(*) FROM ha.row_versions WHERE relation = 'rows'::regclass";
@@ -181,10 +182,18 @@ fn join_horizon(stage: &Stage) -> Result<()> {
     // The source has all that the others have written, but one of them lacks its last change.
     settle(&[first, second, cluster.node(3)?])?;
     second.exec("SELECT ha.sub_disable('from_n1')")?;
-    first.exec("UPDATE rows SET v = 'older' WHERE id <= 10")?;
+    first.exec("UPDATE rows SET v = 'older', large = repeat('older', 1000) WHERE id <= 10")?;
     join_first(&cluster, 4)?;
     cluster.node(4)?.expect(versions, "10")?;
+    let fourth = cluster.node(4)?;
+    let knows_lag = "SELECT count(*) FROM ha.seen_origins JOIN ha.subscription_catalog USING (subscription_id) \
+                     WHERE provider_node_id = 2 AND known ? '1'";
+    fourth.eventually(knows_lag, "1")?;
+    // The stream omits the large value, and the new node has another one than the writer.
     second.exec("UPDATE rows SET v = 'newer' WHERE id BETWEEN 6 AND 20")?;
+    cluster.sync(2, 4)?;
+    fourth.expect("SELECT count(*) FROM rows WHERE large LIKE 'older%'", "5")?;
+    fourth.eventually("SELECT count(*) FROM ha.conflicts", "5")?;
     second.exec("SELECT ha.sub_enable('from_n1')")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])
