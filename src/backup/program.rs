@@ -12,6 +12,7 @@ use pg_ha_model::uid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
+use crate::group::summaries;
 use crate::node::entries;
 use crate::node::peer::connection::parse_dsn;
 use crate::node::{catalog, identity, state_dir};
@@ -178,6 +179,7 @@ impl Run {
                     repo: None,
                     ..repository.clone()
                 }),
+                has_sound_summaries: summaries::are_sound(),
                 files: FILE_SETTINGS.iter().filter_map(file).collect(),
                 own_wal: node.own_wal,
                 known_repos: node.known_repos.clone(),

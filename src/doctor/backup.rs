@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use pg_ha_backup_policy::config::{Config, Driver};
-use pg_ha_backup_policy::incremental::SOUND_RELEASES;
+use pg_ha_backup_policy::config::Config;
 use pg_ha_backup_policy::registry::State;
 use pg_ha_backup_policy::time;
 
 use crate::backup::archive::Lead;
 use crate::backup::registry::Registry;
 use crate::backup::{archive, program, status};
-use crate::group::summaries;
 use crate::node::prerequisites::Check;
 use crate::pg::server;
 
@@ -112,15 +110,6 @@ pub(super) fn all() -> Vec<Check> {
         checks = of_group(&registry, config);
     }
     checks.extend((config.repos.len() > 1).then(|| own_configuration(config)));
-    if config.repository.driver == Driver::Directory && summaries::are_written() && !summaries::are_sound() {
-        checks.push(Check::new(
-            "backup: incremental",
-            false,
-            "summarize_wal is on, and this minor release's incremental backups can restore deleted rows",
-            format!("off, or at least PostgreSQL {SOUND_RELEASES}"),
-            "Upgrade, or reset summarize_wal. Then take a backup with ha.backup_start().",
-        ));
-    }
     checks
 }
 

@@ -7,11 +7,8 @@ const STUCK_AFTER: Millis = Millis(120_000);
 /// The WAL may end within a page or a record, where the summarizer waits for the rest.
 const SLACK: u64 = 8192;
 
-/// The first minor releases whose incremental backups restore the right rows. In all earlier ones, rows return that were
-/// deleted before `VACUUM` truncated their table and `COPY` extended it again.
-pub const SOUND_RELEASES: &str = "17.13, 18.8 or 19.1";
-
-/// Whether this `server_version_num` is one of [`SOUND_RELEASES`] or later.
+/// Whether the incremental backups of this `server_version_num` restore the right rows. In earlier minor releases, rows
+/// return that were deleted before `VACUUM` truncated their table and `COPY` extended it again.
 #[must_use]
 pub fn is_sound(version: u32) -> bool {
     matches!(

@@ -23,6 +23,9 @@ pub struct Member {
     pub history: History,
     /// Whether `archive_command` stores WAL in the repository.
     pub archives_here: bool,
+    /// Whether this minor release's [incremental backups](crate::incremental::is_sound) restore the right rows.
+    #[serde(default)]
+    pub has_sound_summaries: bool,
     /// Whether the archiver is the user's. Only for [`Action::Initialize`].
     #[serde(default)]
     pub has_own_archiver: bool,

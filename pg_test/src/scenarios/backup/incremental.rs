@@ -24,7 +24,7 @@ const ROWS: &str =
 
 /// Unpacks the last backup with PostgreSQL's own program and with pg_ha's, and compares the files.
 const COMPARE: &str = r#"set -eu; cd "$1"; bin=$2; repository=$3; set --
-for backup in "$repository"/base/*; do
+for backup in $(ls -d "$repository"/base/* | tail -n 2); do
     mkdir -m 700 "part$#"; tar -xf "$#.tar" -C "part$#"; cp "$backup/backup_manifest" "part$#"
     set -- "$@" "part$#"
 done
@@ -89,7 +89,9 @@ fn chain(stage: &Stage) -> Result<()> {
     {
         expect_summaries(&test, "off")?;
         test.exec("SELECT ha.parameter_set('summarize_wal', 'on')")?;
-        test.expect_findings("backup: age, backup: incremental")?;
+        expect_summaries(&test, "on")?;
+        change_and_back_up(&test, "full")?;
+        change_and_back_up(&test, "full")?;
         test.exec("SELECT ha.parameter_set('summarize_wal', NULL)")?;
         expect_summaries(&test, "off")?;
     }

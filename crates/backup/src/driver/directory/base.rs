@@ -31,6 +31,9 @@ struct Description {
     /// The cluster's data page checksum version. `pg_checksums` changes all pages without WAL.
     #[serde(default)]
     checksums: Option<u32>,
+    /// Whether the server wrote sound WAL summaries from this backup on.
+    #[serde(default)]
+    has_sound_summaries: bool,
 }
 
 fn description(directory: &Directory, label: &str) -> Result<Description> {
@@ -96,11 +99,14 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
     let has_tablespaces = !files::names(&data.join("pg_tblspc"))?.is_empty();
     let control = process::ControlFile::read(data)?;
     let checksums = Some(control.field("Data page checksum version")?.parse()?);
-    let can_combine = process::major_version()? >= 17 && !has_tablespaces;
+    let has_sound_summaries = order.member.has_sound_summaries;
     let mut parent = order
         .parent
-        .filter(|_| can_combine)
-        .filter(|parent| description(directory, &parent.label).is_ok_and(|it| it.checksums == checksums))
+        .filter(|_| has_sound_summaries && !has_tablespaces)
+        .filter(|parent| {
+            description(directory, &parent.label)
+                .is_ok_and(|full| full.has_sound_summaries && full.checksums == checksums)
+        })
         .map(|parent| parent.label.clone());
     let mut compress = true;
     loop {
@@ -157,7 +163,11 @@ pub(super) fn take(directory: &Directory, order: &Order<'_>, progress: &Progress
     }
     files::write_durably(
         &partial.path().join(DESCRIPTION),
-        &serde_json::to_vec_pretty(&Description { backup, checksums })?,
+        &serde_json::to_vec_pretty(&Description {
+            backup,
+            checksums,
+            has_sound_summaries,
+        })?,
     )?;
     fs::rename(partial.path(), &path)?;
     files::sync_parent(&path)
