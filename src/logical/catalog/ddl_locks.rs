@@ -3,6 +3,7 @@
 use pgrx::pg_sys::Oid;
 
 use crate::pg::lock::NamedLock;
+use crate::pg::server;
 use crate::pg::spi::{Error, look_up, read, read_one};
 use crate::shmem::tokens;
 
@@ -27,13 +28,17 @@ pub(crate) fn role(class: usize) -> NamedLock {
     }
 }
 
-/// None unless DDL is being replayed. Otherwise whether the replay is running, rather than waiting for a lock.
+fn this_database() -> Oid {
+    server::database_oid().into()
+}
+
+/// None unless DDL is being replayed in this database. Otherwise whether the replay is running, rather than waiting for a lock.
 pub(crate) fn replay_is_running() -> Result<Option<bool>, Error> {
     read_one(
         "SELECT pg_catalog.pg_blocking_pids(pid) = '{}' FROM pg_catalog.pg_locks \
           WHERE locktype = 'object' AND classid = 'pg_catalog.pg_extension'::pg_catalog.regclass \
-            AND objsubid = $1 AND granted",
-        &[i32::from(REPLAY.kind).into()],
+            AND objsubid = $1 AND database = $2 AND granted",
+        &[i32::from(REPLAY.kind).into(), this_database().into()],
         |row| row.get(1),
     )
 }
@@ -42,16 +47,18 @@ pub(crate) fn replay_is_running() -> Result<Option<bool>, Error> {
 pub(crate) fn replay_waits_for_row() -> Result<bool, Error> {
     let sql = "SELECT FROM pg_catalog.pg_locks held JOIN pg_catalog.pg_locks awaited USING (pid) \
                 WHERE held.locktype = 'object' AND held.classid = 'pg_catalog.pg_extension'::pg_catalog.regclass \
-                  AND held.objsubid = $1 AND held.granted AND awaited.locktype = 'transactionid' AND NOT awaited.granted";
-    Ok(!read(sql, &[i32::from(REPLAY.kind).into()], |_| Ok(()))?.is_empty())
+                  AND held.objsubid = $1 AND held.database = $2 AND held.granted \
+                  AND awaited.locktype = 'transactionid' AND NOT awaited.granted";
+    let arguments = [i32::from(REPLAY.kind).into(), this_database().into()];
+    Ok(!read(sql, &arguments, |_| Ok(()))?.is_empty())
 }
 
 /// The processes that hold a lock of this database.
 pub(crate) fn holders(lock: NamedLock) -> Result<Vec<i32>, Error> {
     read(
-        "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database AND datname = current_database() \
-          WHERE locktype = 'object' AND classid = 'pg_extension'::regclass AND objsubid = $1 AND granted",
-        &[i32::from(lock.kind).into()],
+        "SELECT pid FROM pg_locks \
+          WHERE locktype = 'object' AND classid = 'pg_extension'::regclass AND objsubid = $1 AND database = $2 AND granted",
+        &[i32::from(lock.kind).into(), this_database().into()],
         |row| row.get(1),
     )
 }

@@ -33,7 +33,8 @@ const KEYS: &str = "\
                held.oids && ARRAY[f.leaf::oid, k.confrelid] AS locked, \
                greatest($1 / count(*) OVER (), $2) AS blocks \
           FROM ha.foreign_keys() f JOIN pg_constraint k ON k.oid = f.constraint_oid, \
-               (SELECT ARRAY(SELECT relation FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL)) \
+               (SELECT ARRAY(SELECT relation FROM pg_locks l JOIN pg_database d ON d.oid = l.database \
+                              WHERE datname = current_database() AND mode = 'AccessExclusiveLock' AND relation IS NOT NULL)) \
                held (oids) \
          WHERE k.convalidated) \
     SELECT k.leaf::oid, format('%I on %s', k.conname, k.leaf), k.locked, \
