@@ -21,7 +21,7 @@ pub(crate) struct Import {
     slot: String,
 }
 
-/// Those of all databases. A standby has none.
+/// The imports of all databases. A standby has none.
 pub(crate) fn all() -> SqlResult<Vec<Import>> {
     if server::in_recovery() {
         return Ok(Vec::new());

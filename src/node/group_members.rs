@@ -35,7 +35,7 @@ pub(crate) fn save(members: &[Node]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Those of a further database, or of the first. None unless its supervisor has stored them since the server started.
+/// The members of a further database, or of the first. None unless its supervisor has stored them since the server started.
 pub(crate) fn load(further: Option<u32>) -> Result<Option<Vec<Node>>, Error> {
     let database = further.map_or_else(databases::first, databases::of);
     if !database.is_some_and(|database| database.has_saved_members.load(Acquire)) {

@@ -106,7 +106,7 @@ pub(crate) fn database_directory(further: Option<u32>) -> PathBuf {
     }
 }
 
-/// That of this process's database.
+/// The directory of this process's database.
 pub(crate) fn own_directory() -> PathBuf {
     database_directory(databases::own_registration().map(|further| further.oid))
 }

@@ -8,11 +8,11 @@ use super::utility::members;
 
 #[derive(Default)]
 pub(crate) struct PlanTables {
-    /// Those that it only reads.
+    /// The tables that the plan only reads.
     pub(crate) read: Vec<Oid>,
     /// Those whose rows it changes or locks.
     pub(crate) locked: Vec<Oid>,
-    /// Those that it changes, and the views among them. Such a view has an INSTEAD OF trigger.
+    /// The tables that the plan changes, and the views among them. Such a view has an INSTEAD OF trigger.
     pub(crate) targets: Vec<Oid>,
     pub(crate) target_views: Vec<Oid>,
     /// It looks at no row of `locked` through its snapshot.

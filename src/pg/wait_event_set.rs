@@ -25,7 +25,7 @@ struct Registration {
 }
 
 thread_local! {
-    /// That of the last wait. Its set ends with the process.
+    /// The registration of the last wait. Its set ends with the process.
     static LAST: RefCell<Option<Registration>> = const { RefCell::new(None) };
 }
 

@@ -309,7 +309,7 @@ pub(super) fn managed_tables() -> SqlResult<Vec<String>> {
     )
 }
 
-/// Those of these qualified names that belong to relations which Citus does not manage.
+/// The qualified names, among these, of relations that Citus does not manage.
 pub(super) fn unmanaged_among(names: &[String]) -> SqlResult<Vec<String>> {
     one(
         "SELECT ARRAY(SELECT name FROM jsonb_array_elements_text($1) name, to_regclass(name) found \

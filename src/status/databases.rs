@@ -13,7 +13,7 @@ pub(crate) struct DatabaseRow {
     /// None on a standby, where no supervisor runs.
     pub(crate) supervisor_pid: Option<i32>,
     pub(crate) subscriptions: i32,
-    /// Those that are down, have failed or are disabled.
+    /// The subscriptions that are down, have failed or are disabled.
     pub(crate) stopped: i32,
 }
 

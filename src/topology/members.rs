@@ -22,7 +22,7 @@ use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
 use crate::shmem::{self, fence};
 use crate::status;
 
-/// That of `ha.standby_create`.
+/// The default of `ha.standby_create`.
 const DEFAULT_PRIORITY: u32 = 100;
 
 /// The arguments of `ha.standby_create`.

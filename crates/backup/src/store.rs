@@ -104,7 +104,7 @@ pub(crate) trait Store {
         Ok(!self.list()?.is_empty())
     }
 
-    /// Those of which the archive has reached the end.
+    /// The backups whose end the archive has reached.
     fn restorable(&self) -> Result<Vec<Backup>> {
         self.list()
     }

@@ -105,7 +105,7 @@ pub enum Action {
 pub struct Survey {
     /// The labels of the backups whose files are there.
     pub intact: Vec<String>,
-    /// Those from which the archive does not lead to its end.
+    /// The backups from which the archive does not lead to its end.
     pub cut_off: Vec<String>,
     /// The newest file that the archive lacks.
     pub absent_wal: Option<String>,

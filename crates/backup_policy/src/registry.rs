@@ -230,7 +230,7 @@ pub struct Record {
     pub id: i64,
     #[serde(default = "first_repo", skip_serializing_if = "is_first_repo")]
     pub repo: u32,
-    /// Those of its last job.
+    /// The companions of its last job.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<i64>,
     pub state: State,

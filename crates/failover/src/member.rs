@@ -436,7 +436,7 @@ impl MemberLoop {
         self.peers.values_mut().for_each(|peer| peer.requested_at = None);
     }
 
-    /// Those of the peers with an `idle` connection that have queued messages or are due for a heartbeat. While the group
+    /// The peers with an `idle` connection that have queued messages or are due for a heartbeat. While the group
     /// is steady, repeated statuses and Raft's heartbeats wait for the next packet.
     pub fn due_peers(&self, now: Millis, idle: impl Iterator<Item = MemberId>) -> Vec<MemberId> {
         let (view, raft, failover) = (self.view(), &self.raft_queues, &self.failover_queues);

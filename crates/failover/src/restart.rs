@@ -33,9 +33,9 @@ const PUBLISH_AFTER: Millis = Millis(1_000);
 /// A member's values of the five parameters that a standby must have at least as high as its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Those that it runs with.
+    /// The values that the server runs with.
     pub running: [i32; 5],
-    /// Those in its configuration files.
+    /// The values in its configuration files.
     pub next: [i32; 5],
 }
 

@@ -207,7 +207,7 @@ fn able(failover: &FailoverView<'_>, target: Option<NodeId>) -> Vec<NodeId> {
         .collect()
 }
 
-/// Those of them that could take over now, and that the group prefers.
+/// The standbys that could take over now, and that the group prefers.
 pub(crate) fn successors(failover: &FailoverView<'_>, target: Option<NodeId>) -> Vec<NodeId> {
     let preference = |node: &NodeId| {
         failover

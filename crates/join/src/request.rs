@@ -319,7 +319,7 @@ pub struct Limit {
 pub struct Inventory {
     pub extensions: Vec<String>,
     pub tablespaces: Vec<String>,
-    /// Those that are not replicated.
+    /// The number of large objects that are not replicated.
     #[serde(default)]
     pub large_objects: u64,
     /// The role that asks, quoted; the tables that it may not read; and those where row security applies to it.
@@ -350,7 +350,7 @@ pub struct Inventory {
     /// The native subscriptions that write to replicated tables, quoted.
     #[serde(default)]
     pub native_subscriptions: Vec<String>,
-    /// Those that would be interleaved if they did not cycle, quoted.
+    /// The sequences that would be interleaved if they did not cycle, quoted.
     #[serde(default)]
     pub cycling_sequences: Vec<String>,
     #[serde(default)]

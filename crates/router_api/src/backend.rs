@@ -28,7 +28,7 @@ pub type Setting = (Vec<u8>, Vec<u8>);
 /// The settings of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SessionState {
-    /// Those of the startup packet, to which RESET returns.
+    /// The settings of the startup packet, to which RESET returns.
     pub startup: Vec<Setting>,
     /// Those made by SET.
     pub session: Vec<Setting>,

@@ -123,7 +123,7 @@ fn is_zero(number: &u32) -> bool {
 pub struct Moved {
     /// The database that was moved first.
     pub database: Vec<u8>,
-    /// Those that were moved after it. Clients of all others stay.
+    /// The databases that were moved after it. Clients of all others stay.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub more: Vec<Vec<u8>>,
     /// The clients of all others follow too, since their group is gone for good. Only a standalone router sets this.

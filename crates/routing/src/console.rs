@@ -140,7 +140,7 @@ pub struct PoolSummary {
     pub user: String,
     /// Its clients.
     pub clients: u64,
-    /// Those of them that wait.
+    /// The clients that wait.
     pub waiting: u64,
     /// How long the first of them has waited.
     pub max_wait: u64,

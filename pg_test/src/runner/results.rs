@@ -30,7 +30,7 @@ impl Recorder {
         self.0.results.clone().map(ResultsFile)
     }
 
-    /// Those of all runs of this part.
+    /// The attempts of all runs of this part.
     pub(super) fn earlier_attempts(&self) -> Vec<Attempt> {
         let mut attempts = results::attempts(self.file().iter().flat_map(ResultsFile::read));
         attempts.retain(|attempt| attempt.test.part == self.0.part);

@@ -31,7 +31,7 @@ pub(super) struct AccessTask {
     foreign: Option<String>,
     restores: Vec<Instant>,
     failure: Option<String>,
-    /// That of the file's marked lines, for the other members.
+    /// The checksum of the file's marked lines, for the other members.
     pub(super) checksum: Option<u32>,
 }
 

@@ -81,7 +81,7 @@ struct Stamp {
     changed_at: i64,
 }
 
-/// Those of the TLS files that pg_ha does not keep.
+/// The stamps of the TLS files that pg_ha does not keep.
 fn stamps() -> Vec<Stamp> {
     let files = FILE_SETTINGS.into_iter().filter_map(tls::configured_file);
     let stamp = |found: std::fs::Metadata| Stamp {

@@ -24,7 +24,7 @@ const LISTING: &CStr = c"WITH RECURSIVE files (path, filename, size, isdir) AS (
 type NextRow = unsafe extern "C-unwind" fn(*mut pg_sys::PlanState) -> *mut pg_sys::TupleTableSlot;
 
 thread_local! {
-    /// That of the session's last listing.
+    /// The filter of the session's last listing.
     static FILTER: RefCell<Option<Filter>> = const { RefCell::new(None) };
 }
 

@@ -73,7 +73,7 @@ pub(crate) fn blocked_by(blocker: i32, waiters: Vec<i32>) -> Result<Vec<i32>, Er
     )
 }
 
-/// Those of the processes that wait for the lock of a relation, each with that relation.
+/// The given processes that wait for the lock of a relation, each with that relation.
 pub(crate) fn awaited_relations(processes: Vec<i32>) -> Result<Vec<(i32, Oid)>, Error> {
     if processes.is_empty() {
         return Ok(Vec::new());

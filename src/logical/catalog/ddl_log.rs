@@ -120,7 +120,7 @@ pub(crate) struct Run {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) names: Option<Names>,
     pub(crate) session_user: Option<String>,
-    /// That of the origin's PostgreSQL. Old entries lack it.
+    /// The major version of the origin's PostgreSQL. Old entries lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) major_version: Option<u32>,
     /// The search path as the session has written it, for `SET search_path FROM CURRENT`.
@@ -206,7 +206,7 @@ pub(crate) struct ConcurrentIndex {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Names {
-    /// Those of the relations that it has created, renamed or moved.
+    /// The names of the relations that it has created, renamed or moved.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) relations: Vec<TableName>,
     /// Its new objects whose name the server may have chosen: what each is, in words without that name, and the name.

@@ -55,7 +55,7 @@ pub(crate) fn includes(index: Oid) -> Result<bool, Error> {
     })
 }
 
-/// Those that [`includes`] accepts. For any current user.
+/// The indexes that [`includes`] accepts. For any current user.
 pub(crate) fn all() -> Result<Vec<Oid>, Error> {
     let sql = "SELECT indexrelid FROM pg_catalog.pg_index WHERE NOT indisvalid ORDER BY 1";
     let mut found = Vec::new();

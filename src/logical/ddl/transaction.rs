@@ -133,7 +133,7 @@ pub(super) fn update_held(change: impl FnOnce(&mut Held)) {
     STATE.with_borrow_mut(|state| state.lock.as_mut().map(change));
 }
 
-/// Those that the other groups have not confirmed yet.
+/// The requirements that the other groups have not confirmed yet.
 pub(super) fn unconfirmed(mut requirements: Vec<Requirement>) -> Vec<Requirement> {
     STATE.with_borrow(|state| requirements.retain(|requirement| !state.confirmed.contains(requirement)));
     requirements

@@ -55,7 +55,7 @@ pub(crate) fn require_joinable() -> SqlResult<()> {
     }
 }
 
-/// Those of tables that are replicated, or will be. Only DDL that was not captured can have made them.
+/// The unlogged partitions of tables that are replicated, or will be. Only DDL that was not captured can have made them.
 fn unlogged_partitions() -> SqlResult<Vec<String>> {
     let query = "SELECT c.oid::regclass::text FROM pg_class c \
           WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' \

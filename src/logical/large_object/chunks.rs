@@ -142,7 +142,7 @@ pub(crate) fn stored_digest(object: Oid) -> SqlResult<Option<Vec<u8>>> {
     Ok(spi::read_one(query, &[object.into()], |row| row.get(1))?)
 }
 
-/// Those of these objects, or of all that have a header, whose owner, privileges or comment are not those of a header.
+/// The objects, among these or all that have a header, whose owner, privileges or comment differ from the header's.
 pub(super) fn with_other_access(among: Option<Vec<Oid>>) -> SqlResult<Vec<Oid>> {
     let objects = if among.is_some() {
         "SELECT unnest($1::oid[])"

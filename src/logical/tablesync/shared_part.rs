@@ -22,7 +22,7 @@ use crate::pg::{bgworker, relation, server, spi, subxact};
 pub(super) struct SharedPart {
     /// The SQL condition of the rows that go.
     rows: String,
-    /// That of the rows which go if one with their key arrives.
+    /// The condition for the rows which go if one with their key arrives.
     replaceable: String,
     /// The columns that keep their local values.
     kept: Vec<String>,

@@ -16,7 +16,7 @@ use super::{NOBODY, owners};
 use crate::pg::session::is_superuser;
 
 thread_local! {
-    /// That of the innermost scope that has one.
+    /// The author of the innermost scope that has one.
     static CURRENT: RefCell<Option<Rc<Author>>> = const { RefCell::new(None) };
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Author {
     found: OnceCell<Option<Oid>>,
     /// The functions that the query itself calls, which the source has not chosen.
     own_calls: Vec<Oid>,
-    /// That of the statement which runs this one, as the check of a new foreign key.
+    /// The author of the statement which runs this one, as the check of a new foreign key.
     outer: Option<Rc<Author>>,
 }
 

@@ -20,7 +20,7 @@ use crate::pg::session::is_superuser;
 use crate::pg::{compat, search_path};
 
 thread_local! {
-    /// That of a limited call, in milliseconds; 0 for none.
+    /// The time limit of a limited call, in milliseconds; 0 for none.
     static TIME_LIMIT: Cell<c_int> = const { Cell::new(0) };
     static FAILED: Cell<bool> = const { Cell::new(false) };
     static REFUSED: Cell<Option<Oid>> = const { Cell::new(None) };

@@ -302,7 +302,7 @@ struct Type {
     owner: Oid,
     /// `pg_type.typtype`.
     kind: u8,
-    /// That of a composite type.
+    /// The relation of a composite type.
     relation: Oid,
 }
 

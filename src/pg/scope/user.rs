@@ -118,7 +118,7 @@ static HAS_SET_ROLE: AtomicBool = AtomicBool::new(false);
 pub(super) struct SessionUser {
     /// With whether it is a superuser, which cannot be looked up after an error.
     previous: (Oid, bool),
-    /// That of SET ROLE, unless it has stayed in force.
+    /// The role of SET ROLE, unless it has stayed in force.
     role: Option<(Oid, bool)>,
     had_set_role: bool,
 }

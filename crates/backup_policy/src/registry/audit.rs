@@ -24,7 +24,7 @@ pub struct Audit {
     pub error: Option<String>,
     /// The completed backups whose files are not there.
     pub missing: Vec<i64>,
-    /// Those from which the archive does not lead to the present.
+    /// The backups from which the archive does not lead to the present.
     pub cut_off: Vec<i64>,
     /// The newest file that the archive lacks.
     pub absent_wal: Option<String>,

@@ -46,7 +46,7 @@ pub(crate) fn first_networks(own_host: &str, allowed: &[Network]) -> Result<Vec<
     Ok(missing(&[], &networks))
 }
 
-/// Those of `wanted` that neither `present` nor an earlier one covers.
+/// The networks of `wanted` that neither `present` nor an earlier one covers.
 pub(crate) fn missing(present: &[Network], wanted: &[Network]) -> Vec<Network> {
     let mut missing: Vec<Network> = Vec::new();
     for network in wanted {

@@ -14,7 +14,7 @@ pub(crate) struct LastStart {
     pub(crate) bindir: Option<PathBuf>,
     /// The argument of `-D`: the data directory, or a directory with the configuration files.
     directory: Option<PathBuf>,
-    /// Those that are given by name.
+    /// The settings that are given by name.
     pub(crate) settings: Settings,
 }
 

@@ -107,10 +107,10 @@ pub(crate) struct Record {
     pub(crate) source_dsn: Option<String>,
     pub(crate) choices: Choices,
     pub(crate) databases: Vec<String>,
-    /// Those that earlier imports have moved from the same address.
+    /// The databases that earlier imports have moved from the same address.
     #[serde(default)]
     pub(crate) earlier_databases: Vec<String>,
-    /// Those that they have moved from other addresses.
+    /// The databases that earlier imports have moved from other addresses.
     #[serde(default)]
     pub(crate) other_sources: Moved,
     /// Whether the last import was canceled. The record then only keeps what the earlier ones have moved.
@@ -132,7 +132,7 @@ pub(crate) struct Record {
     /// The source's databases that get the [seal](super::source::seal).
     #[serde(rename = "with_shared_role")]
     pub(crate) to_seal: Vec<String>,
-    /// Those of them that have no slot any more, and may have it already.
+    /// The databases to seal that have no slot any more, and may have the seal already.
     #[serde(default, rename = "closed_for_all")]
     pub(crate) sealed: Vec<String>,
 }

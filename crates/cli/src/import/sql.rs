@@ -10,7 +10,7 @@ use crate::terminal::error::{Context, Error, Result};
 /// The SQLSTATE of a full lock table.
 pub(crate) const OUT_OF_MEMORY: &str = "53200";
 pub(crate) const DEADLOCK: &str = "40P01";
-/// Those of the command's own errors: a change cannot be carried over; the subscription cannot apply a transaction.
+/// The SQLSTATEs of the command's own errors: a change cannot be carried over; the subscription cannot apply a transaction.
 pub(crate) const UNSUPPORTED: &str = "0A000";
 pub(crate) const APPLY_FAILS: &str = "55000";
 

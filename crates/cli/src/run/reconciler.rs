@@ -56,7 +56,7 @@ struct Reconciler {
     backups: BackupTask,
     /// The variables that need no further look until the next start.
     settled: BTreeSet<&'static str>,
-    /// Those that were not in effect in the last round.
+    /// The variables that were not in effect in the last round.
     failures: BTreeMap<&'static str, Error>,
     /// The warnings of that round.
     reported: BTreeSet<String>,

@@ -29,7 +29,7 @@ fn built_in(connection: &Connection) -> Result<BTreeSet<[String; 3]>> {
         .collect())
 }
 
-/// Those of its strings too, which may be dynamic SQL.
+/// The words of a body, and of its strings too, which may be dynamic SQL.
 fn words(body: &str) -> BTreeSet<Vec<u8>> {
     let parts = lexer::tokens(body.as_bytes(), true).flat_map(|token| {
         token

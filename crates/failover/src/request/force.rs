@@ -163,10 +163,10 @@ pub(super) fn takeover_error(refusal: Refusal, state: &GroupState) -> RequestErr
 
 /// The other members, as a forced promotion treats them.
 struct Others<'a> {
-    /// Those that are asked for their WAL.
+    /// The members that are asked for their WAL.
     reached: Vec<&'a Member>,
     rest: Vec<&'a Member>,
-    /// Those that were reached follow the new primary by themselves.
+    /// The members that were reached follow the new primary by themselves.
     do_follow: bool,
 }
 
@@ -182,7 +182,7 @@ impl<'a> Others<'a> {
         }
     }
 
-    /// Those that may have later commits.
+    /// The members that may have later commits.
     fn holders(&self) -> Vec<&'a Member> {
         let rest = self.rest.iter().copied();
         rest.filter(|member| member.kind == MemberKind::Data).collect()

@@ -125,7 +125,7 @@ pub struct SlotShortfall {
 pub struct SlotCopies {
     /// Their oldest catalog xmin; 0: there are no slots.
     pub(crate) needs: u32,
-    /// Those that it could continue.
+    /// The slots that it could continue.
     pub(crate) names: Vec<String>,
     /// The restart LSN and the catalog xmin of each. The previous release sends none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

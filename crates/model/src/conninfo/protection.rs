@@ -25,7 +25,7 @@ pub enum Protection {
 }
 
 impl Protection {
-    /// That of a connection with these libpq options.
+    /// The protection of a connection with these libpq options.
     pub fn of<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Protection {
         let has = |keyword, value| option(keyword) == Some(value);
         if is_local(option("host"), option("hostaddr")) {

@@ -20,7 +20,7 @@ pub const PREFIX: &str = "password.";
 pub enum Place {
     /// A node's own.
     Node,
-    /// That of a subscription, for its provider.
+    /// A subscription's connection string for its provider.
     Subscription,
 }
 

@@ -19,7 +19,7 @@ pub enum FailoverScope {
     /// All of them.
     #[default]
     Group,
-    /// Those of the primary's region.
+    /// The members in the primary's region.
     Region,
 }
 

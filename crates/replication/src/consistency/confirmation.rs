@@ -32,7 +32,7 @@ pub enum CommitGroups {
     One,
     Majority,
     All,
-    /// Those that hold a read lease.
+    /// The groups that hold a read lease.
     Live,
 }
 

@@ -47,7 +47,7 @@ impl TurnTimeout {
 /// The turns that one statement takes with the DDL lock.
 #[derive(Debug, Clone, Copy)]
 pub struct Turns {
-    /// That of the next turn. It never shrinks.
+    /// The timeout of the next turn. It never shrinks.
     timeout: Duration,
 }
 

@@ -18,7 +18,7 @@ pub fn is_role_statement(tag: &str) -> bool {
 /// The classes of a statement's roles, in ascending order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoleClasses {
-    /// Those that it creates, alters, drops or grants.
+    /// The classes of the roles that it creates, alters, drops or grants.
     pub changed: Vec<usize>,
     /// Those too, and the ones that it names or runs as.
     pub used: Vec<usize>,

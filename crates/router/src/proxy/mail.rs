@@ -51,11 +51,11 @@ pub(super) enum ClientEvent {
 pub(super) enum Eviction {
     /// The one with this id.
     Client(u64),
-    /// Those of one database, or of all.
+    /// The clients of one database, or of all.
     Database(Option<Vec<u8>>),
     /// A backend of this pool was terminated: its last client, and those that could not log in again.
     Backend { pool: PoolId, last_user: u64 },
-    /// Those of this pool that could not log in again.
+    /// The clients of this pool that could not log in again.
     Lapsed(PoolId),
 }
 

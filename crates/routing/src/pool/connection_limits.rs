@@ -5,9 +5,9 @@ use super::{Access, Pool, PoolId, Pooled, Pools, Subpool, SubpoolKey};
 /// The limits that a pool's last login has found.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// That of its role.
+    /// The limit of its role.
     pub role: Option<u32>,
-    /// That of its database.
+    /// The limit of its database.
     pub database: Option<u32>,
 }
 

@@ -38,7 +38,7 @@ pub struct Listening {
     pub may_share: bool,
     /// All of its channels, encoded, in the server's order.
     pub(super) list: Arc<str>,
-    /// Those that the shared listener has for it.
+    /// The channels that the shared listener has for it.
     pub shared: BTreeSet<Channel>,
     /// It has others.
     has_own: bool,

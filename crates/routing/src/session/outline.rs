@@ -6,7 +6,7 @@ use crate::lexer::{Kind, Statement};
 pub(super) struct Outline {
     /// Each has one completion.
     pub(super) statements: u32,
-    /// Those of them that read or write.
+    /// The statements that read or write.
     pub(super) queries: u32,
     pub(super) last: Kind,
     pub(super) starts_in_block: bool,

@@ -85,7 +85,7 @@ pub(super) struct Outstanding {
     pub(super) is_restored: bool,
     /// The status after the statements that the backend has answered.
     pub(super) status: u8,
-    /// Those of the first request have done what a commit would keep.
+    /// The statements of the first request have done what a commit would keep.
     pub(super) has_work: bool,
 }
 

@@ -37,7 +37,7 @@ impl TypeUse {
 
 #[derive(Default)]
 pub(super) struct TypeOids {
-    /// That of the client's last backend.
+    /// The catalog of the client's last backend.
     catalog: u64,
     has_moved: bool,
     /// The client has OIDs of that catalog.

@@ -112,7 +112,7 @@ impl Breakage {
             _ => None,
         }
     }
-    /// Those that only a history on two sites can show.
+    /// The breakages that only a history on two sites can show.
     pub const OF_SITES: [Breakage; 2] = [Breakage::UnconfirmedVotes, Breakage::DemotesSyncStandby];
 
     /// All others that are broken.

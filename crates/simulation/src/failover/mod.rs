@@ -98,7 +98,7 @@ pub struct Summary {
     pub handovers: usize,
     /// Switches of regions that ended in the other region.
     pub switches: usize,
-    /// Those that did not.
+    /// The switches that did not.
     pub abandoned_switches: usize,
     /// Milliseconds from the end of the faults until everything was as it should.
     pub recovery: u64,

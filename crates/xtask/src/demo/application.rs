@@ -42,7 +42,7 @@ impl Running {
 
 pub(super) struct Application {
     pub(super) port: u16,
-    /// That of the superuser, which the router does not know.
+    /// The superuser's password, which the router does not know.
     pub(super) password: String,
     pgbench: Running,
     _router: Running,

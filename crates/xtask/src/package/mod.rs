@@ -33,7 +33,7 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Options<'a> {
     pub(crate) format: Format,
-    /// That of the library's build.
+    /// The profile of the library's build.
     pub(crate) profile: Profile,
     pub(crate) revision: u32,
     /// Set if the library is from a cross build.

@@ -41,7 +41,7 @@ impl std::fmt::Display for Finding {
 /// The tables that a comparison reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tables {
-    /// Those that look changed since the last comparison.
+    /// The tables that look changed since the last comparison.
     Changed,
     All,
 }

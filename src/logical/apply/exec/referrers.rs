@@ -32,7 +32,7 @@ struct Referrer {
     is_deferrable: bool,
     referenced: Vec<String>,
     columns: Vec<String>,
-    /// Those that ON DELETE SET NULL or SET DEFAULT sets.
+    /// The columns that ON DELETE SET NULL or SET DEFAULT sets.
     cleared: Vec<String>,
     /// For each column: the type of the referenced value, and the SQL that follows that value in a comparison.
     types: Vec<String>,
@@ -53,7 +53,7 @@ pub(super) enum Fate<Row> {
 }
 
 impl Fate<()> {
-    /// That of a row which this kind of change removes.
+    /// The fate of a row which this kind of change removes.
     pub(super) fn after(kind: ChangeKind) -> Self {
         if kind == ChangeKind::Delete {
             Fate::Deleted

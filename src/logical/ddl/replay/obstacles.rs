@@ -68,7 +68,7 @@ fn may_need_name(entry: &Entry, index: Oid, subjects: &[Object]) -> bool {
     }
 }
 
-/// Those that depend on the objects of a statement.
+/// The local objects that depend on the objects of a statement.
 #[derive(Default)]
 pub(super) struct Obstacles {
     objects: Vec<Object>,

@@ -12,7 +12,7 @@ pub(crate) struct ClusterStatus {
     /// Of the groups that have sites.
     pub(crate) regions: Vec<Value>,
     pub(crate) subscriptions: Vec<Value>,
-    /// Those that are behind or lost.
+    /// The slots that are behind or lost.
     pub(crate) slots: Vec<Value>,
     pub(crate) imports: Vec<Value>,
     pub(crate) lost_writes: Vec<Value>,

@@ -50,7 +50,7 @@ pub(super) struct Request {
 #[derive(Serialize, Deserialize)]
 struct Journal {
     choice: Choice,
-    /// That of the attempt.
+    /// The number of the attempt.
     number: u32,
     prepared: Prepared,
     /// A time that selects the abandoned history, once the copy is ready.

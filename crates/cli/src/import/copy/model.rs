@@ -24,7 +24,7 @@ const RENAMER: &str = "ha_import renamer";
 pub(crate) struct Model<'a> {
     first: Connection,
     programs: &'a Programs,
-    /// That of an import into the model.
+    /// The record of an import into the model.
     record: Record,
     _scratch: Scratch,
 }

@@ -27,7 +27,7 @@ fn read(connection: &Connection, roles: &[String]) -> Result<Vec<Held>> {
     sql::rows(connection, include_str!("rights.sql"), &[&sql::json(roles)])
 }
 
-/// Those of the `roles` that could not connect here. The database is closed, so this asks for the
+/// The `roles` that could not connect here. The database is closed, so this asks for the
 /// memberships of the roles that the opening will admit.
 fn shut_out(
     there: &Connection,

@@ -70,7 +70,7 @@ struct Seen {
     name: String,
     value: Option<String>,
     default_value: Option<String>,
-    /// That of `ALTER ROLE ALL`.
+    /// The value of `ALTER ROLE ALL`.
     global_value: Option<String>,
     is_of_database: bool,
     is_of_session: bool,
@@ -141,7 +141,7 @@ impl Server {
 /// What a database has from the source's server.
 #[derive(Default)]
 pub(crate) struct Inherited {
-    /// Those that it would not have here.
+    /// The settings that it would not have here.
     pub(crate) settings: Vec<Setting>,
     /// Those whose values the import's role cannot see.
     hidden: Vec<String>,

@@ -293,7 +293,7 @@ impl Publication {
         self.there.exists(query, &[&self.slot])
     }
 
-    /// Those of these slots of tables' copies that are gone, or lack their WAL. The names are without the group's id.
+    /// The named slots of tables' copies that are gone, or lack their WAL. The names are without the group's id.
     pub(crate) fn lost_copy_slots(&self, names: &[String]) -> Result<Vec<String>> {
         let query = "SELECT name FROM json_array_elements_text($1) name \
                       WHERE NOT EXISTS (SELECT FROM pg_replication_slots \

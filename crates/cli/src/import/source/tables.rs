@@ -172,7 +172,7 @@ pub(crate) fn read(there: &Connection, choices: &Choices) -> Result<Vec<Relation
     Ok(all)
 }
 
-/// Those of the source's relations that exist here too. `--skip-failed` may have left some out.
+/// The source's relations that exist here too. `--skip-failed` may have left some out.
 pub(crate) fn read_common(there: &Connection, here: &Connection, choices: &Choices) -> Result<Vec<Relation>> {
     let mut all = read(there, choices)?;
     let names = sql::json(&all.iter().map(|relation| &relation.name).collect::<Vec<_>>());

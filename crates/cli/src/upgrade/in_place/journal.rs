@@ -29,7 +29,7 @@ pub(super) struct Identity {
     pub(super) database: String,
     /// The role as which the command logs in.
     pub(super) superuser: String,
-    /// That of the old group's data, as `pg_control_system()` shows it. It tells an old member from a new one.
+    /// The identifier of the old group's data, as `pg_control_system()` shows it. It tells an old member from a new one.
     pub(super) system_identifier: String,
 }
 

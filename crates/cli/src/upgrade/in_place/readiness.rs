@@ -14,7 +14,7 @@ pub(super) struct Needs {
     major: u32,
     bindir: String,
     libraries: String,
-    /// Those for the group's databases.
+    /// The files for the group's databases.
     files: BTreeSet<String>,
 }
 

@@ -28,7 +28,7 @@ const TOMBSTONE_TIME: Millis = Millis(30_000);
 /// What is left to do for the former primary's slots. It is decided once: any slot that is missing later has been dropped.
 #[derive(Debug, Default)]
 struct Succession {
-    /// Those that this server cannot continue, and has not marked yet.
+    /// The slots that this server cannot continue, and has not marked yet.
     lost: Vec<KnownSlot>,
     /// The names that this server had at the last step.
     present: BTreeSet<String>,
@@ -319,7 +319,7 @@ impl Primary {
         registrations.collect()
     }
 
-    /// Those of the `changes` that have not just been proposed.
+    /// The `changes` that have not just been proposed.
     fn unproposed(&mut self, now: Millis, mut changes: Vec<Command>) -> Vec<Command> {
         self.proposed
             .retain(|(command, at)| changes.contains(command) && now.since(*at) < PROPOSAL_INTERVAL);

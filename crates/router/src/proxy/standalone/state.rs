@@ -28,7 +28,7 @@ pub(super) struct Standalone {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) discovery: Discovery,
-    /// Those of the clients that are connected or logging in.
+    /// The identities of the clients that are connected or logging in.
     pub(super) identities: Vec<Arc<Identity>>,
     /// The addresses that have a thread of the watch.
     pub(super) watched: BTreeSet<Endpoint>,

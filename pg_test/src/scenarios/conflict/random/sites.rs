@@ -17,7 +17,7 @@ use crate::runner::scenario::Stage;
 /// Sites are numbered from 1, like their first nodes. Standbys have the following numbers.
 pub(super) struct Sites {
     pub(super) cluster: Arc<Cluster>,
-    /// That of the second one.
+    /// The clock of the second site.
     pub(super) clock: Clock,
     regions: Vec<Region>,
     setup: Setup,

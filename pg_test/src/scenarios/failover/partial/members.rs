@@ -21,7 +21,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct Members {
     pub(super) cluster: Arc<Cluster>,
     pub(super) combination: Combination,
-    /// Those of n2, which succeeds n1.
+    /// The injection points of n2, which succeeds n1.
     pub(super) points: Points,
 }
 

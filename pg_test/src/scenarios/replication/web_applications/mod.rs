@@ -41,7 +41,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// The ordinary role that owns the database.
 pub(crate) const OWNER: &str = "app";
-/// That of the role, and of every user of an application.
+/// The password of the role, and of every user of an application.
 pub(crate) const PASSWORD: &str = "only-for-these-tests";
 
 /// Two groups whose database belongs to [`OWNER`], and a directory for an application's files.

@@ -32,7 +32,7 @@ pub(super) enum Fault {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Victim {
-    /// That of the group with this index.
+    /// The primary of the group with this index.
     Primary(usize),
     Standby(usize),
     /// The node that joins and parts.

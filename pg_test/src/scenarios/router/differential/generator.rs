@@ -15,7 +15,7 @@ const SETTINGS: &str = "
        AND name NOT IN ('exit_on_error', 'client_min_messages', 'temp_buffers', 'synchronous_commit',
                         'client_connection_check_interval')";
 
-/// Those that matter most, and so are drawn more often.
+/// The settings that matter most, and so are drawn more often.
 const COMMON_SETTINGS: &[(&str, &str)] = &[
     ("app.key", "é */ ,;=%"),
     ("app.key", "2"),
