@@ -160,11 +160,11 @@ fn under_load(stage: &Stage) -> Result<()> {
         "{sent_back} rows came back to where they were copied from"
     );
 
-    // A table that was changed here is the provider's again. The change here goes to the provider first.
+    // A table that was changed here is the provider's again. A copy would wait for a provider that subscribes.
     cluster
         .node(2)?
         .exec(&format!("SELECT ha.sub_disable({})", literal(NAME)))?;
-    first.exec(&format!("SELECT ha.sub_disable({})", literal(&back)))?;
+    first.exec(&format!("SELECT ha.sub_drop({})", literal(&back)))?;
     second.exec("DELETE FROM pgbench_accounts WHERE aid % 3 = 0; UPDATE pgbench_tellers SET tbalance = 7")?;
     second.exec(&format!("SELECT ha.sub_enable({})", literal(NAME)))?;
     for table in ["pgbench_accounts", "pgbench_tellers"] {
