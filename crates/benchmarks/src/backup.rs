@@ -59,8 +59,6 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     primary.wait_for(DATABASE, "the restart", restarted, LIMIT)?;
     group.wait_until_complete(LIMIT)?;
     let bench = Bench { site, primary };
-    // Some minor releases have it off by default.
-    bench.sql("SELECT ha.parameter_set(name, 'on') FROM pg_settings WHERE name = 'summarize_wal'")?;
     step.progress("restores");
     let empty = bench.restores(&[])?;
     let rows = site.size(REPLAYED) * 1000;
@@ -111,7 +109,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     ];
     let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 in one \
                   process. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
-                  pgBackRest's own and a start of the server, and ends when that accepts writes. Before PostgreSQL 17 every \
+                  pgBackRest's own and a start of the server, and ends when that accepts writes. On PostgreSQL 15 every \
                   backup of `directory` is full.";
     Ok(section(
         Page::Backup,
