@@ -120,8 +120,9 @@ fn refused(stage: &Stage) -> Result<()> {
     let pending = "SELECT relation, operation, sqlstate FROM ha.exceptions WHERE state = 'pending'";
     expect(&cluster, "SELECT n FROM stock ORDER BY id", "3\n10")?;
     expect(&cluster, pending, "public.stock|UPDATE|23514")?;
-    // Later changes of that row wait; changes of other rows are applied.
-    nodes[0].exec("UPDATE stock SET n = n + 10")?;
+    // Later transactions with that row wait; the others are applied.
+    nodes[0].exec("UPDATE stock SET n = n + 10 WHERE id = 1")?;
+    nodes[0].exec("UPDATE stock SET n = n + 10 WHERE id = 2")?;
     cluster.sync_all()?;
     let found = shown(&nodes[1].rows("SELECT n FROM stock ORDER BY id")?);
     ensure!(found == "3\n20", "the second node has {found}");
