@@ -10,9 +10,11 @@ mod stream;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use devkit::{apt, extension};
+use devkit::{apt, extension, process};
 
 use super::callgrind::Profile;
 use super::report::{Page, Section, show, strings};
@@ -55,6 +57,7 @@ impl Count {
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     apt::install(&["valgrind".to_owned()])?;
+    strip_debug_information(site)?;
     let mut counts = group::count(site)?;
     counts.extend(stream::count(site)?);
     let (mut rows, mut exceeded, mut ordered) = (Vec::new(), Vec::new(), Vec::new());
@@ -109,6 +112,17 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     Ok(section)
 }
 
+/// Debian 12's valgrind gives up on rustc's line tables. The counts need only the symbols.
+fn strip_debug_information(site: &Site<'_>) -> Result<()> {
+    let libraries =
+        process::trimmed_output(Command::new(site.prefix.program("pg_config")).arg("--pkglibdir"))?;
+    let files = [
+        Path::new(&libraries).join("pg_ha.so"),
+        site.prefix.program("pg_ha_router"),
+    ];
+    process::trimmed_output(Command::new("strip").arg("--strip-debug").args(files)).map(drop)
+}
+
 /// The text of `build/hot_functions.txt`: each function under the first process that runs it.
 fn hot_functions(counts: &[&Count]) -> String {
     let mut lines = vec![
@@ -117,25 +131,22 @@ fn hot_functions(counts: &[&Count]) -> String {
     let mut listed = BTreeSet::new();
     for count in counts {
         lines.push(format!("\n# {}", count.name));
-        let paths: BTreeSet<&str> = count
+        let paths: BTreeSet<String> = count
             .ours
             .functions
             .iter()
             .filter_map(|name| path(name))
             .collect();
-        lines.extend(
-            paths
-                .into_iter()
-                .filter(|path| listed.insert(*path))
-                .map(str::to_owned),
-        );
+        lines.extend(paths.into_iter().filter(|path| listed.insert(path.clone())));
     }
     lines.join("\n") + "\n"
 }
 
 /// The path by which the linker can find a function. All instances of another crate's generic function share one path.
-fn path(function: &str) -> Option<&str> {
-    let path = function.split("::{{").next()?;
+fn path(function: &str) -> Option<String> {
+    let path = function.split("::{").next()?.split("::<").next()?;
+    // A method is `<module::Type>::name`.
+    let path = path.trim_start_matches('<').replacen(">::", "::", 1);
     let is_plain = path
         .chars()
         .all(|letter| letter.is_ascii_alphanumeric() || "_:".contains(letter));
@@ -160,12 +171,16 @@ mod tests {
             "one",
             &[
                 "pg_ha::b",
-                "pg_ha::b::{{closure}}",
+                "pg_ha::b::{closure#0}",
+                "pg_ha::b::<u8>",
                 "cee_scape::call",
-                "pg_ha::C<T>::d",
+                "<pg_ha::C<T>>::d",
             ],
         );
-        let list = hot_functions(&[&first, &count("two", &["pg_ha::a", "pg_ha::b"])]);
-        assert!(list.ends_with("\n# one\npg_ha::b\n\n# two\npg_ha::a\n"), "{list}");
+        let list = hot_functions(&[&first, &count("two", &["<pg_ha::A>::a", "pg_ha::b"])]);
+        assert!(
+            list.ends_with("\n# one\npg_ha::b\n\n# two\npg_ha::A::a\n"),
+            "{list}"
+        );
     }
 }
