@@ -60,11 +60,10 @@ pub(super) fn restart(site: &Site<'_>, server: &Instance, options: &[String]) ->
     Ok(postmaster)
 }
 
-/// The options with which a process dumps its counts whenever it waits for an advisory lock, reloads its settings, or as a
-/// router accepts a client.
+/// The options with which a process dumps its counts whenever it waits for an advisory lock, or reloads its settings.
 pub(super) fn dumping(site: &Site<'_>) -> Vec<String> {
     let fixed = format!(
-        "--dump-before=pg_advisory_xact_lock_int8 --dump-before=accept4 --dump-before=ProcessConfigFile {AFTER_RELOAD} \
+        "--dump-before=pg_advisory_xact_lock_int8 --dump-before=ProcessConfigFile {AFTER_RELOAD} \
          --dump-instr=yes --dump-line=no --compress-pos=no --compress-strings=no"
     );
     let files = format!("--callgrind-out-file={}/callgrind.%p", site.directory.display());

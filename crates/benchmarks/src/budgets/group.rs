@@ -125,9 +125,10 @@ impl CountedRouter {
             original,
             pid_file: site.directory.join("router.pid"),
         };
+        // Only the router dumps when it accepts a client: a controller tries that in each round, and would get no further.
         // The agent reads the errors only at the end, and valgrind's warnings would fill its pipe.
         let script = format!(
-            "#!/bin/sh\necho $$ > '{}'\nexec valgrind --quiet --tool=callgrind '{}' '{}' serve \"$2\" \"$3\" 2>/dev/null\n",
+            "#!/bin/sh\necho $$ > '{}'\nexec valgrind --quiet --tool=callgrind --dump-before=accept4 '{}' '{}' serve \"$2\" \"$3\" 2>/dev/null\n",
             router.pid_file.display(),
             callgrind::dumping(site).join("' '"),
             router.original.display()
