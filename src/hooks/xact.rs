@@ -134,8 +134,11 @@ extern "C-unwind" fn on_transaction_event(event: Event, _argument: *mut c_void) 
             session::after_commit();
         }
     }
-    let mut is_due = false;
-    each_due(event, |_| is_due = true);
+    // In a group the fence is always due, and the other conditions would be evaluated twice.
+    let mut is_due = fence::is_active();
+    if !is_due {
+        each_due(event, |_| is_due = true);
+    }
     if is_due {
         run_features(event);
     }

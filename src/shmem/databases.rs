@@ -106,14 +106,21 @@ pub(crate) fn set_first_oid(oid: Option<u32>) {
     }
 }
 
+/// Every query asks several times.
+#[inline(always)]
 fn index_of(oid: u32) -> usize {
     let first = first_oid();
     if oid == 0 || first == Some(oid) {
         return FIRST;
     }
+    index_beyond_first(oid, first.is_some())
+}
+
+#[inline(never)]
+fn index_beyond_first(oid: u32, is_first_known: bool) -> usize {
     match further_oids().find(|(_, known)| *known == oid) {
         Some((index, _)) => index,
-        None if first.is_none() => FIRST,
+        None if !is_first_known => FIRST,
         None => UNREPLICATED,
     }
 }
