@@ -23,12 +23,12 @@ const ROWS: &str =
     "SELECT md5(string_agg(wide::text, ',' ORDER BY id)) || (SELECT count(*) FROM shrunk) FROM wide";
 
 /// Unpacks the last backup with PostgreSQL's own program and with pg_ha's, and compares the files.
-const COMPARE: &str = r#"set -eu; cd "$1"; bin=$2; repository=$3; set --
-for backup in $(ls -d "$repository"/base/* | tail -n 2); do
-    mkdir -m 700 "part$#"; tar -xf "$#.tar" -C "part$#"; cp "$backup/backup_manifest" "part$#"
-    set -- "$@" "part$#"
+const COMPARE: &str = r#"set -eu; cd "$1"; bin=$2; repository=$3; count=0
+for backup in "$repository"/base/*; do
+    mkdir -m 700 "part$count"; tar -xf "$count.tar" -C "part$count"; cp "$backup/backup_manifest" "part$count"
+    count=$((count + 1))
 done
-"$bin/pg_combinebackup" --no-manifest --no-sync -o theirs "$@"
+"$bin/pg_combinebackup" --no-manifest --no-sync -o theirs "part$((count - 2))" "part$((count - 1))"
 "$bin/pg_ha_backup" unpack --driver directory --from "$repository" --pgdata "$PWD/ours" --tablespaces "$PWD/spaces"
 diff -r -x pg_ha_configuration -x tablespace_map -x standby.signal -x '*.conf' ours theirs >&2"#;
 
