@@ -297,6 +297,8 @@ pub struct Pools<B, W> {
     crowded: BTreeMap<u32, u64>,
     /// The servers that cannot be connected to, and since when.
     outages: BTreeMap<u32, u64>,
+    /// When a backend was last opened on each server.
+    last_opened: BTreeMap<u32, u64>,
 }
 
 impl<B, W> Default for Pools<B, W> {
@@ -313,6 +315,7 @@ impl<B, W> Default for Pools<B, W> {
             contended: BTreeSet::new(),
             crowded: BTreeMap::new(),
             outages: BTreeMap::new(),
+            last_opened: BTreeMap::new(),
         }
     }
 }
@@ -521,6 +524,7 @@ impl<B: Pooled, W: PartialEq> Pools<B, W> {
     /// A backend has been opened.
     pub fn opened(&mut self, key: SubpoolKey, backend: B, now: u64) {
         self.outages.remove(&key.node);
+        self.last_opened.insert(key.node, now);
         let subpool = self.subpool(key);
         (subpool.opening, subpool.retry_at) = (subpool.opening - 1, 0);
         subpool.limit = backend.pool_limit();
