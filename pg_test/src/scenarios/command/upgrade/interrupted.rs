@@ -13,7 +13,6 @@ use super::super::setup::application;
 use super::{MOVE, MOVED, await_ready, await_route, psql, superuser};
 use crate::harness::injection::Points;
 use crate::runner::scenario::Stage;
-use crate::scenarios::command::operator::BARE_JOIN;
 
 const INSERT: &str = "INSERT INTO orders DEFAULT VALUES RETURNING id";
 
@@ -28,7 +27,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     for (verb, name, from, points) in [
         ("standby", "n2", "n1", &old),
         ("witness", "v", "n1", &old),
-        (BARE_JOIN, "m1", "n1", &new),
+        ("join", "m1", "n1", &new),
         ("standby", "m2", "m1", &new),
         ("witness", "w", "m1", &new),
     ] {
