@@ -24,7 +24,7 @@ first_error(List *lines, char *message, size_t size)
 		/* A line that parses may have a message too, which is a warning. */
 		if (line->err_msg == NULL && parse_hba_line(line, DEBUG3) != NULL)
 			continue;
-		strlcpy(message, line->err_msg != NULL ? line->err_msg : "invalid rule", size);
+		snprintf(message, size, "%s", line->err_msg != NULL ? line->err_msg : "invalid rule");
 #if PG_VERSION_NUM >= 160000
 		if (strcmp(line->file_name, HbaFileName) != 0)
 			return -1;
@@ -33,7 +33,7 @@ first_error(List *lines, char *message, size_t size)
 	}
 	if (lines != NIL)
 		return 0;
-	strlcpy(message, "it has no rule", size);
+	snprintf(message, size, "it has no rule");
 	return -1;
 }
 
@@ -50,7 +50,7 @@ pg_ha_check_hba(const char *text, size_t length, char *message, size_t size)
 	List	   *lines = NIL;
 	int			number = -1;
 
-	strlcpy(message, "it could not be opened", size);
+	snprintf(message, size, "it could not be opened");
 	if (stream != NULL)
 	{
 #if PG_VERSION_NUM >= 160000
