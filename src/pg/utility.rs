@@ -101,6 +101,25 @@ impl Statement {
         }
     }
 
+    /// At most `limit` bytes of what follows a client's statement in its string. Raises nothing.
+    #[inline]
+    pub(crate) fn text_after(&self, limit: usize) -> &[u8] {
+        // SAFETY: the statement is alive during the hook.
+        let planned = unsafe { &*self.planned };
+        // A length of 0 means the rest of the string.
+        if self.is_top_level()
+            && let Ok(start) = usize::try_from(planned.stmt_location)
+            && let Ok(length @ 1..) = usize::try_from(planned.stmt_len)
+        {
+            // SAFETY: the parser has found a client's statement at this place of the string, which ends with a zero byte.
+            return unsafe {
+                let rest = self.query.add(start + length);
+                std::slice::from_raw_parts(rest.cast(), libc::strnlen(rest, limit))
+            };
+        }
+        &[]
+    }
+
     /// The other databases whose owner, privileges, comment or settings it changes.
     pub(crate) fn other_databases(&self) -> Vec<u32> {
         let (mut names, mut nodes) = (Vec::new(), Vec::new());

@@ -241,6 +241,7 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
             }
             b'A' if !channels::passes(bytes().starts_with(&{ pg_sys::MyProcPid }.to_be_bytes())) => return 0,
             b'C' if matches!(bytes(), b"BEGIN\0" | b"START TRANSACTION\0")
+                && tags::is_first_completion()
                 && client_statement().ends_with(BEGIN_WITH_REQUEST.as_bytes()) =>
             {
                 directive::hold_flush();

@@ -13,7 +13,7 @@ use pg_ha_router_api::outcome::{Bookmark, Completion, ServerRun, Tag};
 use pgrx::pg_guard;
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
-use super::{CHANGED, IS_ALTERED, LISTENS, LOCKS, SERVERS_METHODS, client_statement, outcome, sequences};
+use super::{CHANGED, IS_ALTERED, LISTENS, LOCKS, SERVERS_METHODS, outcome, sequences};
 use crate::pg::builtin;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{Statement, members};
@@ -25,6 +25,10 @@ use crate::shmem;
 /// The search for a tag begins at the last position that the router has.
 const LOOK_EVERY: u32 = 16;
 const REPORT_EVERY: u64 = 16 << 20;
+
+/// A text that goes on for so many bytes after a COMMIT is taken to have more statements. To measure a script at each of
+/// its commits would take quadratic time.
+const LONGEST_TRAILER: usize = 4096;
 
 /// What the open transaction has done, beside the flags of [`Tag`].
 const NOTIFIES: u8 = 64;
@@ -222,18 +226,14 @@ pub(crate) extern "C-unwind" fn after_utility(statement: &Statement, completion:
 #[inline]
 pub(crate) fn before_commit_statement(statement: &Statement, is_chained: bool) {
     set_counted_completion(Completion::COMMIT, 0);
-    // SAFETY: the statement is alive during the hook.
-    let planned = unsafe { &*statement.planned() };
-    // A length of 0 means the rest of the text.
-    if is_chained || planned.stmt_len > 0 && !ends_text(planned) {
+    let rest = statement.text_after(LONGEST_TRAILER);
+    if is_chained || !matches!(rest, b"" | b";") && may_hold_statement(rest) {
         note(Tag::PARTIAL);
     }
 }
 
-fn ends_text(statement: &pg_sys::PlannedStmt) -> bool {
-    let end = usize::try_from(statement.stmt_location.saturating_add(statement.stmt_len));
-    let rest = end.ok().and_then(|end| client_statement().get(end..));
-    rest.is_some_and(|rest| rest == b";" || tokens(rest, true).all(|token| token.is(";")))
+fn may_hold_statement(rest: &[u8]) -> bool {
+    rest.len() == LONGEST_TRAILER || tokens(rest, true).any(|token| !token.is(";"))
 }
 
 /// Notes the completion of the running statement.
@@ -289,6 +289,11 @@ pub(super) fn before_completion(message: u8, body: &[u8]) {
         set_completion(Completion::parse(body));
     }
     STATE.completions.store(completions.saturating_add(1), Relaxed);
+}
+
+/// Whether the completion that is being sent is the first of its request.
+pub(super) fn is_first_completion() -> bool {
+    STATE.completions.load(Relaxed) == 1
 }
 
 fn flush() {
