@@ -24,7 +24,7 @@ pub(super) fn idle_megabytes(pooler: &Pooler, clients: usize) -> Result<f64> {
     Ok(kilobytes / 1024.0)
 }
 
-fn log_in(port: u16) -> Result<TcpStream> {
+pub(super) fn log_in(port: u16) -> Result<TcpStream> {
     const PROTOCOL_3: [u8; 4] = [0, 3, 0, 0];
     let mut socket = TcpStream::connect(("127.0.0.1", port))?;
     socket.set_read_timeout(Some(Duration::from_secs(30)))?;

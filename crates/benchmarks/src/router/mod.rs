@@ -45,6 +45,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let router = poolers::start_router(&server)?;
     let pgbouncer = poolers::start_pgbouncer(&server, "PgBouncer", &format!("host={socket}"), "")?;
     let pgpool = poolers::start_pgpool(&server, &socket)?;
+    // Otherwise the router closes its backends while a peer runs, and starts each round with new ones.
+    let _idle_client = footprint::log_in(router.port)?;
     step.done("");
     let peers = [&pgbouncer, &pgpool].map(Pooler::route);
     let [(_, pgbench), (_, psycopg)] = Client::short_transactions(site)?;
@@ -100,7 +102,7 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     ));
     let method = format!(
         "32 clients on loopback, without TLS, passwords or prepared statements, in front of one server with pgbench's scale \
-         10. A member's router and {} pool transactions on 20 backends; Pgpool-II gives each client its own. All reach the \
+         10. A member's router and {} pool transactions on 20 warm backends; Pgpool-II gives each client its own. All reach the \
          server by a Unix socket.",
         poolers::pgbouncer_version()?
     );
