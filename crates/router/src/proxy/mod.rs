@@ -9,6 +9,7 @@ mod admission;
 mod agent;
 mod authority;
 mod backend;
+mod backlog;
 mod cancel;
 mod cancel_request;
 mod certificate;

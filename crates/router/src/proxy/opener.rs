@@ -22,6 +22,7 @@ use socket2::SockAddr;
 
 use super::authority::Authority;
 use super::backend::{Backend, MAX_MESSAGE, Purpose};
+use super::backlog::Place;
 use super::clear_password::Turn;
 use super::connection::{Connection, Received};
 use super::dial::{self, CONNECT_TIMEOUT, Encryption, closed, unreachable};
@@ -112,7 +113,7 @@ fn startup_message(purpose: Purpose, pool: &PoolData, is_standalone: bool) -> Ve
 
 /// Logs in, up to the first ReadyForQuery.
 fn log_in(
-    mut connection: Connection,
+    (mut connection, mut place): (Connection, Option<Place>),
     address: &SockAddr,
     (member, is_local): (&Member, bool),
     purpose: Purpose,
@@ -145,6 +146,8 @@ fn log_in(
             };
             continue;
         };
+        // The rest may wait for a directory or a lock, which must not hold up other pools.
+        drop(place.take());
         match tag {
             b'E' => {
                 // A standby that cannot reach the directory must not take the password from the primary.
@@ -272,6 +275,7 @@ pub(super) fn try_ways(
         if unreachable_address.as_ref() == Some(&address) {
             continue;
         }
+        let place = matches!(purpose, Purpose::Clients(_)).then(|| shared.backlogs.enter(&address));
         let connection = match dial::connect(&address) {
             Ok(connection) => connection,
             Err(error) => {
@@ -286,7 +290,7 @@ pub(super) fn try_ways(
         })
         .and_then(|connection| {
             log_in(
-                connection,
+                (connection, place),
                 &address,
                 (member, is_local),
                 purpose,

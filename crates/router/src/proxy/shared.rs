@@ -16,6 +16,7 @@ use pg_ha_routing::pool::Action;
 use pg_ha_routing::time::micros;
 use pg_ha_routing::{proxy_header, session};
 
+use super::backlog::Backlogs;
 use super::cancel::CancelKeys;
 use super::clear_password::ClearPasswords;
 use super::mail::{ClientEvent, MAILBOX, Mail};
@@ -37,7 +38,7 @@ struct Tls {
 
 pub(super) struct Shared {
     pub(super) host: Arc<Host>,
-
+    pub(super) backlogs: Backlogs,
     pub(super) cancel_keys: CancelKeys,
     pub(super) passwords: ClearPasswords,
     pub(super) statements: session::Registry,
@@ -66,7 +67,7 @@ impl Shared {
         }
         Ok(Shared {
             host,
-
+            backlogs: Backlogs::default(),
             cancel_keys: CancelKeys::default(),
             passwords: ClearPasswords::default(),
             statements: session::Registry::default(),
