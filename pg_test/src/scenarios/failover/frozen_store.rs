@@ -127,8 +127,10 @@ fn catching_up(stage: &Stage) -> Result<()> {
         "t",
     )?;
     process::signal(receiver, Signal::SIGCONT);
-    group::other_primary(&cluster, one)?;
+    // Its commits need n3, and so the archive.
+    two.eventually("SELECT pg_is_in_recovery()", "f")?;
     thaw(three)?;
+    group::other_primary(&cluster, one)?;
     three.eventually("SELECT count(*) FROM acknowledged", &rows.to_string())?;
     let log = three.log_since(position)?;
     ensure!(
