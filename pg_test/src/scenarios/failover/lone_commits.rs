@@ -53,7 +53,7 @@ fn run(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
     standbys.iter().try_for_each(Node::kill_server)?;
     primary.eventually("SELECT ha.promote('n1', force => true) IS NOT NULL", "t")?;
-    primary.eventually("SHOW transaction_read_only", "off")?;
-    primary.exec("INSERT INTO acknowledged VALUES (2)")?;
+    // The server restarts first.
+    primary.eventually("INSERT INTO acknowledged VALUES (2) RETURNING 1", "1")?;
     primary.expect(SETTING, "auto")
 }
