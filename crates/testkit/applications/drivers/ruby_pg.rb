@@ -95,6 +95,13 @@ PATTERNS = {
   'lock' => method(:lock)
 }.freeze
 
+# Debian 12's gem can tell a thread that its new socket is closed, when another thread's old one had that number.
+def reconnect(conn)
+  conn.reset unless conn.status == PG::CONNECTION_OK
+rescue IOError, Errno::EBADF
+  retry
+end
+
 def client(role, name, runs)
   pool = ConnectionPool.new(size: 1) { PG.connect(user: role) }
   pool.with(&:status)
@@ -102,7 +109,7 @@ def client(role, name, runs)
     $stdout.write("#{role} ok #{pool.with { |conn| PATTERNS.fetch(name).call(conn, run) }}\n")
   rescue PG::Error => e
     $stdout.write("#{role} error #{e.result&.error_field(PG::PG_DIAG_SQLSTATE) || 'none'}\n")
-    pool.with { |conn| conn.reset if conn.status == PG::CONNECTION_BAD }
+    pool.with { |conn| reconnect(conn) }
   end
   pool.shutdown(&:close)
 ensure
