@@ -31,6 +31,10 @@ pub(crate) struct Restored {
 impl Restored {
     /// The copy that the server is. `None` unless it is one that is not attached yet.
     pub(crate) fn read(connection: &Connection) -> Result<Option<Restored>> {
+        // A Citus node that is being adopted does not have the extension yet.
+        if !connection.exists("SELECT FROM pg_extension WHERE extname = 'pg_ha'", &[])? {
+            return Ok(None);
+        }
         let rows = connection.objects("SELECT ha.shard_restored() AS copy", &[])?;
         let copy = rows.first().map_or(&Value::Null, |row| &row["copy"]);
         Ok(copy.is_object().then(|| Restored {
