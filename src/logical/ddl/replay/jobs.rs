@@ -177,10 +177,11 @@ pub(crate) fn status(id: i64) -> SqlResult<Reply> {
             format!("DDL {id} to be applied"),
         ));
     }
-    if ddl_log::building()?.is_some_and(|(building, _)| building == id) {
+    // The position can be newer than the caller's snapshot, in which a job that has not begun would look done.
+    if bgworker::with_latest_snapshot(ddl_log::building)?.is_some_and(|(building, _)| building == id) {
         return working("the lock of the table, which a VACUUM may hold".to_owned());
     }
-    match ddl_jobs::of_entry(id)? {
+    match bgworker::with_latest_snapshot(|| ddl_jobs::of_entry(id))? {
         Some(Job {
             failure: Some(failure),
             index,
