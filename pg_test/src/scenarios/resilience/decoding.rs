@@ -89,7 +89,11 @@ fn rule_raises(stage: &Stage) -> Result<()> {
         "SELECT ha.table_set_residency('t', 'shared', row_filter => 'id::bigint * 1000 < 5000')",
     )?;
     one.expect(FINDING, "(no rows)")?;
-    run(&cluster, 1, "DROP TABLE t, child")?;
+    run(
+        &cluster,
+        1,
+        "SET LOCAL ha.drop_private_data = on; DROP TABLE t, child",
+    )?;
     cluster.expect_all(FINDING, "(no rows)")?;
     cluster.expect_all("TABLE ha.exceptions", "(no rows)")
 }

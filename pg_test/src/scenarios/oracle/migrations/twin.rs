@@ -92,7 +92,11 @@ impl Twin {
             ask(&mut self.plain, instead)?;
             return Ok(Outcome::Refused);
         }
-        match (found, ask(&mut self.plain, statement)?) {
+        // With several groups that write, a table stays logged.
+        let logged = statement
+            .replace("CREATE UNLOGGED", "CREATE")
+            .replace("SET UNLOGGED", "SET LOGGED");
+        match (found, ask(&mut self.plain, &logged)?) {
             (Answer::Done(found), Answer::Done(expected)) if found == expected => Ok(Outcome::Done),
             (
                 Answer::Failed { sqlstate: found, .. },
