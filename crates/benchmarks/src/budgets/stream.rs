@@ -23,8 +23,10 @@ const WORKLOADS: [(&str, &str); 2] = [
     ("delete", "DELETE FROM t WHERE id = 500 + :n;"),
 ];
 
-/// callgrind slows the processes down, and they are stopped for a while.
-const SETTINGS: &str = "ha.apply_workers = 1\nwal_sender_timeout = 0\nwal_receiver_timeout = 0\n";
+/// callgrind slows the processes down, and they are stopped for a while. A watermark that arrived meanwhile would spare the
+/// applier its tombstones.
+const SETTINGS: &str =
+    "ha.apply_workers = 1\nha.settle_interval = 1h\nwal_sender_timeout = 0\nwal_receiver_timeout = 0\n";
 
 const SENDER: &str = "SELECT active_pid FROM pg_replication_slots WHERE slot_name LIKE '%n2_from_n1_sub%'";
 const APPLIERS: &str = "SELECT pid FROM pg_stat_activity \
