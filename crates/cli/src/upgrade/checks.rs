@@ -180,8 +180,8 @@ pub(super) fn unfinished(from: &Group, to: &Group) -> Result<Option<Problem>> {
     Ok(Check::Join.problem_with(
         &format!("Group \"{}\" is incomplete", to.name),
         &to.list(&sql, &[&first, &filled])?,
-        "Remove the cause, and run REFRESH MATERIALIZED VIEW or ANALYZE there. From PostgreSQL 17 on, their functions \
-         need qualified names, or ALTER FUNCTION ... SET search_path.",
+        "Remove the cause, and run REFRESH MATERIALIZED VIEW or ANALYZE there, with ha.replicate_ddl off. From \
+         PostgreSQL 17 on, their functions need qualified names, or ALTER FUNCTION ... SET search_path.",
     ))
 }
 
