@@ -218,7 +218,8 @@ fn versions(stage: &Stage) -> Result<()> {
     )?;
     refused(&mut user.on("n1", &["upgrade", "--no-compare"])?, 1, "--yes")?;
     // A difference between the two versions is found, and repaired.
-    let damage = format!("{HIDDEN} UPDATE pgbench_accounts SET filler = '' WHERE aid = 0");
+    let damage =
+        format!("SET ha.replicate_ddl = off; {HIDDEN} UPDATE pgbench_accounts SET filler = '' WHERE aid = 0");
     user.sql(&superuser(&user, "m1")?, &damage)?;
     await_objection(
         &user,

@@ -67,6 +67,7 @@ pub(super) fn scenario(stage: &Stage) -> Result<()> {
     )?;
     drop(writer);
 
+    user.sql(&format!("{new} dbname=postgres"), "CREATE TABLE notes ()")?;
     run(&old, &["upgrade", "--yes"])?;
     user.sql(&new, "SET ROLE shop; CREATE VIEW children AS TABLE \"Child\"; INSERT INTO \"Child\" VALUES ('a', 'b', as_reader())")?;
     user.wait_for_value(

@@ -352,7 +352,9 @@ fn put_right(user: &Operator<'_>) -> Result<()> {
         }
     }
     user.sql(&new, &policy("\"system_user\""))?;
-    user.sql(&new, &format!("{SET_PATHS}; ALTER ROLE clerk INHERIT"))?;
-    user.sql(&new, "REFRESH MATERIALIZED VIEW totals; ANALYZE numbers")?;
+    user.sql(&old, SET_PATHS)?;
+    user.sql(&new, "ALTER ROLE clerk INHERIT")?;
+    let refresh = "SET ha.replicate_ddl = off; REFRESH MATERIALIZED VIEW totals; ANALYZE numbers; SELECT 1";
+    user.wait_for_value(&new, refresh, "1")?;
     await_ready(user, "n1", &[])
 }

@@ -18,6 +18,8 @@ ALTER TABLE gtestxx_4 NO INHERIT gtest1;
 ALTER TABLE tab_core_types DROP aclitem;
 -- Filling this index needs a fix of SP-GiST that the new server's minor release may lack.
 DROP INDEX IF EXISTS spgist_quad_fp_idx;
+-- They would have to be created in the new group.
+DROP PUBLICATION IF EXISTS dump_pub_all, dump_pub_nsp_1ct, dump_pub_nsp_2ct, dump_pub_qual_1ct, dump_pub_qual_2ct;
 -- A join refreshes these, and pg_upgrade does not.
 DO $$
 DECLARE
