@@ -34,6 +34,7 @@ const OTHER_ERRORS: &[(&str, &str, &str)] = &[
         "division by zero",
         "`CREATE INDEX` on a partitioned table",
     ),
+    ("", "CREATE DATABASE is not replicated", "`CREATE DATABASE` is"),
     ("TABLESPACE", PREFIX, "needs a tablespace"),
     (
         "SELECT",

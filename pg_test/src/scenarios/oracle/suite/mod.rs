@@ -220,7 +220,7 @@ impl Run {
         self.refused += refused.len();
         fs::write(
             self.scratch.join(&script_name),
-            transcript::with_failures(&script, &refused),
+            transcript::with_failures(&transcript::with_logged_tables(&script, &found), &refused),
         )?;
         let scratch = self.scratch.clone();
         let mut expected = self.psql(plain.node(1)?, &scratch, name, &paths[0])?;

@@ -10,6 +10,10 @@ const POISON: &str = " \"\" /* refused */";
 /// A commit that fails has ended its transaction, unlike a syntax error.
 const POISON_AT_COMMIT: &str = " \"\" /* refused */; ROLLBACK";
 
+/// The words of the notice that a statement has run without `UNLOGGED`, and the comment that hides that from the plain server.
+const KEPT_LOGGED: &str = "is logged instead of unlogged";
+const HIDDEN: [&str; 2] = ["/*<", ">*/"];
+
 /// Words by which a line shows pg_ha's own objects: the trigger of each replicated table, the extension's event
 /// triggers, the DDL for the former as an event trigger sees it that is enabled for replicas, and an index that a job is
 /// about to drop.
@@ -99,6 +103,30 @@ pub(super) fn with_failures(script: &[u8], refusals: &[Refusal]) -> Vec<u8> {
     edited
 }
 
+/// The file without each `UNLOGGED` that the cluster has left out.
+pub(super) fn with_logged_tables(script: &[u8], transcript: &str) -> Vec<u8> {
+    let mut lines: Vec<Vec<u8>> = script
+        .split_inclusive(|byte| *byte == b'\n')
+        .map(<[u8]>::to_vec)
+        .collect();
+    let notices = transcript.lines().filter_map(message);
+    for (last, _) in notices.filter(|(_, text)| text.contains(KEPT_LOGGED)) {
+        for line in lines.iter_mut().take(last).rev() {
+            let upper = String::from_utf8_lossy(line).to_ascii_uppercase();
+            let find = |verb: &str, hidden: &str| {
+                let start = upper.find(&format!("{verb} UNLOGGED"))? + verb.len() + 1;
+                Some((start, start + hidden.len()))
+            };
+            if let Some((start, end)) = find("CREATE", "UNLOGGED").or_else(|| find("SET", "UN")) {
+                line.splice(end..end, HIDDEN[1].bytes());
+                line.splice(start..start, HIDDEN[0].bytes());
+                break;
+            }
+        }
+    }
+    lines.concat()
+}
+
 fn poisoned(line: &str) -> String {
     // In a transaction that is written on one line, the last statement before the commit counts as the refused one.
     if let Some(statements) = line.strip_suffix(" COMMIT;\n").filter(|rest| rest.ends_with(';')) {
@@ -121,7 +149,10 @@ fn poisoned(line: &str) -> String {
 
 /// Reduces all that the refused statements have printed to one line each, and leaves out pg_ha's own triggers.
 pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) -> String {
-    let transcript = transcript.replace(POISON_AT_COMMIT, "").replace(POISON, "");
+    let edits = [POISON_AT_COMMIT, POISON, HIDDEN[0], HIDDEN[1]];
+    let transcript = edits
+        .iter()
+        .fold(transcript.to_owned(), |text, edit| text.replace(edit, ""));
     let transcript = STATED_DIFFERENCES
         .iter()
         .fold(transcript, |text, (plain, cluster)| text.replace(plain, cluster));
@@ -137,6 +168,13 @@ pub(super) fn normalize(transcript: &str, script: &str, refusals: &[Refusal]) ->
             }
             _ if OWN_OBJECTS.iter().any(|words| line.contains(words)) => {
                 lines.next_if(|next| line.contains("NOTICE") && next.starts_with("DETAIL"));
+                continue;
+            }
+            _ if line.contains(KEPT_LOGGED) => {
+                while lines
+                    .next_if(|next| next.starts_with("DETAIL") || next.starts_with("HINT"))
+                    .is_some()
+                {}
                 continue;
             }
             // DDL says so when the other node is some seconds behind, as on a busy machine.
@@ -187,6 +225,22 @@ mod tests {
             format!("DROP\n t{POISON}; -- a; b\n\nSELECT 1;\n").as_bytes()
         );
         assert_eq!(poisoned("commit;\n"), format!("commit{POISON_AT_COMMIT};\n"));
+    }
+
+    #[test]
+    fn a_table_that_the_cluster_keeps_logged_is_so_on_the_plain_server() {
+        let script =
+            "create unlogged table a\n();\nALTER TABLE b SET UNLOGGED;\nALTER TABLE c SET UNLOGGED;\n";
+        let notices = format!("psql:x.sql:2: NOTICE:  {KEPT_LOGGED}\npsql:x.sql:4: NOTICE:  {KEPT_LOGGED}\n");
+        let edited = String::from_utf8(with_logged_tables(script.as_bytes(), &notices)).unwrap();
+        assert_eq!(
+            edited,
+            "create /*<unlogged>*/ table a\n();\nALTER TABLE b SET UNLOGGED;\nALTER TABLE c SET /*<UN>*/LOGGED;\n"
+        );
+        assert_eq!(
+            normalize(&edited, script, &[]),
+            normalize(&format!("{script}{notices}"), script, &[])
+        );
     }
 
     #[test]
