@@ -69,7 +69,7 @@ fn runs_under_unit(group: &Group<'_>, major: u32) -> Result<()> {
         );
         let found = hosts.run(number, "root", &script)?;
         ensure!(
-            found.lines().count() == 4 && found.lines().all(|line| line.contains(&unit)),
+            found.lines().count() == 8 && found.lines().all(|line| line.contains(&unit)),
             "db{number} has:\n{found}"
         );
     }
