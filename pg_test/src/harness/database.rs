@@ -51,7 +51,12 @@ impl Database<'_> {
     /// A database that it creates is declared local, as it must be in a cluster of several groups.
     pub(crate) fn exec(self, sql: &str) -> Result<()> {
         if sql.starts_with("CREATE DATABASE") {
-            return self.connect("-c ha.replicate_ddl=off")?.exec(sql);
+            let mut session = self.session()?;
+            // Release 0.1.0 lacks the setting.
+            session.exec(
+                "SELECT set_config(name, 'off', false) FROM pg_settings WHERE name = 'ha.replicate_ddl'",
+            )?;
+            return session.exec(sql);
         }
         self.with_session(|session| session.exec(sql))
     }
