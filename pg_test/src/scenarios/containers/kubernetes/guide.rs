@@ -29,6 +29,8 @@ struct Guide<'a> {
 impl<'a> Guide<'a> {
     fn read(cluster: &'a Kubernetes) -> Result<Self> {
         let text = fs::read_to_string(repository().join("docs/guides/kubernetes.md"))?;
+        // This cluster has one node.
+        let text = text.replace("helm install ", "helm install --set antiAffinity=preferred ");
         let mut blocks = Vec::new();
         for section in text.split("\n## ") {
             let heading = section.lines().next().unwrap_or_default();
