@@ -14,8 +14,8 @@ use super::run::{Run, whole};
 use super::scenarios::pg_ha_test;
 use super::{PartOutcome, program};
 
-/// The version of the `pgrx` dependency; cargo-pgrx refuses any other.
-const CARGO_PGRX: &str = "0.20.2";
+/// Of the series of the `pgrx` dependency; cargo-pgrx refuses any other.
+const CARGO_PGRX: &str = "0.20.1";
 
 /// Creates the extension, and compares it with one that the installed upgrade scripts have updated.
 const SCENARIO: &str = "upgrade_catalog";
