@@ -213,8 +213,10 @@ pub(super) fn opens(stage: &Stage, release: &str) -> Result<()> {
     let views = fixture.recorded["views"].as_object().context("no views")?;
     ensure!(views.len() >= 5, "{release} has only the views {views:?}");
     for (view, rows) in views {
+        // From PostgreSQL 19 on, an LSN has leading zeros.
         let missing = format!(
-            "SET timezone = 'UTC'; SELECT jsonb_array_elements({}) EXCEPT SELECT to_jsonb(r) FROM ({view}) r",
+            "SET timezone = 'UTC'; SELECT jsonb_array_elements({}) \
+             EXCEPT SELECT regexp_replace(to_jsonb(r)::text, '/0+(?=[0-9A-F])', '/', 'g')::jsonb FROM ({view}) r",
             literal(&rows.to_string())
         );
         node.eventually(&missing, "(no rows)")
