@@ -56,7 +56,8 @@ pub fn cargo(server: &Server, words: &[&str]) -> Command {
     let mut command = plain_cargo(words);
     command
         .arg("--locked")
-        .env("PGRX_PG_CONFIG_PATH", &server.pg_config);
+        .env("PGRX_PG_CONFIG_PATH", &server.pg_config)
+        .envs(server.pgrx_variables.iter().cloned());
     if server.includes_xlocale {
         command.env("CPATH", layout::repository().join("crates/devkit/include"));
     }

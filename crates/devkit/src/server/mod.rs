@@ -73,6 +73,8 @@ pub struct Server {
     installation: Installation,
     /// Whether its headers include `xlocale.h`, as those of a server that was built with glibc before 2.26 do.
     pub includes_xlocale: bool,
+    /// The variables that pgrx reads in place of `pg_config`, if it would refuse that program's answers.
+    pub pgrx_variables: Vec<(String, String)>,
 }
 
 impl Server {
@@ -160,7 +162,25 @@ pub fn of_pg_config(pg_config: &Path) -> Result<Server> {
         installation,
         includes_xlocale: std::fs::read_to_string(headers.with_file_name("pg_config.h"))
             .is_ok_and(|text| text.contains("#define HAVE_XLOCALE_H 1")),
+        pgrx_variables: pgrx_variables(&process::trimmed_output(&mut Command::new(pg_config))?),
     })
+}
+
+/// pgrx refuses `CFLAGS` with these options of GCC's optimiser, which change no declaration. conda-forge's servers have one.
+const REFUSED_OPTIONS: [&str; 2] = ["-ftree-", "-funroll-"];
+
+/// All `answers` of `pg_config` without the [`REFUSED_OPTIONS`], or nothing if they have none.
+fn pgrx_variables(answers: &str) -> Vec<(String, String)> {
+    let is_refused = |word: &str| REFUSED_OPTIONS.iter().any(|start| word.starts_with(start));
+    if !answers.split_whitespace().any(is_refused) {
+        return Vec::new();
+    }
+    let answers = answers.lines().filter_map(|line| line.split_once(" = "));
+    let variable = |(name, value): (&str, &str)| {
+        let kept: Vec<&str> = value.split(' ').filter(|word| !is_refused(word)).collect();
+        (format!("PGRX_PG_CONFIG_{name}"), kept.join(" "))
+    };
+    answers.chain([("AS_ENV", "true")]).map(variable).collect()
 }
 
 /// Makes the installation of a `pg_config` ready to be built against and run.
