@@ -14,7 +14,7 @@ FROM ${RUST_IMAGE} AS compiled
 ARG PG_MAJOR
 COPY packaging/container/install-postgresql.sh /tmp/
 RUN sh /tmp/install-postgresql.sh "$PG_MAJOR" "postgresql-server-dev-$PG_MAJOR" \
-        libpq-dev libssl-dev libzstd-dev libclang-dev clang pkg-config make
+        libicu-dev libpq-dev libssl-dev libzstd-dev libclang-dev clang pkg-config make
 WORKDIR /source
 COPY . .
 RUN export PG_CONFIG="/usr/lib/postgresql/$PG_MAJOR/bin/pg_config" \

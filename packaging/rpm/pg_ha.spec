@@ -32,7 +32,7 @@ Source0:        %{archive}.tar.gz
 Source0:        pg_ha-%{version}.tar.gz
 BuildRequires:  postgresql%{pgmajorversion}-devel
 BuildRequires:  binutils clang clang-devel gcc make pkgconf-pkg-config
-BuildRequires:  libzstd-devel openssl-devel
+BuildRequires:  libicu-devel libzstd-devel openssl-devel
 %endif
 Requires:       postgresql%{pgmajorversion}-server
 Recommends:     pg_ha

@@ -17,6 +17,7 @@ const BUILD: &[&str] = &[
     "clang",
     "libclang-dev",
     "pkg-config",
+    "libicu-dev",
     "libssl-dev",
     "libpq-dev",
     "libzstd-dev",
