@@ -66,7 +66,7 @@ fn extensions(stage: &Stage) -> Result<()> {
         "CREATE EXTENSION dblink; CREATE EXTENSION isn; CREATE EXTENSION pgcrypto; CREATE EXTENSION postgres_fdw;
          CREATE EXTENSION pg_trgm; CREATE EXTENSION hstore; CREATE EXTENSION tablefunc; CREATE TABLE t AS SELECT 1 AS a;
          CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}', dbname '{database}');
-         CREATE USER MAPPING FOR postgres SERVER far;
+         CREATE USER MAPPING FOR postgres SERVER far OPTIONS (user 'postgres');
          CREATE FOREIGN TABLE far_t (a int) SERVER far OPTIONS (table_name 't');
          CREATE FUNCTION unknown_library(text) RETURNS text LANGUAGE c AS '$libdir/fuzzystrmatch', 'soundex'"
     ))?;

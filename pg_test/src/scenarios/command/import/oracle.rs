@@ -24,7 +24,10 @@ impl Dumps {
             &["--roles-only", "--no-role-passwords", "--database=postgres"],
         )?;
         // The group's superuser is named after the account that runs it.
-        let superuser = run("psql", &["-XAtc", "SELECT pg_get_userbyid(10)", "postgres"])?;
+        let superuser = run(
+            "psql",
+            &["-XAtc", "SELECT quote_ident(pg_get_userbyid(10))", "postgres"],
+        )?;
         let mut roles = roles.replace(&format!(" GRANTED BY {superuser};"), ";");
         if superuser != "provider" {
             roles = roles.replace(&format!("ROLE {superuser}"), "ROLE postgres");
