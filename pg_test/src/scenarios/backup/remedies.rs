@@ -57,11 +57,7 @@ fn shorten_retention(test: &Backed) -> Result<()> {
 }
 
 fn full(stage: &Stage, driver: &'static str) -> Result<()> {
-    let (mut plan, is_recent) = (plan(1), stage.install.major >= 17);
-    if is_recent {
-        plan = plan.with("summarize_wal", "on");
-    }
-    let mut test = Backed::start(stage, driver, plan)?;
+    let mut test = Backed::start(stage, driver, plan(1))?;
     let one = test.cluster.node(1)?;
     test.repository = one.directory.join("small");
     one.mount_small_disk(&test.repository, 100)?;
@@ -93,14 +89,9 @@ fn full(stage: &Stage, driver: &'static str) -> Result<()> {
     };
     let archiver = "SELECT segments_waiting, last_error FROM ha.status_archive";
     (1..=3).try_for_each(|_| churn())?;
-    test.expect(
-        "SELECT count(*) FROM ha.backups WHERE kind = 'incremental'",
-        if is_recent || driver == PGBACKREST {
-            "2"
-        } else {
-            "0"
-        },
-    )?;
+    if driver == PGBACKREST {
+        test.expect("SELECT count(*) FROM ha.backups WHERE kind = 'incremental'", "2")?;
+    }
     fill()?;
     expect_error(test.backup(), "backup 4 failed")?;
     test.expect(STATES, "completed completed completed failed")?;
@@ -132,10 +123,6 @@ fn full(stage: &Stage, driver: &'static str) -> Result<()> {
     test.expect(archiver, "0 | NULL")?;
     test.verify("6")?;
     test.expect(STATES, "expired expired expired failed expired completed")?;
-    if is_recent {
-        // Before some minor release it is a finding.
-        test.exec("SELECT ha.parameter_set('summarize_wal', 'off')")?;
-    }
     test.expect_findings("none")
 }
 

@@ -33,7 +33,12 @@ fn is_stored(status: &Value) -> bool {
 
 fn shows_paused_replay(status: &Value) -> bool {
     let mut findings = status["findings"].as_array().into_iter().flatten();
-    findings.any(|finding| finding["found"] == "paused")
+    // After a while, the member counts as stalled for that reason.
+    findings.any(|finding| {
+        finding["found"]
+            .as_str()
+            .is_some_and(|found| found.ends_with("paused"))
+    })
 }
 
 fn await_stored(user: &Operator<'_>) -> Result<Value> {

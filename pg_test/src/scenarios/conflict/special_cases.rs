@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 use crate::faults::Clock;
 use crate::harness::cluster::{Cluster, Plan};
@@ -141,6 +141,17 @@ fn after_pruning(stage: &Stage) -> Result<()> {
 }
 
 fn equal_times(stage: &Stage) -> Result<()> {
+    // A worker that commits while the clock stands makes its node's next commit a microsecond later.
+    for _ in 0..3 {
+        if try_equal_times(stage)? {
+            return Ok(());
+        }
+    }
+    bail!("the nodes have never committed at the same time")
+}
+
+/// False if the times are not equal.
+fn try_equal_times(stage: &Stage) -> Result<bool> {
     let clock = Clock::new(&stage.install)?;
     let mut plan = Plan::nodes(3);
     for number in 1..=3 {
@@ -176,17 +187,18 @@ fn equal_times(stage: &Stage) -> Result<()> {
         .iter()
         .map(|node| node.text("SELECT pg_xact_commit_timestamp(xmin) FROM t WHERE id = 1"))
         .collect::<Result<_>>()?;
-    ensure!(
-        times.iter().all(|time| *time == times[0]),
-        "not at the same time: {times:?}"
-    );
+    if times.iter().any(|time| *time != times[0]) {
+        stage.release(&cluster);
+        return Ok(false);
+    }
     clock.set(60.0)?;
     heal_all(&cluster)?;
     compare::identical(&cluster, &["t"])?;
     cluster.expect_all(
         "SELECT string_agg(concat(id, ' ', v), ', ' ORDER BY id) FROM t",
         "1 n3, 9 n2",
-    )
+    )?;
+    Ok(true)
 }
 
 fn prepared(stage: &Stage) -> Result<()> {

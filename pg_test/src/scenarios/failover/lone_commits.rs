@@ -53,7 +53,7 @@ fn run(stage: &Stage) -> Result<()> {
     group::wait_complete(&cluster)?;
     standbys.iter().try_for_each(Node::kill_server)?;
     primary.eventually("SELECT ha.promote('n1', force => true) IS NOT NULL", "t")?;
-    // The server restarts first.
+    // The server restarts, before the write or after it.
     primary.eventually("INSERT INTO acknowledged VALUES (2) RETURNING 1", "1")?;
-    primary.expect(SETTING, "auto")
+    primary.eventually(SETTING, "auto")
 }

@@ -164,9 +164,11 @@ fn idle(stage: &Stage) -> Result<()> {
         Ok((quiet(one)? - before.0).max(quiet(two)? - before.1))
     };
     let (limit, mut grown) = (2560 + 128 * seconds, measure()?);
-    if grown >= limit {
-        // The first change of a page after the restart's checkpoint logs the whole page. That happens only once.
-        grown = measure()?;
+    // The first change of a page after the restart's checkpoint logs the whole page; with checksums, so does a hint bit.
+    for _ in 0..3 {
+        if grown >= limit {
+            grown = measure()?;
+        }
     }
     ensure!(grown < limit, "an idle node wrote {grown} bytes of WAL");
 
