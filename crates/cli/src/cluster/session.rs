@@ -83,6 +83,18 @@ pub(crate) struct Session {
     pub(crate) is_sharded: bool,
 }
 
+/// How long after its server's start `ha.status` may still lack a node.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether the workers may have yet to show the node that the catalog has. False for a role that cannot read that.
+fn is_starting_node(connection: &Connection) -> bool {
+    let sql = format!(
+        "SELECT FROM ha.node_catalog WHERE now() < pg_postmaster_start_time() + interval '{} s'",
+        START_TIMEOUT.as_secs()
+    );
+    connection.exists(&sql, &[]).unwrap_or(false)
+}
+
 impl Session {
     pub(crate) fn open(parameters: &Conninfo) -> Result<Session> {
         let mut parameters = parameters.clone();
@@ -93,7 +105,14 @@ impl Session {
     /// A session on a connection that was made with these parameters.
     pub(crate) fn on(connection: Connection, parameters: Conninfo) -> Result<Session> {
         release::exchange_versions(&connection)?;
-        let local = connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
+        let mut poll = Poll::within(START_TIMEOUT);
+        let local = loop {
+            let local =
+                connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
+            if local.iter().next().is_some() || !is_starting_node(&connection) || !poll.goes_on() {
+                break local;
+            }
+        };
         let Some(local) = local.iter().next() else {
             return Err(Error::new("the server is not a member of a cluster")
                 .detail(format!(
