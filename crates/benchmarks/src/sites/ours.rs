@@ -46,10 +46,20 @@ pub(super) fn add_second_site(hosts: &Hosts) -> Result<()> {
     WEST.into_iter().try_for_each(|host| add(hosts, host, "west"))
 }
 
-/// Starts a standby at the second site that is no member, and streams as the members do: with their role, and TLS.
+/// Starts a standby at the second site that is no member, and streams with TLS as the members do.
 pub(super) fn add_plain_standby(hosts: &Hosts) -> Result<()> {
+    let rules = hosts.home(EAST[0]).join("data/pg_hba.conf");
+    let others = std::fs::read_to_string(&rules)?;
+    std::fs::write(
+        &rules,
+        format!("hostssl replication plain all scram-sha-256\n{others}"),
+    )?;
+    hosts.sql(
+        EAST[0],
+        "CREATE ROLE plain LOGIN REPLICATION PASSWORD 'plain'; SELECT pg_reload_conf()",
+    )?;
     let link = hosts.sql(EAST[0], "SELECT dsn FROM ha.node_catalog WHERE node_name = 'n1'")?;
-    let link = format!("{link} sslmode=require sslrootcert=''");
+    let link = format!("{link} user=plain password=plain sslmode=require sslrootcert=''");
     hosts.run(
         WEST[0],
         "pg_basebackup",
