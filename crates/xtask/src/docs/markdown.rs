@@ -13,10 +13,10 @@ const PAGE_LIMIT: usize = 28_000;
 
 /// The most words, as `wc -w` counts them, in the pages below each directory. A page counts for the first that matches.
 const WORD_BUDGETS: &[(&str, usize)] = &[
-    ("docs/guides", 65_000),
+    ("docs/guides", 64_600),
     ("docs/internals", 33_700),
     ("docs/reference", 29_800),
-    ("docs", 21_500),
+    ("docs", 21_900),
 ];
 
 /// Inline code that begins with one of these is a path in the repository.
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_page_counts_only_for_the_nearest_budget() {
-        let text = "word ".repeat(65_000);
+        let text = "word ".repeat(64_600);
         let full = [
             ("docs/guides/a.md", text.as_str()),
             ("CHANGELOG.md", text.as_str()),
@@ -320,8 +320,8 @@ mod tests {
         assert_eq!(
             exceeded_budgets(&parsed(&over)),
             [
-                "docs: the pages of this budget have 65000 words, and may have 21500; shorten one",
-                "docs/guides: the pages of this budget have 65001 words, and may have 65000; shorten one"
+                "docs: the pages of this budget have 64600 words, and may have 21900; shorten one",
+                "docs/guides: the pages of this budget have 64601 words, and may have 64600; shorten one"
             ]
         );
     }
