@@ -40,8 +40,17 @@ fn check(server: &Server, directory: &Path) -> Result<PartOutcome> {
 
     let installed = server::copy_to(server, &directory.join("installed"))?;
     let pg_config = installed.program("pg_config");
+    lend_headers(&server.pg_config, &pg_config)?;
     succeed("pgrx-install", pgrx(&tool, server, "install", &pg_config))?;
     program::run("install-create", create_extension(&installed)?, Counting::Nothing)
+}
+
+/// cargo-pgrx builds against the server that it installs into, and a copy has no headers.
+fn lend_headers(original: &Path, copy: &Path) -> Result<()> {
+    let headers = |pg_config| process::trimmed_output(Command::new(pg_config).arg("--includedir-server"));
+    let link = PathBuf::from(headers(copy)?);
+    link.parent().into_iter().try_for_each(fs::create_dir_all)?;
+    Ok(std::os::unix::fs::symlink(headers(original)?, link)?)
 }
 
 fn create_extension(prefix: &Prefix) -> Result<Command> {
