@@ -165,7 +165,9 @@ fn merged(old: &str, section: &Section) -> Rows {
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"))
         .map(|line| line.split(" | ").map(|cell| cell.trim().to_owned()).collect())
-        .filter(|row: &Vec<String>| row.len() == section.header.len() && *row != section.header)
+        // The rows under another header are of another measurement.
+        .skip_while(|row: &Vec<String>| *row != section.header)
+        .skip(1)
         .collect();
     for new in &section.rows {
         let same = |row: &Vec<String>| row.iter().take(section.names).eq(new.iter().take(section.names));
@@ -227,6 +229,7 @@ mod tests {
                 row("freeze ours 2")
             ]
         );
+        assert_eq!(merged(&old.replace("what", "input"), &section), section.rows);
     }
 
     #[test]
