@@ -1,12 +1,14 @@
 //! Guards against statements that see an index which is half built or half dropped in one group, and so end otherwise there.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use super::support::{Running, SLOW, all_equal, open_transaction, row_flows, run, three};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::injection::{Armed, Points};
+use crate::harness::wait;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 const STORY: &str = "a statement sees an index that a job has yet to build or drop, and the groups differ";
@@ -29,6 +31,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "DDL waits for another group's index build, and blames transactions on its own table",
         build_is_named,
     )
+    .full_only(),
+    Scenario::new(
+        "ddl_pending_job_awaited",
+        "a job that has not begun looks done to a request that is older than its entry",
+        job_is_awaited,
+    )
+    .needs(&[Need::InjectionPoints])
     .full_only(),
 ];
 
@@ -241,4 +250,27 @@ fn build_is_named(stage: &Stage) -> Result<()> {
     drop(report);
     run(&cluster, 1, "ALTER TABLE t DROP w")?;
     all_equal(&cluster)
+}
+
+/// The second group applies the entry while the origin's request for its job already has a snapshot.
+fn job_is_awaited(stage: &Stage) -> Result<()> {
+    let points = Points::new(stage, "n2")?;
+    let schema = format!("{SLOW}; CREATE TABLE t (id int PRIMARY KEY, v int)");
+    let cluster = three(stage, points.attach(Plan::nodes(2), 2), &schema)?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    let subscription = Cluster::subscription_between(1, 2);
+    two.exec(&format!("SELECT ha.sub_disable('{subscription}')"))?;
+    let (job, request) = (points.hold("ddl_job_started")?, points.pause("ddl_job_asked")?);
+    let statement = Running::start(one, &["CREATE INDEX CONCURRENTLY t_v ON t (v)"])?;
+    request.wait_reached()?;
+    two.exec(&format!("SELECT ha.sub_enable('{subscription}')"))?;
+    two.eventually("SELECT count(*) FROM ha.ddl_jobs", "1")?;
+    request.release();
+    wait::holds("the statement waits for the job", Duration::from_secs(1), || {
+        ensure!(!statement.has_ended(), "it has ended");
+        Ok(())
+    })?;
+    job.release();
+    statement.end()?;
+    cluster.expect_all(INDEXES, "t_v")
 }

@@ -171,6 +171,7 @@ fn depends_on(index: Oid, objects: &[Object]) -> SqlResult<bool> {
 /// The state of the job of an entry in this group.
 pub(crate) fn status(id: i64) -> SqlResult<Reply> {
     let working = |reason| Ok(Reply::pending(Wait::Progress, reason));
+    crate::pg::injection::point!("ddl_job_asked");
     if ddl_log::position() < id {
         return Ok(Reply::pending(
             waits::for_all_streams()?,
