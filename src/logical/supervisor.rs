@@ -139,6 +139,7 @@ pub(crate) fn run() {
     bgworker::at_exit(clear_pid, 0);
     let identity = wait_for_identity(database).in_own_database();
     bgworker::connect(identity.database_oid);
+    crate::pg::injection::point!("supervisor_started");
     let further = databases::own_registration();
     let mut supervisors = further_databases::SupervisorLauncher::default();
     update_outdated_catalog(&identity, &mut supervisors);

@@ -83,16 +83,37 @@ pub(crate) struct Session {
     pub(crate) is_sharded: bool,
 }
 
-/// How long after its server's start `ha.status` may still lack a node.
+/// How long the workers may take to show a node, once the server accepts connections after a start or a crash.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether the workers may have yet to show the node that the catalog has. False for a role that cannot read that.
-fn is_starting_node(connection: &Connection) -> bool {
-    let sql = format!(
-        "SELECT FROM ha.node_catalog WHERE now() < pg_postmaster_start_time() + interval '{} s'",
-        START_TIMEOUT.as_secs()
-    );
-    connection.exists(&sql, &[]).unwrap_or(false)
+/// The names of the local node and of its group.
+fn read_local(connection: &Connection) -> Result<(String, String)> {
+    let mut poll = Poll::within(START_TIMEOUT);
+    loop {
+        let local = connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
+        if let Some(row) = local.iter().next() {
+            return Ok((
+                row.text("node_name").to_owned(),
+                row.text("group_name").to_owned(),
+            ));
+        }
+        let (error, database) = (
+            Error::new("the server is not a member of a cluster"),
+            connection.database(),
+        );
+        if !connection.exists("SELECT FROM ha.nodes", &[])? {
+            return Err(error
+                .detail(format!("Database \"{database}\" has the extension, but no node."))
+                .hint("Create a cluster with \"pg_ha init\", or run \"pg_ha doctor\"."));
+        }
+        if !poll.goes_on() {
+            return Err(error
+                .detail(format!(
+                    "Database \"{database}\" has nodes, but the server runs as none of them."
+                ))
+                .hint("Run \"pg_ha doctor\", and see the server's log."));
+        }
+    }
 }
 
 impl Session {
@@ -105,26 +126,7 @@ impl Session {
     /// A session on a connection that was made with these parameters.
     pub(crate) fn on(connection: Connection, parameters: Conninfo) -> Result<Session> {
         release::exchange_versions(&connection)?;
-        let mut poll = Poll::within(START_TIMEOUT);
-        let local = loop {
-            let local =
-                connection.query("SELECT node_name, group_name FROM ha.status WHERE is_local", &[])?;
-            if local.iter().next().is_some() || !is_starting_node(&connection) || !poll.goes_on() {
-                break local;
-            }
-        };
-        let Some(local) = local.iter().next() else {
-            return Err(Error::new("the server is not a member of a cluster")
-                .detail(format!(
-                    "Database \"{}\" has the extension, but no node.",
-                    connection.database()
-                ))
-                .hint("Create a cluster with \"pg_ha init\", or run \"pg_ha doctor\"."));
-        };
-        let (name, group) = (
-            local.text("node_name").to_owned(),
-            local.text("group_name").to_owned(),
-        );
+        let (name, group) = read_local(&connection)?;
         let (nodes, is_sharded) = read_cluster(&connection)?;
         let user = connection.user();
         // A login through the Unix socket has no password, but the password file may have one for this member.

@@ -2,23 +2,28 @@
 //! writes are accepted.
 
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use testkit::command::trimmed_output;
 
 use super::operator::Operator;
 use super::setup::init;
+use crate::harness::injection::Points;
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "command_night",
     "status has no verdict, fails beside a stopped server, or a second run hides that it has changed nothing",
     night,
 )
-.full_only()];
+.full_only(),
+Scenario::new("command_night_after_crash", "right after a crash, status says that a member is none", after_crash)
+.needs(&[Need::InjectionPoints]).full_only()];
 
 fn has_changed(command: &mut Command) -> Result<bool> {
     let outcome: Value = serde_json::from_str(&trimmed_output(command.arg("--json"))?)?;
@@ -124,5 +129,38 @@ fn night(stage: &Stage) -> Result<()> {
             "{name} has no event"
         );
     }
+    Ok(())
+}
+
+/// The server accepts connections again before its supervisor has published the node.
+fn after_crash(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let points = Points::new(stage, "n1")?;
+    let mut init = user.setup("init", "n1", None)?;
+    trimmed_output(init.args(["--dbname", "shop"]).envs([points.variable()]))?;
+    let dsn = user.superuser("n1", "shop")?;
+    let checkpointer = user.sql(
+        &dsn,
+        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'",
+    )?;
+    let supervisor = points.pause("supervisor_started")?;
+    testkit::process::signal(checkpointer.parse()?, Signal::SIGKILL);
+    supervisor.wait_reached()?;
+    user.wait_for_value(&dsn, "SELECT count(*) FROM ha.status", "0")?;
+    let mut command = user.on("n1", &["status"])?;
+    let status = thread::spawn(move || trimmed_output(&mut command));
+    wait::holds("the command waits", Duration::from_secs(1), || {
+        ensure!(!status.is_finished(), "it has ended");
+        Ok(())
+    })?;
+    supervisor.release();
+    let said = status
+        .join()
+        .map_err(|_| anyhow!("the status's thread panicked"))??;
+    ensure!(
+        said.lines()
+            .any(|line| line.split_whitespace().any(|word| word == "n1")),
+        "{said}"
+    );
     Ok(())
 }
