@@ -74,9 +74,9 @@ pub(super) fn hint(node: &Node, row: Option<&NodeRow>) -> Option<String> {
     let is_left_behind = row.is_some_and(|row| row.state == "detached" && row.epoch.is_none());
     (was_forced && is_left_behind).then(|| {
         format!(
-            "A forced promotion has detached it, and it stays so even while its server runs. To take it back, run on the \
-             primary, with that server running: SELECT ha.rejoin({name}). {LOSS} If it is gone for good, remove it with \
-             \"pg_ha part\"."
+            "A forced promotion has detached it, and it stays so even while its server runs. With that server running, see \
+             ha.lost_commits there, and copy the rows that you need. Then run on the primary: SELECT ha.rejoin({name}). \
+             {LOSS} If it is gone for good, remove it with \"pg_ha part\"."
         )
     })
 }

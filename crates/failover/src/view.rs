@@ -318,19 +318,18 @@ impl MemberView {
 
     /// Whether this standby has WAL that is not part of the current primary's history.
     fn is_diverged(&self) -> bool {
-        if !self.is_comparable() {
-            return true;
-        }
+        !self.is_comparable() || self.primary() != Some(self.me) && self.is_off_history(self.server.end)
+    }
+
+    /// Whether WAL that ends at `end` is known not to be part of the current primary's history.
+    pub fn is_off_history(&self, end: WalEnd) -> bool {
         let Some(state) = &self.state else { return false };
-        let Some(primary) = state.primary().filter(|node| *node != self.me) else {
-            return false;
-        };
-        self.peers.get(&primary).is_some_and(|peer| {
+        let primary = state.primary().and_then(|node| self.peers.get(&node));
+        primary.is_some_and(|peer| {
             peer.status.epoch == state.epoch
                 && peer.status.condition == Condition::Primary
-                && peer.status.end.is_some_and(|current| {
-                    !is_in_history(self.server.end, current.timeline, &peer.status.timelines)
-                })
+                && (peer.status.end)
+                    .is_some_and(|current| !is_in_history(end, current.timeline, &peer.status.timelines))
         })
     }
 

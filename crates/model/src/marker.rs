@@ -15,8 +15,8 @@ pub const PAUSED: &str = "automatic failover is paused";
 /// Begins the effect of the sync settings in such a reason, if a primary could not commit.
 pub const COMMITS_STOP: &str = "commits stop";
 
-/// In the `last_error` of a member that has missed a forced promotion.
-pub const MISSED_PROMOTION: &str = "a forced promotion has started generation";
+/// The `last_error` that a member has for itself once it knows that it has missed a forced promotion.
+pub const LEFT_BEHIND: &str = "a forced promotion has left this member behind";
 
 /// In the `last_error` of a stalled standby that confirms no commits.
 pub const NOT_FLUSHING: &str = "has flushed none";

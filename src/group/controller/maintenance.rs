@@ -258,6 +258,7 @@ impl Controller {
             not_archiving: &self.maintenance.archive.not_archiving(local.me.node),
             me: local.me,
             local: &local_status,
+            is_left_behind: local.membership.left_behind.is_some(),
             peers: &self.view.peer_status,
             refusing: &self
                 .peers

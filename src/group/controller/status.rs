@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::progress::describe_stall;
 use pg_ha_failover::replay::HELD_BY_QUERY;
 use pg_ha_failover::{BLOCKED_PORT, RegionStatus, readiness};
-use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule};
-use pg_ha_model::{NodeId, TooOld};
+use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule, WalEnd};
+use pg_ha_model::{NodeId, TooOld, marker};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 
 use super::application_name;
@@ -38,6 +38,8 @@ pub(super) struct StatusInput<'a> {
     pub(super) state: &'a GroupState,
     pub(super) me: MemberId,
     pub(super) local: &'a MemberStatus,
+    /// This member is of a stale generation.
+    pub(super) is_left_behind: bool,
     pub(super) peers: &'a BTreeMap<NodeId, ReceivedStatus>,
     /// The members that refuse connections, and since when.
     pub(super) refusing: &'a BTreeMap<NodeId, Instant>,
@@ -184,6 +186,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
                 }),
                 true,
             ) => rejoin.state(),
+            (Some(member_status), true) if streams_in_vain(input, member_status) => "detached",
             (Some(member_status), true) if stall.is_some() && member_status.state == "streaming" => "stalled",
             (Some(member_status), true) => member_status.state.as_str(),
         });
@@ -214,7 +217,9 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     view.clock_measured = ahead.is_some();
     view.clock_skew = ahead.unwrap_or_default();
     view.sync_state.set(sync_state(input, node));
-    let error = failure
+    let error = (is_local && input.is_left_behind)
+        .then_some(marker::LEFT_BEHIND)
+        .or(failure)
         .or(stall.as_deref())
         .or(input.errors.get(&node).map(String::as_str));
     let concerns = member_status
@@ -236,6 +241,13 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             .set(rejoin.last_error.as_deref().unwrap_or_default());
     }
     view
+}
+
+/// A former primary fetches its own timeline up to the fork, before it learns that it must be rewound. Its rows include
+/// commits that the group has lost.
+fn streams_in_vain(input: &StatusInput<'_>, status: &MemberStatus) -> bool {
+    let (timeline, lsn) = (status.timeline(), status.lsn());
+    status.state == "streaming" && input.rules.is_off_history(WalEnd { timeline, lsn })
 }
 
 /// The member that a standby streams from now.

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use pg_ha_model::marker;
+
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
@@ -29,7 +31,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
         })?
     };
     let group = GroupView::read(&session.connection)?;
-    // A member that was left behind sees itself as fenced or isolated, like one that is only cut off.
+    // Until it hears the new primary, a member that was left behind sees itself like one that is only cut off.
     if !group.member(&name).is_some_and(works) {
         let listed = match lost_commits(&session.connection)? {
             0 => String::new(),
@@ -58,6 +60,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
 
 fn works(member: &MemberStatus) -> bool {
     ["running", "streaming", "delayed"].contains(&member.state.as_str())
+        && !member.last_error.contains(marker::LEFT_BEHIND)
 }
 
 /// The number of rows in `ha.lost_commits`. An older catalog lacks the view.

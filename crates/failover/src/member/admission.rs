@@ -3,7 +3,6 @@
 
 use pg_ha_model::Millis;
 use pg_ha_model::group::{Generation, MemberId, Readmission, WalEnd};
-use pg_ha_model::marker::MISSED_PROMOTION;
 
 use super::{MemberLoop, Output};
 use crate::clone_detection::Claim;
@@ -70,7 +69,9 @@ impl Return {
 }
 
 fn missed_takeover(name: &str, generation: u32) -> String {
-    format!("{MISSED_PROMOTION} {generation}, and member \"{name}\" has not returned since")
+    format!(
+        "a forced promotion has started generation {generation}, and member \"{name}\" has not returned since"
+    )
 }
 
 impl MemberLoop {
@@ -218,8 +219,8 @@ impl MemberLoop {
         if let Some(left) = left {
             let founder = state.members.get(&state.founder.node);
             let rejection = self.left_behind(format!(
-                "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; to readmit it, \
-                 run SELECT ha.rejoin('{0}')",
+                "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; see its \
+                 ha.lost_commits, and then readmit it with SELECT ha.rejoin('{0}')",
                 left.name,
                 founder.map_or("another member", |founder| &founder.name)
             ));

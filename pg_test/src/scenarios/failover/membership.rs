@@ -249,6 +249,19 @@ fn forced(stage: &Stage) -> Result<()> {
         },
     )?;
     two.exec("INSERT INTO acknowledged VALUES (-3)")?;
+    // The command knows that, although one of them may stream from the other.
+    for node in [one, three] {
+        let pg_ha = |verb: &str| {
+            let mut command = node.install.command("pg_ha", None);
+            let output = command.args([verb, "-d", &node.dsn()]).output()?;
+            anyhow::Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+        };
+        let said = pg_ha("status")?;
+        let verdict = format!("UNKNOWN: a forced promotion has left {} behind", node.name);
+        ensure!(said.contains(&verdict), "{said}");
+        let said = pg_ha("rejoin")?;
+        ensure!(said.contains("--yes"), "{said}");
+    }
 
     ensure!(rejection_text(two, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
     let answer = two.text("SELECT ha.rejoin('n1')")?;
@@ -332,7 +345,8 @@ fn forced_stale_log(stage: &Stage) -> Result<()> {
     let advice = |member: &str| {
         format!(
             "SELECT substring(hint FROM 'SELECT ha.rejoin\\(.*?\\)') FROM ha.doctor() \
-              WHERE check_name = 'member \"{member}\"' AND hint NOT LIKE '%Start its server%'"
+              WHERE check_name = 'member \"{member}\"' AND hint NOT LIKE '%Start its server%' \
+                AND hint LIKE '%ha.lost_commits%'"
         )
     };
     one.eventually(&advice("n2"), "SELECT ha.rejoin()")?;

@@ -15,7 +15,7 @@ use crate::faults::fault_run::FaultRun;
 use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::process;
-use crate::harness::wait::{self, Probe};
+use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -43,6 +43,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "the new primary crashes during the old one's rewind, and the group has no primary until a whole \
          re-clone has ended",
         second_crash,
+    )
+    .full_only(),
+    Scenario::new(
+        "group_rebuild_not_streaming",
+        "before its rewind, a former primary counts as a sound standby, and routers read its lost commits",
+        not_streaming,
     )
     .full_only(),
 ];
@@ -151,6 +157,39 @@ fn second_crash(stage: &Stage) -> Result<()> {
     second.start()?;
     run.wait_complete()?;
     run.check_history(third, 3)?;
+    run.end()
+}
+
+/// Its walreceiver fetches the last segment of its own timeline again. The fuller that is, the longer it streams.
+fn not_streaming(stage: &Stage) -> Result<()> {
+    let run = FaultRun::start(stage, group::plan(3))?;
+    let fill_and_diverge = |old: &Node| {
+        old.exec("SELECT pg_switch_wal()")?;
+        old.exec("SELECT pg_logical_emit_message(true, 'filler', repeat('x', 14000000))")?;
+        diverge(old)
+    };
+    for _ in 0..3 {
+        run.takeover("a crash with unreplicated WAL", fill_and_diverge, |old| {
+            let primary = run.primary()?;
+            let row = format!("FROM ha.status WHERE node_name = '{}'", old.name);
+            primary.eventually(&format!("SELECT state {row}"), "unreachable")?;
+            let current = primary.text("SELECT timeline FROM ha.status WHERE is_local")?;
+            old.launch()?;
+            let seen = wait::until_fast("it streams", TIMEOUT, || {
+                let seen = primary.text(&format!("SELECT concat_ws(' ', state, timeline) {row}"))?;
+                Ok(if seen.starts_with("streaming") {
+                    Probe::Ready(seen)
+                } else {
+                    Probe::NotYet(seen)
+                })
+            })?;
+            ensure!(
+                seen == format!("streaming {current}"),
+                "on timeline {current} it is {seen}"
+            );
+            old.wait_accepting()
+        })?;
+    }
     run.end()
 }
 

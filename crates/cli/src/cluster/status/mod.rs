@@ -477,7 +477,7 @@ fn group_findings(
     // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
     let absent = members.iter().filter(|node| is_absent(node)).count();
     let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
-    if verdict::is_left_behind(local, nodes) {
+    if verdict::is_left_behind(local) {
         add(
             &format!("a forced promotion has left {name} behind; the other rows show the group before it"),
             "Another member is the primary now: run pg_ha status there.",

@@ -17,11 +17,8 @@ fn has_marker(node: &Value, marker: &str) -> bool {
         .is_some_and(|error| error.contains(marker))
 }
 
-pub(super) fn is_left_behind(local: &Value, nodes: &[Value]) -> bool {
-    local["state"] == "detached"
-        && nodes
-            .iter()
-            .any(|node| has_marker(node, marker::MISSED_PROMOTION))
+pub(super) fn is_left_behind(local: &Value) -> bool {
+    has_marker(local, marker::LEFT_BEHIND)
 }
 
 fn member(node: &Value) -> Member {
@@ -71,7 +68,7 @@ pub(crate) fn judge(report: &ClusterStatus) -> Verdict {
         members: members.map(member).collect(),
         least_standbys: report.least_standbys,
         is_paused: report.is_paused,
-        is_left_behind: is_left_behind(local, &report.nodes),
+        is_left_behind: is_left_behind(local),
         closed_gate: report.closed_gate.clone(),
         other: report.subscriptions.iter().find_map(of_subscription),
     })
