@@ -94,7 +94,7 @@ install -D -m 644 -t %{buildroot}%{_unitdir} pg_ha@.service pg_ha-router.service
 
 %files -n pg_ha
 %license %{archive}/LICENSE %{archive}/THIRD-PARTY-NOTICES
-%doc %{archive}/README.md %{archive}/CHANGELOG.md %{archive}/docs
+%doc %{archive}/*.md %{archive}/docs %{archive}/packaging
 %{_bindir}/pg_ha
 %{_mandir}/man1/pg_ha*.1*
 %{_datadir}/bash-completion/completions/pg_ha

@@ -277,8 +277,18 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 /// Copies the README and the manual, between which the links and the alerts' runbooks then lead.
 fn copy_manual(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
-    let parts = ["README.md", "CHANGELOG.md", "docs"].map(|name| from.join(name));
-    process::trimmed_output(Command::new("cp").arg("-R").args(parts).arg(to)).map(drop)
+    let parts = [
+        "README.md",
+        "ARCHITECTURE.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "docs",
+        "packaging/container/sidecar.yaml",
+    ];
+    let mut copy = Command::new("cp");
+    copy.current_dir(from).args(["-R", "--parents"]).args(parts);
+    process::trimmed_output(copy.arg(std::path::absolute(to)?)).map(drop)
 }
 
 fn put(file: &Path, text: &str) -> Result<()> {
