@@ -209,11 +209,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
     } else {
         peer.map_or(0, |peer| peer.seen)
     };
-    let ahead = if is_local {
-        Some(0)
-    } else {
-        peer.and_then(|peer| peer.clock_ahead)
-    };
+    let ahead = is_local.then_some(0).or_else(|| peer?.clock_ahead);
     view.clock_measured = ahead.is_some();
     view.clock_skew = ahead.unwrap_or_default();
     view.sync_state.set(sync_state(input, node));
