@@ -1,7 +1,7 @@
 //! The settings (GUCs) of the extension, one file for each subject. Other code calls the readers, never the statics.
 
 mod backup;
-mod client_version;
+pub(crate) mod client_version;
 mod compare;
 mod conflict;
 mod consistency;

@@ -8,7 +8,7 @@
 name: pg_ha
 
 x-member: &member
-  image: ${IMAGE:-localhost/pg_ha:0.8.0-pg15}
+  image: ${IMAGE:-localhost/pg_ha:0.9.0-pg15}
   pull_policy: never
   environment:
     POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?choose a password for the superuser}

@@ -16,7 +16,7 @@ spec:
         - name: router
           # It starts before the application, and stops after it.
           restartPolicy: Always
-          image: localhost/pg_ha:0.8.0-pg15
+          image: localhost/pg_ha:0.9.0-pg15
           args: [pg_ha, router, --from, "db-0.db-members,db-1.db-members,db-2.db-members", --http, "*:6434"]
           ports:
             - {name: metrics, containerPort: 6434}

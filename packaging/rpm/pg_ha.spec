@@ -21,7 +21,7 @@
 %global __provides_exclude_from ^%{pginstdir}/lib/
 
 Name:           pg_ha_%{pgmajorversion}
-Version:        0.8.0
+Version:        0.9.0
 Release:        %{revision}%{?dist}
 Summary:        Automatic failover and multi-master replication for PostgreSQL %{pgmajorversion}
 License:        PostgreSQL

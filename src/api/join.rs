@@ -16,7 +16,7 @@ use crate::logical::tablesync::schema_restore;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
 
-/// `ha.node_join` of the earlier catalogs.
+/// `ha.node_join` of a released script, which the server resolves whenever it runs that script.
 #[pg_extern(sql = false)]
 fn node_join(
     existing_dsn: Option<Text>,

@@ -17,7 +17,6 @@ use crate::group::parameters;
 use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::node::local::{reject_in_recovery, require_local_node};
-use crate::node::release::has_current_catalog;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::wal::files::archiver;
 use crate::pg::{self, latch, server, spi, wal};
@@ -59,26 +58,6 @@ fn new_schedule(argument: &str, given: Option<String>, present: Option<&str>) ->
         return Ok(present.map(str::to_owned));
     }
     validate_schedule(argument, given.as_deref()).map(|()| given)
-}
-
-/// The previous catalog passes its defaults for omitted arguments, so these cannot count as the caller's choice.
-fn without_previous_defaults(mut new: NewConfig, present: Option<&Config>) -> SqlResult<NewConfig> {
-    if has_current_catalog() {
-        return Ok(new);
-    }
-    let may_be_omitted = new.retention.take_if(|given| *given == FIRST_RETENTION).is_some();
-    let would_reset = present.is_some_and(|present| {
-        may_be_omitted && present.retention != micros(FIRST_RETENTION)
-            || new.schedule.is_none() && present.schedule.is_some()
-    });
-    if would_reset {
-        return Err(
-            not_ready("cannot reset the schedule or the retention before the extension is updated")
-                .detail("An omitted argument looks like a schedule of NULL or a retention of 7 days.")
-                .hint("Pass other values, or run ALTER EXTENSION pg_ha UPDATE."),
-        );
-    }
-    Ok(new)
 }
 
 pub(crate) fn validate_schedule(argument: &str, text: Option<&str>) -> SqlResult<()> {
@@ -236,7 +215,6 @@ fn record_archive_start(start: u64) -> SqlResult<()> {
 pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
     let present = Registry::load().config;
     let present = present.as_ref();
-    let new = without_previous_defaults(new, present)?;
     let driver = new
         .driver
         .or(present.map(|it| it.repository.driver.name().to_owned()));

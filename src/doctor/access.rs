@@ -4,7 +4,6 @@ use pg_ha_config::access::rules;
 
 use crate::group::access;
 use crate::node::prerequisites::Check;
-use crate::node::release::has_current_catalog;
 use crate::pg::error::quoted_list;
 use crate::shmem::mailbox::request::MemberInfo;
 
@@ -29,7 +28,7 @@ pub(super) fn of_member() -> Option<Check> {
 
 /// The primary's finding if its group cannot adopt the members' lines.
 pub(super) fn of_group(members: &[MemberInfo]) -> Option<Check> {
-    if members.is_empty() || access::stored().is_some() || !has_current_catalog() {
+    if members.is_empty() || access::stored().is_some() {
         return None;
     }
     let own = access::own_lines();

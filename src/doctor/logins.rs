@@ -132,7 +132,7 @@ pub(super) fn of_routers(local: &Node) -> SqlResult<Option<Check>> {
     Ok(Some(Check::new(
         BINDING_CHECK,
         !is_stuck,
-        format!("{obstacle}{stuck}; from 0.8.0 on, \"pg_ha router\" needs {options} in --from"),
+        format!("{obstacle}{stuck}; \"pg_ha router\" needs {options} in --from"),
         "SCRAM with channel binding",
         format!("Give those clients SCRAM passwords. Or {VERIFY}."),
     )))

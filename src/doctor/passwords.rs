@@ -1,18 +1,16 @@
 //! Checks of the nodes' password: that it is known, settled, and not in the database.
 
+use pg_ha_model::Conninfo;
 use pg_ha_model::group::passwords;
 use pg_ha_model::marker::ROTATING;
-use pg_ha_model::{Conninfo, Release};
 
 use crate::logical::catalog::subscriptions::Subscription;
 use crate::node::catalog::Node;
 use crate::node::passwords::REPLACE_LOST;
 use crate::node::prerequisites::Check;
-use crate::node::release::has_current_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::{server, spi};
 use crate::shmem::databases;
-use crate::status;
 
 const NAME: &str = "nodes' password";
 
@@ -40,27 +38,10 @@ pub(super) fn check(local: &Node, subscriptions: &[Subscription]) -> SqlResult<O
         let found = "it was lost with the state directory";
         return Ok(Some(Check::new(NAME, false, found, wanted, REPLACE_LOST)));
     }
-    let rotate = "Run \"pg_ha rotate-password\". Or change the role's password, and give ha.node_set() each connection \
-                  string with the new one.";
-    let hint = if has_current_catalog() {
-        rotate.to_owned()
-    } else if all_members_are_upgraded(local) {
-        format!(
-            "Run ALTER EXTENSION pg_ha UPDATE in this database first, or a new password would be in it too. {rotate}"
-        )
-    } else {
-        // Nothing can take it out yet.
-        return Ok(None);
-    };
+    let hint = "Run \"pg_ha rotate-password\". Or change the role's password, and give ha.node_set() each connection \
+                string with the new one.";
     let found = "it is in the database, and so in every backup";
     Ok(is_in_database(local)?.then(|| Check::new(NAME, false, found, wanted, hint)))
-}
-
-fn all_members_are_upgraded(local: &Node) -> bool {
-    let mut members = status::nodes()
-        .into_iter()
-        .filter(|row| row.group_name == local.group_name);
-    members.all(|row| row.extension_version.as_deref().and_then(Release::of) >= Some(Release::CURRENT))
 }
 
 fn interim_role(local: &Node) -> Option<String> {

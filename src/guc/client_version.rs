@@ -9,6 +9,11 @@ use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
 
 static CLIENT_VERSION: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 
+/// Whether the session's client has named a version.
+pub(crate) fn is_named() -> bool {
+    CLIENT_VERSION.get().is_some_and(|version| !version.is_empty())
+}
+
 pub(super) fn define() {
     // SAFETY: the hook is guarded, and changes neither the value nor `extra`.
     unsafe {

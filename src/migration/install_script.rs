@@ -39,3 +39,8 @@ pgrx::extension_sql_file!(
     name = "v0_8_0",
     requires = ["v0_7_0"]
 );
+pgrx::extension_sql_file!(
+    "../../sql/pg_ha--0.8.0--0.9.0.sql",
+    name = "v0_9_0",
+    requires = ["v0_8_0"]
+);

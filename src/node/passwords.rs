@@ -7,7 +7,6 @@ pub(crate) use pg_ha_model::group::passwords::Place;
 use pg_ha_model::group::passwords::{self, Change, Passwords};
 use pgrx::PgSqlErrorCode as Code;
 
-use super::release::has_current_catalog;
 use super::{entries, identity};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{server, spi};
@@ -81,9 +80,9 @@ pub(crate) fn mask_if_stored(dsn: &str) -> String {
 }
 
 /// A password that the catalog has already is in the backups too. It stays, so that the doctor reports it until it is
-/// changed. Members of the previous release read only the catalog, and are gone once that has been updated.
+/// changed.
 fn is_worth_concealing(dsn: &str) -> SqlResult<bool> {
-    let Some(secrets) = passwords::secrets(dsn).filter(|_| has_current_catalog()) else {
+    let Some(secrets) = passwords::secrets(dsn) else {
         return Ok(false);
     };
     Ok(stored_dsns()?

@@ -30,21 +30,26 @@ fn installed() -> Option<Release> {
     installed
 }
 
-/// The state of this database's catalog. In a transaction; needs no privilege and no snapshot.
-pub(crate) fn catalog_state() -> CatalogState {
+/// The release of this database's catalog; None without one, or while a script of ours runs. Code that uses a new
+/// object first asks `catalog_release() > Some(Release::PREVIOUS)`. In a transaction; needs no privilege and no snapshot.
+pub(crate) fn catalog_release() -> Option<Release> {
+    // The server records the new version before it runs the script, which may be one that creates everything.
     if server::runs_own_script() {
-        // The server records the new version before it runs the script, which may be one that creates everything.
-        return CatalogState::Outdated;
+        None
+    } else {
+        installed()
     }
-    CatalogState::of(installed())
 }
 
-/// Whether this database has a catalog that the library works on: the previous one or the current one.
+/// The state of this database's catalog, on the same conditions.
+pub(crate) fn catalog_state() -> CatalogState {
+    match catalog_release() {
+        None if server::runs_own_script() => CatalogState::Outdated,
+        release => CatalogState::of(release),
+    }
+}
+
+/// Whether this database has a catalog that the library works on: that of [`Release::PREVIOUS`], or the current one.
 pub(crate) fn has_catalog() -> bool {
     catalog_state() >= CatalogState::Previous
-}
-
-/// Whether the catalog is newer than that of [`Release::PREVIOUS`].
-pub(crate) fn has_current_catalog() -> bool {
-    catalog_state() == CatalogState::Current
 }

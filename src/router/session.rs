@@ -414,6 +414,14 @@ fn pin_committed_changes(pins: &mut Pins) {
 #[pg_guard]
 extern "C-unwind" fn report() {
     let mut reported = REPORTED.take();
+    if reported.lasting.is_none() && !crate::guc::client_version::is_named() {
+        pgrx::ereport!(
+            PgLogLevel::FATAL,
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            pg_ha_model::TooOld::without_version("the router").to_string(),
+            pg_ha_model::TooOld::DETAIL
+        );
+    }
     if reported.lasting.is_none()
         && fence::awaits_first_opening()
         && !(shared_listener::is_active() || standalone::is_check_connection())
@@ -617,10 +625,7 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
                 DROPPED_STATEMENTS.fetch_or(!matches!(suffix, Some(None | Some(b"unused"))), Relaxed);
             }
             NodeTag::T_DiscardStmt => match (*node.cast::<pg_sys::DiscardStmt>()).target {
-                DiscardMode::DISCARD_SEQUENCES => {
-                    directive::refuse_old_order();
-                    return Some(AfterStep::new(sequences::discard));
-                }
+                DiscardMode::DISCARD_SEQUENCES => return Some(AfterStep::new(sequences::discard)),
                 DiscardMode::DISCARD_ALL => {
                     note(SETTINGS | LISTENS | LOCKS | TEMPORARY);
                     DROPPED_STATEMENTS.store(true, Relaxed);

@@ -15,7 +15,6 @@ use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
 use crate::node::peer::connection::parse_dsn;
-use crate::node::release::has_current_catalog;
 use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
 use crate::pg::{server, spi, xact};
 use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
@@ -121,7 +120,7 @@ pub(crate) fn witness_create(name: String, dsn: String, region: Option<String>) 
 fn register(local: &Node, node: &Node, kind: &'static str) -> SqlResult<i32> {
     let id = node.node_id.unsigned_abs();
     // Until the new member answers, its lines are not known. The supervisor reports a failure.
-    let _adopted = has_current_catalog().then(access::adopt);
+    let _adopted = access::adopt();
     // A group of one is bootstrapped without these, because no other member had to reach it.
     set(local.node_id, "dsn", local.dsn.clone())?;
     set(local.node_id, "region", local.region.clone().unwrap_or_default())?;

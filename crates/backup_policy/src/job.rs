@@ -1,6 +1,6 @@
 //! The messages between a server and the program `pg_ha_backup` of the same installation. The server passes a
 //! [`Request`] as an argument, and the program prints one [`Message`] per line. Between an upgrade of the files and the
-//! restart, the server is of the previous release, so later fields have defaults.
+//! restart, the server is of `Release::PREVIOUS`, so later fields have defaults.
 
 use serde::{Deserialize, Serialize};
 

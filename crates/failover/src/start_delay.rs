@@ -10,7 +10,7 @@ pub const SETTING: SettingInfo = SettingInfo {
     default: FOR_EVER,
     description: "How long a restarted site that reaches no other region refuses writes, 0 to 24h, or -1 for ever (failover_scope = region).",
 };
-/// Its entry, which is absent until it is set. The default is stored too, since the previous release has another.
+/// Its entry, which is absent until it is set.
 pub const KEY: &str = "settings.isolated_start_delay";
 
 const FOR_EVER: &str = "-1";

@@ -1,5 +1,5 @@
-//! The group setting `sync_strict`. The state has a boolean for `on`, which the previous release knows too. While that is
-//! false, an entry tells `auto` from `off`.
+//! The group setting `sync_strict`. The state has a boolean for `on`. While that is false, an entry
+//! tells `auto` from `off`.
 //!
 //! Under `auto`, commits wait for one standby if the primary has two that could confirm them. A standby counts once it has
 //! streamed, which its own entry records with the generation. So a forced promotion lifts the wait until a standby streams.
@@ -16,7 +16,7 @@ pub const SETTING: SettingInfo = SettingInfo {
     default: AUTO,
     description: "Whether commits wait for absent standbys: auto (for one, if the primary has two), on (for sync_count), off.",
 };
-/// Its entry. It is absent until all members know `auto`, unless `off` was asked for.
+/// Its entry. It is absent until a primary stores the default, unless `off` was asked for.
 pub const KEY: &str = "settings.sync_strict";
 pub const AUTO: &str = "auto";
 const OFF: &str = "off";
@@ -68,7 +68,7 @@ impl Strictness {
     pub(crate) fn next_command(self, state: &GroupState) -> Option<Command> {
         let entry = match (self, state.entries.get(KEY)) {
             (Strictness::Off, found) if found != Some(OFF) => Some(set_entry(state, KEY, Some(OFF))),
-            // The primary sets it, when all members know it.
+            // The primary sets the entry.
             (Strictness::Auto, Some(OFF)) => Some(set_entry(state, KEY, None)),
             (Strictness::Auto, _) => count_next_member(state),
             _ => None,
@@ -83,15 +83,15 @@ impl Strictness {
     }
 }
 
-/// Whether the entry becomes [`AUTO`] as soon as all members know that value.
+/// Whether the entry becomes [`AUTO`] as soon as the group has a primary.
 pub fn awaits_auto(state: &GroupState) -> bool {
     state.entries.get(KEY).is_none()
 }
 
 /// Its value, as it is shown.
-pub fn shown(state: &GroupState, all_know_auto: bool) -> &'static str {
+pub fn shown(state: &GroupState) -> &'static str {
     match Strictness::of(state) {
-        Strictness::Off if all_know_auto && awaits_auto(state) => AUTO,
+        Strictness::Off if awaits_auto(state) => AUTO,
         acting => acting.as_str(),
     }
 }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn each_value_follows_each_other_and_auto_needs_all_members() {
+    fn each_value_follows_each_other() {
         let values = ["auto", "on", "off"];
         for (first, second) in values
             .iter()
@@ -291,13 +291,13 @@ mod tests {
             let mut state = group(&[2, 3]);
             for value in [first, second] {
                 set(&mut state, Strictness::parse(value).unwrap());
-                assert_eq!(shown(&state, true), value);
+                assert_eq!(shown(&state), value);
             }
         }
-        let mut mixed = group(&[]);
-        mixed.entries.remove(KEY);
-        set(&mut mixed, Strictness::Auto);
-        assert_eq!(shown(&mixed, false), "off");
-        assert!(awaits_auto(&mixed) && Strictness::parse("maybe").is_err());
+        let mut without_entry = group(&[]);
+        without_entry.entries.remove(KEY);
+        set(&mut without_entry, Strictness::Auto);
+        assert_eq!(shown(&without_entry), "auto");
+        assert!(awaits_auto(&without_entry) && Strictness::parse("maybe").is_err());
     }
 }

@@ -1,4 +1,4 @@
--- The `Facts` of a join's source, as JSON. It needs no privilege, and runs on the previous release too.
+-- The `Facts` of a join's source, as JSON. It needs no privilege.
 WITH relations AS (
     SELECT c.oid, c.relkind, c.relpersistence, c.relreplident, pg_catalog.format('%I.%I', n.nspname, c.relname) AS name
       FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace

@@ -14,12 +14,7 @@ pub struct Applicant {
     pub name: String,
     pub id: i32,
     pub system_identifier: String,
-    /// Both are always true. Otherwise `Release::PREVIOUS` would refuse the applicant.
-    #[serde(default)]
-    pub knows_write_sets: bool,
-    #[serde(default)]
-    pub knows_synchronous: bool,
-    /// It has asked its caller for a consistency level, if the cluster needs one.
+    /// Always true, and never read. Otherwise `Release::PREVIOUS` would refuse a first join.
     #[serde(default)]
     pub knows_terms: bool,
     /// Where a group can ask how the join stands. An applicant that gives it also sends [`Request::Confirm`].
@@ -178,8 +173,6 @@ pub struct Description {
     pub joins: Vec<Join>,
     pub parted: Vec<Parted>,
     pub capacity: Capacity,
-    /// Always true. Otherwise `Release::PREVIOUS` would not send [`Request::Confirm`].
-    pub watches_joins: bool,
     /// Its own join has failed, or cannot reach a group.
     pub is_stalled: bool,
     /// Multi-master is neither dormant nor awake while it wakes.
@@ -190,8 +183,7 @@ pub struct Description {
     /// The node for which DDL is suspended.
     pub suspended_by: Option<String>,
     pub ddl_position: Option<i64>,
-    /// None on the previous catalog.
-    pub choices: Option<Choices>,
+    pub choices: Choices,
     /// The unlogged relations that are declared local.
     pub local_unlogged: Vec<String>,
     /// It has joined for a major upgrade, and refuses writes until it gets the clients.

@@ -17,13 +17,6 @@ pub struct Access {
     pub objects: Vec<SharedObject>,
     pub connection_limit: Option<i32>,
     pub server_version: u32,
-    /// `Release::PREVIOUS` requires these three, and does not use them.
-    #[serde(skip_deserializing, rename = "owner")]
-    pub unused_owner: String,
-    #[serde(skip_deserializing, rename = "memberships")]
-    pub unused_memberships: [(); 0],
-    #[serde(skip_deserializing, rename = "grants")]
-    pub unused_grants: [(); 0],
 }
 
 #[derive(Default, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -74,7 +74,7 @@ fn require_among(argument: &str, value: Option<&str>, valid: &[&str]) -> Result<
 /// Whether the cluster has a level that a further group or database inherits. Groups that subscribe to each other without
 /// one are `eventual`.
 pub fn has_level(source: &Description, facts: &Facts) -> bool {
-    let choices = source.choices.unwrap_or_default();
+    let choices = source.choices;
     if source.providers.is_empty() {
         choices.has_level || facts.level != EVENTUAL
     } else {
@@ -115,7 +115,7 @@ pub fn decide(
     });
     if is_upgrade && wish.consistency.is_none() && (!inherits || is_undecided) {
         terms.push(Term::DeferLevel);
-        return require_able(source, facts, terms);
+        return require_able(facts, terms);
     }
     let Some(level) = wish.consistency.as_ref().or(inherits.then_some(&facts.level)) else {
         let mut refusal = no_level(facts);
@@ -133,11 +133,11 @@ pub fn decide(
     }
     terms.extend(is_first.then_some(Term::SendLargeObjects));
     terms.push(Term::Level(level.clone()));
-    require_able(source, facts, terms)
+    require_able(facts, terms)
 }
 
-/// Refuses terms that the source cannot meet. One on the previous catalog meets only those that change nothing.
-fn require_able(source: &Description, facts: &Facts, terms: Vec<Term>) -> Result<Vec<Term>, Finding> {
+/// Refuses terms that the source cannot meet.
+fn require_able(facts: &Facts, terms: Vec<Term>) -> Result<Vec<Term>, Finding> {
     let changes_level = terms
         .iter()
         .any(|term| matches!(term, Term::Level(level) if *level != facts.level));
@@ -149,23 +149,11 @@ fn require_able(source: &Description, facts: &Facts, terms: Vec<Term>) -> Result
             "Run ha.set_schema_mode('automatic') on the cluster first, or choose eventual.",
         ));
     }
-    let changes_tables = terms.iter().any(|term| matches!(term, Term::MakeLogged(_)));
-    if source.choices.is_none() && (changes_level || changes_tables) {
-        return Err(finding(
-            "55000",
-            format!(
-                "a join cannot change the level or the unlogged tables of group \"{}\"",
-                source.name()
-            ),
-            "Its extension \"pg_ha\" has the previous version.".to_owned(),
-            "Upgrade pg_ha there, and run ALTER EXTENSION pg_ha UPDATE. Or call ha.set_consistency() and ALTER TABLE ... SET LOGGED there yourself.",
-        ));
-    }
     Ok(terms)
 }
 
 /// The refusal of a first join without a level, with the price of each.
-pub fn no_level(facts: &Facts) -> Finding {
+fn no_level(facts: &Facts) -> Finding {
     let mut detail = "\
         synchronous: as one server. Each commit waits a round trip. A group that is cut off neither writes nor reads; \
         if it wrote last, it goes on instead, and the others wait for it or for you.\n\

@@ -10,10 +10,10 @@ pub struct Release {
 }
 
 impl Release {
-    pub const CURRENT: Release = Release { major: 0, minor: 8 };
+    pub const CURRENT: Release = Release { major: 0, minor: 9 };
     /// The oldest release whose programs work with this one. Code that exists for it asks for this name, so that the
     /// next release finds that code.
-    pub const PREVIOUS: Release = Release { major: 0, minor: 7 };
+    pub const PREVIOUS: Release = Release { major: 0, minor: 8 };
 
     /// The release of a version such as `1.4.1`. None for any other text, such as the empty one of a node that has not
     /// answered yet.
@@ -30,7 +30,7 @@ impl Release {
     }
 }
 
-/// Its first version, such as `0.8.0`.
+/// Its first version, such as `0.9.0`.
 impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.0", self.major, self.minor)

@@ -1,10 +1,9 @@
-//! The refusal of a program that is older than the previous release: a member, a group, a server, a router or a command.
+//! The refusal of a program that is older than [`Release::PREVIOUS`]: a member, a group, a server, a router or a command.
 
 use crate::Release;
 use crate::marker::TOO_OLD;
 
-/// The hidden setting in which a router or a command names its version to a server. [`Release::PREVIOUS`] would reject an
-/// unknown one with the prefix `ha`.
+/// The hidden setting in which a router or a command names its version to a server.
 pub const VERSION_SETTING: &str = "pg_ha.client_version";
 
 /// A program that this release does not work with.

@@ -174,9 +174,8 @@ impl Pins {
     }
 }
 
-/// The flags by which a router of [`pg_ha_model::Release::PREVIOUS`] learns that a backend answers questions, reports pins at
-/// once, and counts the statements in its tags.
-pub const ABILITIES: u16 = 512 | 4096 | 8192;
+/// Flags that are always set, and never read. A router of [`pg_ha_model::Release::PREVIOUS`] refuses a backend without them.
+const ABILITIES: u16 = 512 | 4096 | 8192;
 
 /// A backend's report. It is sent only when something has changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -223,21 +222,19 @@ pub struct BackendReport<'a> {
     pub acts_elsewhere: bool,
     /// It tags its commits from the next request on. Sent once, and again when the WAL has moved far.
     pub bookmark: Option<Bookmark>,
-    /// It lacks one of the [`ABILITIES`].
-    pub is_too_old: bool,
     /// Its server, if that is a primary. Sent once.
     pub server_run: Option<ServerRun>,
-    /// The version of its library. Sent once; [`pg_ha_model::Release::PREVIOUS`] sends none.
+    /// The version of its library. Sent once, unless the server is too old.
     pub version: Option<&'a str>,
 }
 
 impl<'a> BackendReport<'a> {
     /// Refuses the server of a first report if it is too old.
     pub fn require_release(&self) -> Result<(), TooOld> {
-        if self.is_too_old {
-            return Err(TooOld::without_version("the server"));
-        }
-        require_release("the server", self.version.unwrap_or_default())
+        let version = self
+            .version
+            .ok_or_else(|| TooOld::without_version("the server"))?;
+        require_release("the server", version)
     }
 
     /// The value of the ParameterStatus message.
@@ -253,11 +250,10 @@ impl<'a> BackendReport<'a> {
             (256, self.was_notified),
             (1024, self.retry),
             (2048, self.acts_elsewhere),
-            (ABILITIES, !self.is_too_old),
         ];
         let flags = flags
             .iter()
-            .fold(0, |all, (bits, is_set)| all | (bits * u16::from(*is_set)));
+            .fold(ABILITIES, |all, (bits, is_set)| all | (bits * u16::from(*is_set)));
         let state = self.state.unwrap_or_default();
         let mut text = String::with_capacity(128 + state.len() + self.sequences.len());
         for number in [self.pins.0.into(), flags.into(), self.position] {
@@ -331,7 +327,6 @@ impl<'a> BackendReport<'a> {
             retry: flags & 1024 != 0,
             acts_elsewhere: flags & 2048 != 0,
             bookmark: marked('!').and_then(Bookmark::decode),
-            is_too_old: flags & u64::from(ABILITIES) != u64::from(ABILITIES),
             server_run: marked('@').and_then(ServerRun::decode),
             version: marked('='),
         })
@@ -401,7 +396,7 @@ mod tests {
         for (text, passes) in [
             ("0 0 0 ", false),
             ("0 600 0  a 0 b  0 0", false),
-            ("0 3600 0  a 0 b  0 0", true),
+            ("0 3600 0  a 0 b  0 0", false),
             ("0 3600 0  a 0 b  0 0 =0.0.9", false),
             ("0 3600 0  a 0 b  0 0 =99.0.0", true),
         ] {

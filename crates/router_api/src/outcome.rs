@@ -205,8 +205,6 @@ impl Tag {
     pub const DREW_VALUES: u8 = 8;
     /// The request goes on after this commit: it is within a statement, before the last of a text, or chained.
     pub const PARTIAL: u8 = 16;
-    /// Never stored. The tag ends before its count of statements, as release 0.6.0 has written it.
-    pub const UNCOUNTED: u8 = 128;
     /// The length of the fields before the count of statements.
     const FIXED_LENGTH: usize = 29;
     /// In place of a count, says that four bytes with it follow. A usual tag so takes no more WAL than its fixed fields.
@@ -245,8 +243,8 @@ impl Tag {
         let (request, rest) = rest.split_first_chunk()?;
         let (results, rest) = rest.split_first_chunk()?;
         let (rows, rest) = rest.split_first_chunk()?;
-        let is_counted = !rest.is_empty();
         let (statements, rest) = match rest {
+            // As release 0.6.0 has stored it.
             [] => (0, rest),
             [Tag::LONG_COUNT, rest @ ..] => {
                 let (count, rest) = rest.split_first_chunk()?;
@@ -255,7 +253,7 @@ impl Tag {
             [count, rest @ ..] => (u32::from(*count), rest),
         };
         let mut completion = Completion::of(verb, u64::from_le_bytes(*rows));
-        if verb == Completion::NAMED && is_counted {
+        if verb == Completion::NAMED && !rest.is_empty() {
             CStr::from_bytes_until_nul(rest)
                 .ok()?
                 .to_str()
@@ -267,7 +265,7 @@ impl Tag {
             request: u32::from_le_bytes(*request),
             completion,
             results: u32::from_le_bytes(*results),
-            flags: if is_counted { flags } else { flags | Tag::UNCOUNTED },
+            flags,
             statements,
         })
     }
@@ -357,12 +355,7 @@ mod tests {
         let stored = b"ha1\x08I\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\x03\0\0\0\x02\x01\0\0\0\0\0\0";
         assert!(tag.encode().starts_with(stored));
         assert!((0..stored.len()).all(|length| Tag::decode(&stored[..length]).is_none()));
-        // A tag that is not found would say that its request has not committed.
-        let uncounted = Tag {
-            flags: tag.flags | Tag::UNCOUNTED,
-            ..tag.clone()
-        };
-        assert_eq!(Tag::decode(stored), Some(uncounted));
+        assert_eq!(Tag::decode(stored), Some(tag.clone()));
         for (statements, completion, appended) in [
             (2, &b"INSERT 0 258\0"[..], &b"\x02"[..]),
             (255, b"COMMIT\0", b"\xff\xff\0\0\0"),

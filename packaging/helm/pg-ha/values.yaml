@@ -5,7 +5,7 @@ image:
   # Where you have pushed the image.
   repository: localhost/pg_ha
   # A tag of another major version of PostgreSQL cannot start on the existing volumes.
-  tag: 0.8.0-pg15
+  tag: 0.9.0-pg15
   pullPolicy: IfNotPresent
   # Names of Secrets.
   pullSecrets: []

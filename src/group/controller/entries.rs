@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use pg_ha_failover::retirement::is_retired;
 use pg_ha_failover::{ServerRole, strictness};
 use pg_ha_model::group::{Command, DELAYED, Entries};
-use pg_ha_model::{NodeId, Release};
 
 use super::Controller;
 use super::log_throttle::log_once;
@@ -54,28 +53,10 @@ impl Controller {
         self.with_core(|core| core.propose(command));
     }
 
-    /// Whether every other member is known to run a later release than the previous one.
-    pub(super) fn are_all_upgraded(&self) -> bool {
-        let state = self.view.state();
-        state.is_some_and(|state| state.members.keys().all(|node| self.is_upgraded(*node)))
-    }
-
-    /// Whether a member is known to run this release.
-    pub(super) fn is_upgraded(&self, node: NodeId) -> bool {
-        let peer = self.view.peer_status.get(&node);
-        self.view
-            .local
-            .as_ref()
-            .is_some_and(|local| local.me.node == node)
-            || peer.and_then(|peer| Release::of(&peer.member_status.extension_version))
-                > Some(Release::PREVIOUS)
-    }
-
-    /// Lets `sync_strict = auto` act once all members know it.
+    /// Stores the default of `sync_strict` in a group that has no entry for it.
     pub(super) fn maintain_strictness(&mut self) {
         let is_due = self.view.status.role == ServerRole::Primary
-            && self.view.state().is_some_and(strictness::awaits_auto)
-            && self.are_all_upgraded();
+            && self.view.state().is_some_and(strictness::awaits_auto);
         if is_due {
             self.propose_entry(strictness::KEY, Some(strictness::AUTO.to_owned()));
         }

@@ -12,7 +12,7 @@ use super::application_name;
 use super::self_check::SelfCheck;
 use super::streams::followers;
 use super::sync_standby_names::SyncStandbyNames;
-use super::transport::packet::{Abilities, LimitsReport, MemberStatus, RouterReport, StopReport};
+use super::transport::packet::{LimitsReport, MemberStatus, RouterReport, StopReport};
 use crate::group::rejoin::journal::{self, Incomplete};
 use crate::group::{recovery_settings, run_id, settings};
 use crate::pg::wal::{self, Checkpoint, files, torn_record};
@@ -383,7 +383,6 @@ pub(super) fn member_status(status: &ServerStatus, observer: &mut Observer) -> M
         stop: observer.stop.clone(),
         awaited_segment: torn_record::awaited_segment().map(|start| start.0),
         concerns: Some(crate::group::concerns::current()),
-        abilities: Abilities::default(),
         limits: observer.limits,
         access: observer.access,
         wants_checkpoint: observer.wants_checkpoint,

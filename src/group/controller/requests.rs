@@ -104,11 +104,7 @@ impl Controller {
             // A node of another group.
             return Ok(Handling::Answer(Value::Bool(false)));
         };
-        let may_be_old = |member: &Member| {
-            let has_log = member.raft_role == RaftRole::Voter || state.has_held_log(member.id);
-            has_log && !self.is_upgraded(member.id.node)
-        };
-        plan::set_reporting(&local.core, target.id.node, is_on, may_be_old).map(Handling::Submit)
+        plan::set_reporting(&local.core, target.id.node, is_on).map(Handling::Submit)
     }
 
     fn dispatch(&mut self, request: Request) -> Result<Handling, RequestError> {
@@ -185,7 +181,7 @@ impl Controller {
             Request::ExplainPromotion => Answer(json!(force::explain(core?, is_forcing)?)),
             Request::Explain(faults) => Answer(self.candidates(faults)?),
             Request::ExplainCommits => Answer(json!(commits::notice(core?.view()))),
-            Request::Settings => Answer(settings(state?, self.are_all_upgraded())),
+            Request::Settings => Answer(settings(state?)),
             Request::History => Answer(history(state?)),
             Request::Members => Answer(self.member_infos()?),
             Request::GroupStatus => Answer(json!(self.group_status())),
@@ -292,13 +288,10 @@ fn set_member(state: &GroupState, node_id: u32, option: &str, value: &str) -> Re
     plan::set_member(state, member.id.node, option, value).map(Handling::Submit)
 }
 
-fn settings(state: &GroupState, are_all_upgraded: bool) -> Value {
+fn settings(state: &GroupState) -> Value {
     let values = SETTINGS.map(|info| {
         if info.name == strictness::SETTING.name {
-            (
-                strictness::SETTING,
-                Some(strictness::shown(state, are_all_upgraded).to_owned()),
-            )
+            (strictness::SETTING, Some(strictness::shown(state).to_owned()))
         } else {
             (info, state.settings.get(info.name))
         }

@@ -1,13 +1,13 @@
 //! The controller's part in a [restore of the whole group](pg_ha_failover::restore).
 
 use pg_ha_backup_policy::group_restore::{Standing, Step};
+use pg_ha_failover::ServerRole;
 use pg_ha_failover::member::MemberLoop;
 use pg_ha_failover::request::{Plan, RequestError, no_member, plan};
 use pg_ha_failover::retirement::{LINEAGE, is_retired};
 use pg_ha_failover::slots::protocol::KnownSlot;
-use pg_ha_failover::{ServerRole, strictness};
-use pg_ha_model::group::{GroupState, Member, RestoreAttempt, RestoreCommand, RestoreStage, Restored};
-use pg_ha_model::{Release, Timeline};
+use pg_ha_model::Timeline;
+use pg_ha_model::group::{GroupState, RestoreAttempt, RestoreCommand, RestoreStage, Restored};
 
 use super::log_throttle::log_once;
 use super::{LocalMember, View};
@@ -64,7 +64,7 @@ pub(super) fn standing(view: &View) -> Result<Standing, RequestError> {
         timeline: state.history.last().map_or(1, |row| row.timeline.0),
         last_timeline: state.last_timeline.0,
         replayed: (status.end.timeline.0, replayed.0),
-        obstacle: obstacle(view, local, state).map(|(detail, hint)| (detail, hint.to_owned())),
+        obstacle: obstacle(local, state).map(|(detail, hint)| (detail, hint.to_owned())),
         delayed: delayed.map(|member| member.name.clone()).collect(),
         was_upgraded: state.entries.get(LINEAGE).is_some(),
         ..Standing::default()
@@ -72,14 +72,7 @@ pub(super) fn standing(view: &View) -> Result<Standing, RequestError> {
 }
 
 /// Why this member cannot restore the group, and what to do.
-fn obstacle(view: &View, local: &LocalMember, state: &GroupState) -> Option<(String, &'static str)> {
-    let is_outdated = |member: &&Member| {
-        match view.peer_status.get(&member.id.node) {
-            Some(peer) => Release::of(&peer.member_status.extension_version) <= Some(Release::PREVIOUS),
-            // That entry is written once all members have this release.
-            None => member.id.node != local.me.node && strictness::awaits_auto(state),
-        }
-    };
+fn obstacle(local: &LocalMember, state: &GroupState) -> Option<(String, &'static str)> {
     let own = state.members.get(&local.me.node);
     if let Some(why) = &local.membership.left_behind {
         Some((
@@ -93,12 +86,7 @@ fn obstacle(view: &View, local: &LocalMember, state: &GroupState) -> Option<(Str
         let detail = "This member would become the primary, and a failover may not choose it.";
         Some((detail.to_owned(), "Run the command on the primary's host."))
     } else {
-        let member = state.members.values().find(is_outdated)?;
-        let detail = format!(
-            "Member \"{}\" is not known to run this release of pg_ha.",
-            member.name
-        );
-        Some((detail, "Upgrade and start it first, or remove it."))
+        None
     }
 }
 

@@ -19,12 +19,12 @@ use pg_ha_failover::ServerRole;
 use pg_ha_failover::member::MemberLoop;
 use pg_ha_failover::slots::bridge::Demand;
 use pg_ha_failover::slots::protocol::KnownSlot;
-use pg_ha_failover::slots::server::{Releases, SlotCommand, SlotCopy, SlotObservation};
+use pg_ha_failover::slots::server::{SlotCommand, SlotCopy, SlotObservation};
 use pg_ha_failover::slots::shortfall::Cause;
 use pg_ha_failover::slots::sync::{MAX_STEPS, SILENCE};
 use pg_ha_failover::slots::wal::LocalWal;
 use pg_ha_failover::slots::{Holdback, holds};
-use pg_ha_model::{Lsn, NodeId, Release};
+use pg_ha_model::{Lsn, NodeId};
 use pgrx::prelude::*;
 
 use super::log_throttle::log_once;
@@ -100,7 +100,6 @@ impl SlotTask {
             return false;
         };
         self.bridge.start(view);
-        let releases = releases(view);
         let Some(core) = view.local.as_mut().map(|local| &mut local.core) else {
             self.bridge.step(role, Demand::Unknown);
             return false;
@@ -114,7 +113,7 @@ impl SlotTask {
             .drain(..)
             .for_each(|member| core.slots_mut().release_member(member));
         for _ in 0..MAX_STEPS {
-            let commands = self.step_machine(core, released, releases);
+            let commands = self.step_machine(core, released);
             self.bridge.step(role, core.slots().demand());
             if commands.is_empty() || !self.perform_all(core, &commands) {
                 break;
@@ -130,7 +129,7 @@ impl SlotTask {
         is_awaited
     }
 
-    fn step_machine(&mut self, core: &mut MemberLoop, released: Lsn, releases: Releases) -> Vec<SlotCommand> {
+    fn step_machine(&mut self, core: &mut MemberLoop, released: Lsn) -> Vec<SlotCommand> {
         let stored = self.stored.get_or_insert_with(|| Stored {
             managed: state::list().map(BTreeSet::from_iter),
             known: state::primary_slots(),
@@ -173,7 +172,6 @@ impl SlotTask {
             },
             has_native_sync: server::setting("sync_replication_slots").is_some_and(|value| value == "on"),
             allows_standby_slots: server::version_number() >= 160_000,
-            releases,
         })
     }
 
@@ -278,23 +276,6 @@ impl SlotTask {
                 ));
             }
         }
-    }
-}
-
-fn releases(view: &View) -> Releases {
-    let mut heard = view
-        .peer_status
-        .values()
-        .map(|peer| Release::of(&peer.member_status.extension_version));
-    if heard.any(|release| release == Some(Release::PREVIOUS)) {
-        Releases::Mixed
-    } else if view
-        .state()
-        .is_some_and(|state| view.peer_status.len() + 1 >= state.members.len())
-    {
-        Releases::Current
-    } else {
-        Releases::Unknown
     }
 }
 

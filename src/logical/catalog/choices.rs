@@ -1,19 +1,18 @@
-//! The owner's [`Choices`] in `ha.schema_state`, and `ha.local_unlogged`. The previous catalog has neither, so there nothing
-//! is chosen or stored.
+//! The owner's [`Choices`] in `ha.schema_state`, and `ha.local_unlogged`.
 
 use pg_ha_join::terms::Choices;
 use pgrx::pg_sys::Oid;
 
 use super::membership::extension_relation;
 use super::schema_mode;
-use crate::node::release::has_current_catalog;
+use crate::node::release::has_catalog;
 use crate::pg::spi::{Error, execute, read};
 use crate::pg::{systable, xact};
 use crate::shmem;
 
 /// The choices, and whether this group awaits its clients.
 fn stored() -> Option<(Choices, bool)> {
-    let table = extension_relation(c"schema_state").filter(|_| has_current_catalog())?;
+    let table = extension_relation(c"schema_state").filter(|_| has_catalog())?;
     let mut found = None;
     systable::each(table, |row| {
         let choices = Choices {
@@ -103,9 +102,6 @@ pub(crate) fn reset() -> Result<(), Error> {
 
 /// The unlogged relations that are declared local, quoted and qualified. Needs a superuser.
 pub(crate) fn local_unlogged() -> Result<Vec<String>, Error> {
-    if !has_current_catalog() {
-        return Ok(Vec::new());
-    }
     read(
         "SELECT format('%I.%I', nspname, relname) FROM ha.local_unlogged JOIN pg_class c ON c.oid = relation \
            JOIN pg_namespace n ON n.oid = relnamespace WHERE relpersistence = 'u'",
@@ -116,7 +112,7 @@ pub(crate) fn local_unlogged() -> Result<Vec<String>, Error> {
 
 /// Declares those of these relations local that are unlogged. Needs a superuser.
 pub(crate) fn declare_local(relations: Vec<Oid>) -> Result<(), Error> {
-    if has_current_catalog() && !relations.is_empty() {
+    if !relations.is_empty() {
         let sql = "INSERT INTO ha.local_unlogged SELECT oid FROM pg_class WHERE oid = ANY ($1) AND relpersistence = 'u' \
                    ON CONFLICT DO NOTHING";
         execute(sql, &[relations.into()])?;

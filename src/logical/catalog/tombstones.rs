@@ -7,7 +7,6 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pgrx::pg_sys::Oid;
 
-use crate::node::release::has_current_catalog;
 use crate::pg::origin::ADVANCED;
 use crate::pg::server;
 use crate::pg::spi::{Error, execute, read, read_one};
@@ -256,20 +255,13 @@ pub(crate) fn counts() -> Result<Option<tombstone_hints::Counts>, Error> {
 
 /// Stores the times and tables of force-pruned tombstones durably.
 pub(crate) fn save_force_pruned(pruned: &[ForcePruned]) -> Result<(), Error> {
-    let (new_tables, more_tables) = if has_current_catalog() {
-        (
-            ", $2",
-            ", relations = CASE WHEN f.relations IS NOT NULL AND $2 IS NOT NULL \
-                                THEN ARRAY(SELECT DISTINCT pg_catalog.unnest(f.relations || $2)) END",
-        )
-    } else {
-        ("", "")
-    };
     for ForcePruned { node, up_to, tables } in pruned {
         execute(
             &format!(
-                "INSERT INTO ha.forgotten_deletes AS f VALUES ($1, {}{new_tables}) \
-                 ON CONFLICT (node_id) DO UPDATE SET up_to = greatest(f.up_to, excluded.up_to){more_tables}",
+                "INSERT INTO ha.forgotten_deletes AS f VALUES ($1, {}, $2) \
+                 ON CONFLICT (node_id) DO UPDATE SET up_to = greatest(f.up_to, excluded.up_to), \
+                     relations = CASE WHEN f.relations IS NOT NULL AND $2 IS NOT NULL \
+                                      THEN ARRAY(SELECT DISTINCT pg_catalog.unnest(f.relations || $2)) END",
                 time(*up_to)
             ),
             &[i32::from(*node).into(), tables.clone().into()],
@@ -287,14 +279,9 @@ pub(crate) fn publish_force_pruned(pruned: &[ForcePruned]) {
 
 /// What is stored of force-pruned tombstones; empty if that never happened.
 pub(crate) fn load_force_pruned() -> Result<Vec<ForcePruned>, Error> {
-    let tables = if has_current_catalog() {
-        "relations"
-    } else {
-        "NULL::oid[]"
-    };
     read(
         &format!(
-            "SELECT node_id, {}, {tables} FROM ha.forgotten_deletes",
+            "SELECT node_id, {}, relations FROM ha.forgotten_deletes",
             micros("up_to")
         ),
         &[],

@@ -62,7 +62,8 @@ pub(super) struct Shape {
     #[serde(default)]
     pub(super) is_withheld: bool,
     pub(super) has_merge_rules: bool,
-    /// Always true. Otherwise a repair by `Release::PREVIOUS` would not let rows exchange values.
+    /// Never read. `Release::PREVIOUS` requires the field.
+    #[serde(default)]
     has_repair_steps: bool,
     /// Ordered by name, since the nodes may have them in different orders.
     pub(super) columns: Vec<Column>,

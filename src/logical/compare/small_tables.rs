@@ -23,23 +23,18 @@ pub(super) fn equal_among(
     if tables.len() < 8 {
         return Ok(BTreeMap::new());
     }
-    // `Release::PREVIOUS` knows only the second. Any other error comes back in the comparison of the table that causes it.
-    let max_rate = guc::compare_max_rate();
-    for request in [Request::ShapeWithSums { max_rate }, Request::Shape] {
-        match compare(cluster, tables, groups, &request) {
-            Ok(equal) => return Ok(equal),
-            Err(_) => cluster.reset()?,
-        }
-    }
-    Ok(BTreeMap::new())
+    // An error comes back in the comparison of the table that causes it.
+    compare(cluster, tables, groups).or_else(|_| cluster.reset().map(|()| BTreeMap::new()))
 }
 
 fn compare(
     cluster: &mut Cluster,
     tables: &[String],
     groups: [usize; 2],
-    request: &Request,
 ) -> SqlResult<BTreeMap<String, Comparison>> {
+    let request = Request::ShapeWithSums {
+        max_rate: guc::compare_max_rate(),
+    };
     let queries = groups.map(|_| tables.iter().map(|table| request.query(table, 1)).collect());
     let mut equal = BTreeMap::new();
     let mut unread = BTreeMap::new();

@@ -72,7 +72,6 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
         Request::Reserve { applicant, dsn } => {
             require_reachable(&applicant, &dsn, &local)?;
             dormancy::explain::require_joinable()?;
-            terms::require_level_for(&applicant)?;
             horizon::note_finished()?;
             json(reserve(&applicant))
         }
@@ -147,14 +146,13 @@ fn describe(local: &Node) -> SqlResult<Description> {
         dumps_schema: server::encoding() == "UTF8",
         moved_to: move_clients::moved_to(),
         capacity: capacity::read()?,
-        watches_joins: true,
         is_stalled: join.is_some_and(|join| join.is_stalled()),
         is_dormant: state() == State::Dormant,
         is_awake: state() == State::Awake,
         is_reverting: dormancy::is_reverting()?,
         suspended_by: ddl_log::suspended_by(),
         ddl_position: Some(ddl_log::position()),
-        choices: choices::get(),
+        choices: choices::get().unwrap_or_default(),
         local_unlogged: choices::local_unlogged()?,
         awaits_clients: choices::awaits_clients(),
         applied_until: horizon::applied_until()?,

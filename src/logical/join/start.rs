@@ -160,10 +160,7 @@ fn check(members: &mut [GroupConnection], nodes: &[Node], wish: &Wish) -> SqlRes
     let sends_large_objects = settled
         .as_ref()
         .is_ok_and(|terms| terms.contains(&Term::SendLargeObjects))
-        && source
-            .about
-            .choices
-            .is_some_and(|choices| !choices.has_local_large_objects);
+        && !source.about.choices.has_local_large_objects;
     if sends_large_objects {
         inventory.large_objects = 0;
     }
@@ -258,8 +255,6 @@ fn try_reserve(
         name: name.to_owned(),
         id,
         system_identifier: server::system_identifier().to_string(),
-        knows_write_sets: true,
-        knows_synchronous: true,
         knows_terms: true,
         dsn: Some(dsn.to_owned()),
     };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pg_ha_join::request::{Applicant, Request};
+use pg_ha_join::request::Request;
 use pg_ha_join::terms::{self, EVENTUAL, Facts, Term, Wish};
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
@@ -15,7 +15,6 @@ use crate::logical::consistency::levels;
 use crate::logical::ddl::{lock, sets};
 use crate::logical::large_object::{capture, chunks};
 use crate::logical::sequence;
-use crate::node::release::has_current_catalog;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{relation, server, session, spi};
 
@@ -32,39 +31,24 @@ fn decide(source: &mut GroupConnection, wish: &Wish) -> SqlResult<Vec<Term>> {
 /// Returns the terms if the source could meet them. Changes nothing.
 pub(super) fn check(source: &mut GroupConnection, wish: &Wish) -> SqlResult<Vec<Term>> {
     let terms = decide(source, wish)?;
-    if terms.contains(&Term::DeferLevel) && !has_current_catalog() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot join for a major upgrade with the previous version of extension \"pg_ha\"",
-        )
-        .detail("This group could not keep clients from writing before they are moved.")
-        .hint("Run ALTER EXTENSION pg_ha UPDATE in this database."));
-    }
-    if source.about.choices.is_some() {
-        source.send(&Request::CheckTerms { terms: terms.clone() })?;
-    }
+    source.send(&Request::CheckTerms { terms: terms.clone() })?;
     Ok(terms)
 }
 
 /// Keeps the caller's wish for the join worker.
 pub(super) fn store(wish: &Wish) -> SqlResult<()> {
-    if has_current_catalog() {
-        let arguments = [
-            wish.consistency.as_deref().into(),
-            wish.unlogged.as_deref().into(),
-        ];
-        spi::execute(
-            "UPDATE ha.join_state SET consistency = $1, unlogged = $2",
-            &arguments,
-        )?;
-    }
+    let arguments = [
+        wish.consistency.as_deref().into(),
+        wish.unlogged.as_deref().into(),
+    ];
+    spi::execute(
+        "UPDATE ha.join_state SET consistency = $1, unlogged = $2",
+        &arguments,
+    )?;
     Ok(())
 }
 
 pub(super) fn stored() -> SqlResult<Wish> {
-    if !has_current_catalog() {
-        return Ok(Wish::default());
-    }
     let wish = spi::read_one("SELECT consistency, unlogged FROM ha.join_state", &[], |row| {
         Ok(Wish {
             consistency: row.maybe(1)?,
@@ -79,20 +63,18 @@ pub(super) fn stored() -> SqlResult<Wish> {
 pub(super) fn settle(source: &mut GroupConnection, joiner: &str, wish: &Wish) -> SqlResult<bool> {
     let terms = decide(source, wish)?;
     let defers_level = terms.contains(&Term::DeferLevel);
-    if source.about.choices.is_some() {
-        for term in terms {
-            let name = joiner.to_owned();
-            source.ask_within::<()>(&Request::MeetTerm { name, term }, LONGEST_TERM)?;
-        }
-        source.refresh()?;
+    for term in terms {
+        let name = joiner.to_owned();
+        source.ask_within::<()>(&Request::MeetTerm { name, term }, LONGEST_TERM)?;
     }
+    source.refresh()?;
     Ok(defers_level)
 }
 
 /// Gives the new node its source's choices.
 pub(super) fn adopt(source: &GroupConnection, defers_level: bool) -> SqlResult<()> {
     choices::change(|own| {
-        *own = source.about.choices.unwrap_or_default();
+        *own = source.about.choices;
         own.has_level |= !defers_level;
         own.defers_level = defers_level;
     })?;
@@ -108,20 +90,6 @@ fn unlogged_among(names: &[String]) -> SqlResult<Vec<Oid>> {
 
 pub(super) fn declare_local(names: &[String]) -> SqlResult<()> {
     Ok(choices::declare_local(unlogged_among(names)?)?)
-}
-
-/// Refuses the first join of a node of the previous release, which cannot name a level.
-pub(super) fn require_level_for(applicant: &Applicant) -> SqlResult<()> {
-    let lacks_level = choices::get().is_some_and(|choices| !choices.has_level)
-        && !write_sets::is_database_strict()
-        && !choices::has_provider();
-    if applicant.knows_terms || !lacks_level {
-        return Ok(());
-    }
-    let facts: Option<String> = spi::read_one(Facts::QUERY, &[], |row| row.get(1))?;
-    let facts = serde_json::from_str(&facts.unwrap_or_default()).map_err(invalid)?;
-    Err(Report::from(terms::no_level(&facts))
-        .hint("Call ha.set_consistency() on the cluster, or upgrade pg_ha on the new server."))
 }
 
 /// The source's side of [`check`].

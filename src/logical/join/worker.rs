@@ -54,8 +54,6 @@ impl Attempt {
             name: self.local.node_name.clone(),
             id: self.local.node_id,
             system_identifier: self.local.system_identifier.clone(),
-            knows_write_sets: true,
-            knows_synchronous: true,
             knows_terms: true,
             dsn: Some(self.local.dsn.clone()),
         }

@@ -6,8 +6,6 @@
 //! privileges. Those calls run as the table's owner if the subscriber may manage this node anyway. Otherwise they must not:
 //! the replication role writes the query, and could make the planner call its own functions. The executor checks read
 //! access later.
-//!
-//! The guard also expands tombstone batches for the copy of tombstones.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char};
@@ -102,8 +100,8 @@ fn require_current_subscriber() {
     }
 }
 
-/// For the COPY of a table's tombstones: its query, changed to return a row for each key of a batch. This is done on the
-/// provider because the command of `Release::PREVIOUS` reads the table as it is, and would miss those keys.
+/// For the COPY of a table's tombstones: its query, changed to return a row for each key of a batch. A subscriber of
+/// `Release::PREVIOUS` reads the table as it is, and would miss those keys.
 ///
 /// # Safety
 /// In a transaction with an active snapshot.

@@ -7,7 +7,6 @@ use pgrx::pg_sys::Oid;
 use super::{POLL_INTERVAL, announce_sequences, leftover_slots};
 use crate::group::access;
 use crate::logical::catalog::{pending_cleanup, row_versions};
-use crate::node::release::has_current_catalog;
 use crate::pg::bgworker;
 use crate::pg::error::{LastLogged, SqlResult};
 use crate::shmem::{databases, tombstone_hints, watermarks};
@@ -23,7 +22,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two purges while more than one batch is left.
 const PURGE_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The command changes the group's rules through the current catalog, and until then the members' files.
+/// Makes the members' marked lines the group's access rules. Returns whether nothing is left to do.
 fn adopt_access_rules() -> SqlResult<bool> {
     if databases::is_further() {
         return Ok(true);
@@ -32,7 +31,7 @@ fn adopt_access_rules() -> SqlResult<bool> {
     if access::own_lines().is_empty() {
         return Ok(false);
     }
-    Ok(bgworker::read(|| SqlResult::Ok(has_current_catalog()))? && access::adopt()?)
+    access::adopt()
 }
 
 pub(super) struct Chores {

@@ -33,7 +33,7 @@ pub(crate) fn undo(entry: &CleanupEntry, members: &[Node]) -> Result<(), PeerErr
         drop_slot(&entry.dsn, members, &entry.slot)?;
     }
     if !entry.forget.is_empty() {
-        let request = json!({"format": 1, "forget": entry.forget, "knows_databases": true}).to_string();
+        let request = json!({"format": 1, "forget": entry.forget}).to_string();
         connect(&entry.dsn)?.query("SELECT ha.node_exchange($1::jsonb)", &[&request])?;
     }
     pending_cleanup::done(&entry.dsn, &entry.slot);

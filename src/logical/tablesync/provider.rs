@@ -18,7 +18,7 @@ use crate::logical::apply::exec::target::{RemoteTable, Target};
 use crate::logical::catalog::copied_progress::{self, NodeProgress};
 use crate::logical::catalog::origins;
 use crate::logical::catalog::residency::Part;
-use crate::logical::catalog::tombstones::{ForcePruned, micros};
+use crate::logical::catalog::tombstones::{self, ForcePruned, micros};
 use crate::pg::relation::with_partitions;
 use crate::pg::walreceiver::{Connection, StreamError};
 
@@ -138,11 +138,10 @@ pub(super) fn begin_reading(connection: &mut Connection) -> Result<(), StreamErr
     connection.command(&commands.join("; "))
 }
 
-/// SQL for the oids of the tables and partitions that the entry `f` concerns. Null if that is not known, also in the
-/// previous catalog, which lacks the column.
-const PRUNED_TABLES: &str = "(SELECT pg_catalog.string_agg(coalesce(t.relid::oid, r::oid)::text, ' ') \
-       FROM pg_catalog.jsonb_array_elements_text(nullif(pg_catalog.to_jsonb(f) -> 'relations', 'null')) r \
-       LEFT JOIN pg_catalog.pg_partition_tree(r::oid) t ON true)";
+/// SQL for the oids of the tables and partitions that the entry `f` concerns. Null if that is not known.
+const PRUNED_TABLES: &str = "(SELECT pg_catalog.string_agg(coalesce(t.relid::oid, r)::text, ' ') \
+       FROM pg_catalog.unnest(f.relations) r \
+       LEFT JOIN pg_catalog.pg_partition_tree(r) t ON true)";
 
 /// Reads entries of a node, a time and the provider's tables.
 fn pruned(entries: &str) -> Result<Vec<ForcePruned>, Failure> {
@@ -378,7 +377,7 @@ impl ProviderTable {
             "COPY (SELECT {relation}::oid, key, step, at, node FROM {} \
                     WHERE relation = coalesce(pg_catalog.pg_partition_root({oid})::oid, {oid}::oid) \
                       AND key <> '' AND at IS NOT NULL) TO STDOUT",
-            tombstones_subquery(provider)
+            tombstones_subquery(tombstones::ENTRIES, provider)
         )
     }
 
@@ -394,7 +393,7 @@ impl ProviderTable {
               WHERE relation = ANY ({}) AND key = '' AND at IS NOT NULL AND node IS NOT NULL \
               ORDER BY c.oid, at DESC, deaths.node DESC, deaths.step DESC",
             micros("at"),
-            tombstones_subquery(provider),
+            tombstones_subquery("ha.dead_row_entries", provider),
             with_partitions(&self.oid.to_string())
         );
         let rows = connection.query(&query, 5).map_err(Failure::Refused)?;
@@ -465,13 +464,12 @@ impl ProviderTable {
 /// A TRUNCATE: the table's schema and name, the time (TimestampTz) and node, and the step.
 type Truncated = ((String, String), (i64, u16), u32);
 
-/// A subquery for the provider's tombstones, each with its version. The provider's copy guard recognizes its FROM clause
-/// and expands the batches.
-fn tombstones_subquery(provider: NodeId) -> String {
+/// A subquery for the provider's tombstones, each with its version. `entries` is SQL for their table.
+fn tombstones_subquery(entries: &str, provider: NodeId) -> String {
     format!(
         "(SELECT d.relation, d.key, d.step, coalesce(d.committed_at, pg_catalog.pg_xact_commit_timestamp(d.xmin)) AS at, \
                  CASE WHEN d.committed_at IS NULL THEN coalesce(o.node_id, {provider}) ELSE d.origin END AS node \
-            FROM ha.dead_row_entries d \
+            FROM {entries} d \
             LEFT JOIN ha.origin_ids o ON o.roident = (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident) deaths"
     )
 }

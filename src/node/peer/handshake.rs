@@ -41,10 +41,7 @@ pub(crate) struct Request {
     /// Uids of nodes that an earlier call added and that must be removed, because the caller aborted.
     #[serde(default)]
     pub(crate) forget: Vec<String>,
-    /// Always sent as true. Otherwise a further database of [`Release::PREVIOUS`] would refuse the caller.
-    #[serde(default)]
-    pub(crate) knows_databases: bool,
-    /// The version of the caller's library. [`Release::PREVIOUS`] sends none.
+    /// The version of the caller's library. Empty if the caller is no node.
     #[serde(default)]
     pub(crate) version: String,
 }
@@ -88,8 +85,10 @@ impl WriterStatus {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Response {
     pub(crate) format: u32,
-    /// Only [`Release::PREVIOUS`] reads these two.
+    /// Never read. [`Release::PREVIOUS`] requires these two.
+    #[serde(default)]
     pub(crate) protocol_min: u16,
+    #[serde(default)]
     pub(crate) protocol_max: u16,
     /// The version of its catalog. Its library is at least as new.
     pub(crate) extension_version: String,
@@ -153,7 +152,7 @@ pub(crate) fn parse_response(text: &str) -> SqlResult<Response> {
     serde_json::from_str(text).map_err(|error| invalid("response", &error))
 }
 
-/// For all but its stream, another group needs the catalog of the previous release, whatever its library is. A member of
+/// For all but its stream, another group needs the catalog of [`Release::PREVIOUS`], whatever its library is. A member of
 /// this group has this server's catalog, and the controller checks its library.
 pub(super) fn require_catalog(response: &Response) -> SqlResult<()> {
     let Some(node) = &response.node else {
@@ -179,7 +178,6 @@ fn serialize_request(request: &Request) -> SqlResult<String> {
         from: request.from.clone(),
         nodes: request.nodes.clone(),
         forget: request.forget.clone(),
-        knows_databases: true,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     })
     .map_err(|error| invalid("request", &error))

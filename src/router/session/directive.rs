@@ -11,8 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use pg_ha_model::TooOld;
-use pg_ha_router_api::directive::{BETWEEN_PREFIX, CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
+use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
@@ -155,15 +154,6 @@ fn change_channels(change: impl FnOnce()) {
     }
     note(LISTENS);
     change();
-}
-
-/// Refuses the order of a router that is too old. It would succeed and do nothing, and a client would run with the settings
-/// of another.
-pub(super) fn refuse_old_order() {
-    let text = client_statement();
-    if text.starts_with(BETWEEN_PREFIX.as_bytes()) && !is_carrier(text) {
-        Report::from(TooOld::without_version("the router")).raise();
-    }
 }
 
 fn await_position(position: u64) {

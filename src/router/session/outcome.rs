@@ -120,9 +120,6 @@ fn find(area: &Area, question: &Question) -> Answer {
             .map_or(ControlFlow::Continue(()), ControlFlow::Break)
     });
     match found {
-        Ok(Some((_, tag))) if tag.flags & Tag::UNCOUNTED != 0 => {
-            unknown("It has run on a release of pg_ha that this one does not work with.")
-        }
         // SAFETY: in a transaction. The id is in this server's WAL, so it is not in the future, and no process has it.
         Ok(Some((xid, tag))) if unsafe { pg_sys::TransactionIdDidCommit(xid) } => Answer::Committed(tag, end),
         Ok(Some((_, tag))) if tag.flags & Tag::PARTIAL != 0 => {

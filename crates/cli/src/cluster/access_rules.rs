@@ -21,9 +21,9 @@ const CONFLICT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A change of a list. Making it twice is the same as making it once.
 pub(crate) type Edit<'a> = &'a dyn Fn(&mut Vec<Rule>) -> Result<()>;
 
-/// The rules of a member's group. None while its members' lines are not known to be alike, or its catalog is not updated.
+/// The rules of a member's group. None while its members' lines are not known to be alike, or its catalog is outdated.
 pub(crate) fn of_group(connection: &Connection) -> Result<Option<Vec<Rule>>> {
-    if !connection.exists("SELECT WHERE to_regproc('ha.access_lines') IS NOT NULL", &[])? {
+    if !super::release::stored_catalog_has(connection, "access_lines")? {
         return Ok(None);
     }
     let lines = connection.value("SELECT ha.access_lines()", &[])?;

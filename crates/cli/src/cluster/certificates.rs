@@ -38,7 +38,7 @@ pub(crate) fn new_authority() -> Result<Authority> {
 
 pub(crate) fn kind(connection: &Connection) -> Result<CertificateKind> {
     // A standby or witness can join a group whose catalog is outdated.
-    if connection.exists("SELECT WHERE to_regclass('ha.status_tls') IS NULL", &[])? {
+    if !super::release::stored_catalog_has(connection, "status_tls")? {
         return Ok(CertificateKind::None);
     }
     let managed = connection.value("SELECT managed FROM ha.status_tls WHERE kind = 'server'", &[])?;

@@ -5,23 +5,13 @@ pub(crate) mod file;
 use pg_ha_config::document::{Key, NO_SCHEDULE};
 use pg_ha_config::plan::{Change, Plan, Wanted, location_key};
 
-use super::access_rules;
 use super::connection::Connection;
+use super::{access_rules, release};
 use crate::terminal::error::{Context, Error, Result};
-
-fn require_functions(connection: &Connection) -> Result<()> {
-    if connection.exists("SELECT WHERE to_regproc('ha.config_plan') IS NOT NULL", &[])? {
-        return Ok(());
-    }
-    Err(
-        Error::new("the group's extension \"pg_ha\" is older than this command")
-            .hint("Upgrade all members, and run ALTER EXTENSION pg_ha UPDATE on the primary."),
-    )
-}
 
 /// The TOML text.
 pub(crate) fn document(connection: &Connection) -> Result<String> {
-    require_functions(connection)?;
+    release::require_catalog(connection)?;
     Ok(connection
         .value("SELECT ha.config_document()", &[])?
         .unwrap_or_default())
@@ -29,7 +19,7 @@ pub(crate) fn document(connection: &Connection) -> Result<String> {
 
 /// Has the primary check everything.
 pub(crate) fn plan(primary: &Connection, wanted: &Wanted) -> Result<Plan> {
-    require_functions(primary)?;
+    release::require_catalog(primary)?;
     let plan = primary.value(
         "SELECT ha.config_plan($1::jsonb)",
         &[&serde_json::json!(wanted).to_string()],

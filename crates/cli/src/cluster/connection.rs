@@ -80,7 +80,7 @@ impl<'a> Row<'a> {
     /// The value; `None` for NULL.
     ///
     /// # Panics
-    /// If the query has no such column, which is a mistake in the command. Select one that an older catalog lacks as
+    /// If the query has no such column, which is a mistake in the command. Select one that an outdated catalog lacks as
     /// `to_jsonb(row) ->> 'name'`.
     #[track_caller]
     pub(crate) fn get(self, column: &str) -> Option<&'a str> {

@@ -41,7 +41,7 @@ pub(crate) fn address(host: &str, port: &str) -> String {
 }
 
 /// The nodes' connection strings with their passwords, as nodes exchange them. The catalog has only masks.
-const LINKS: &str = "SELECT dsn FROM jsonb_to_recordset(ha.node_exchange('{\"format\": 1, \"knows_databases\": true}') -> 'nodes') \
+const LINKS: &str = "SELECT dsn FROM jsonb_to_recordset(ha.node_exchange('{\"format\": 1}') -> 'nodes') \
                          AS node (node_name text, dsn text)";
 
 /// The connection string by which the other nodes reach this one, with its password. Empty if there is no such node.

@@ -28,6 +28,14 @@ fn require_nodes(nodes: &Rows) -> Result<()> {
     Ok(())
 }
 
+/// Whether the catalog has this view or function of schema `ha`. A stored catalog of any release lasts until a primary can
+/// update it, so the commands that get a group there must ask: status, restart, rejoin and those that add a member.
+pub(crate) fn stored_catalog_has(connection: &Connection, name: &str) -> Result<bool> {
+    let sql =
+        "SELECT WHERE coalesce(to_regclass('ha.' || $1)::oid, to_regproc('ha.' || $1)::oid) IS NOT NULL";
+    connection.exists(sql, &[&name])
+}
+
 /// Refuses an outdated catalog, for a command that would otherwise fail halfway.
 pub(crate) fn require_catalog(connection: &Connection) -> Result<()> {
     let sql = "SELECT extversion FROM pg_extension WHERE extname = 'pg_ha'";

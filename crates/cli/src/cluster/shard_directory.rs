@@ -46,7 +46,7 @@ impl ShardGroup {
 
 /// The groups. None if the cluster is not sharded, or its extension is too old for that.
 pub(crate) fn read(connection: &Connection) -> Result<Vec<ShardGroup>> {
-    if connection.exists("SELECT WHERE to_regclass('ha.status_shard_groups') IS NULL", &[])? {
+    if !super::release::stored_catalog_has(connection, "status_shard_groups")? {
         return Ok(Vec::new());
     }
     let sql =

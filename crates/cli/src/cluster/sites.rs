@@ -161,7 +161,7 @@ impl GroupView {
 
 /// The rows of `ha.status_regions`, with `time_behind` in seconds. None if an outdated catalog lacks the view.
 pub(crate) fn regions(connection: &Connection) -> Result<Vec<Value>> {
-    if !connection.exists("SELECT WHERE to_regclass('ha.status_regions') IS NOT NULL", &[])? {
+    if !super::release::stored_catalog_has(connection, "status_regions")? {
         return Ok(Vec::new());
     }
     let sql = "SELECT to_jsonb(r) || jsonb_build_object('time_behind', extract(epoch FROM time_behind)) AS row \

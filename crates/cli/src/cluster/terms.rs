@@ -67,9 +67,7 @@ impl Standing {
                     .detail(refusal.detail)
                     .hint(refusal.hint)
             })?;
-        if self.about.choices.is_some() {
-            ask(source, &Request::CheckTerms { terms })?;
-        }
+        ask(source, &Request::CheckTerms { terms })?;
         Ok(())
     }
 }

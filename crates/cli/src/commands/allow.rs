@@ -98,13 +98,9 @@ pub(crate) fn run(session: &Session, options: &AllowOptions) -> Result<()> {
 }
 
 fn list(session: &Session) -> Result<()> {
-    let sql = "SELECT WHERE to_regclass('ha.access') IS NOT NULL";
-    let mut rows = Vec::new();
-    if session.connection.exists(sql, &[])? {
-        rows = session
-            .connection
-            .objects("SELECT * FROM ha.access ORDER BY rule_number", &[])?;
-    }
+    let mut rows = session
+        .connection
+        .objects("SELECT * FROM ha.access ORDER BY rule_number", &[])?;
     if rows.is_empty() {
         rows = own_lines(session);
     }

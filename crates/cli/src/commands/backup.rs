@@ -89,8 +89,8 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Bac
 
 /// The backups that a request was about which has returned this id: the newest of each repository, if there are several.
 fn requested_with(connection: &Connection, id: String) -> Result<Vec<String>> {
-    let sql = "SELECT max(backup_id) || ' in ' || (to_jsonb(b) ->> 'repository') AS backup FROM ha.backups b \
-                WHERE state = 'completed' GROUP BY to_jsonb(b) ->> 'repository' ORDER BY max(backup_id)";
+    let sql = "SELECT max(backup_id) || ' in ' || repository AS backup FROM ha.backups \
+                WHERE state = 'completed' GROUP BY repository ORDER BY max(backup_id)";
     let rows = connection.objects(sql, &[])?;
     Ok(match rows.len() {
         0 | 1 => vec![id],
@@ -139,8 +139,7 @@ fn list(connection: &Connection, json: bool) -> Result<()> {
         "SELECT * FROM ha.backups ORDER BY backup_id"
     } else {
         "SELECT backup_id, label, node_name, kind, state, finished_at::timestamptz(0)::text, \
-                pg_size_pretty(bytes) AS size, verification, error, \
-                to_jsonb(b) ->> 'repository' AS repository FROM ha.backups b ORDER BY backup_id"
+                pg_size_pretty(bytes) AS size, verification, error, repository FROM ha.backups ORDER BY backup_id"
     };
     let columns = [
         ("backup_id", "Backup"),

@@ -209,8 +209,7 @@ fn configure(options: &InitOptions, server: &Server, connection: &Connection) ->
     if !connection.exists("SELECT WHERE pg_is_in_recovery()", &[])? {
         return configure_primary(options, connection);
     }
-    let has_level = "SELECT FROM ha.schema_state s \
-                      WHERE $1::text = ha.consistency() AND to_jsonb(s) ->> 'has_level' IS DISTINCT FROM 'false'";
+    let has_level = "SELECT FROM ha.schema_state WHERE $1::text = ha.consistency() AND has_level";
     let is_missing = options.consistency.is_some()
         && !connection.exists(has_level, &[&options.consistency])?
         || options.backup_to.is_some() && !backups::are_configured(connection)?;

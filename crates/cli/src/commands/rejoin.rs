@@ -63,9 +63,9 @@ fn works(member: &MemberStatus) -> bool {
         && !member.last_error.contains(marker::LEFT_BEHIND)
 }
 
-/// The number of rows in `ha.lost_commits`. An older catalog lacks the view.
+/// The number of rows in `ha.lost_commits`.
 fn lost_commits(connection: &Connection) -> Result<u64> {
-    if !connection.exists("SELECT WHERE to_regclass('ha.lost_commits') IS NOT NULL", &[])? {
+    if !crate::cluster::release::stored_catalog_has(connection, "lost_commits")? {
         return Ok(0);
     }
     let count = connection.value("SELECT count(*) FROM ha.lost_commits", &[])?;

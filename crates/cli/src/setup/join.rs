@@ -121,14 +121,6 @@ pub(crate) fn begin(
     wish: &Wish,
 ) -> Result<()> {
     connection.cancelable(|connection| {
-        // The previous release's function lacks the last two.
-        let takes_terms = "SELECT FROM pg_proc WHERE oid = 'ha.node_join'::regproc AND pronargs > 4";
-        if !connection.exists(takes_terms, &[])? {
-            return connection.execute(
-                "SELECT ha.node_join($1, $2, $3, $4)",
-                &[&existing, &name, &own, &region],
-            );
-        }
         connection.execute(
             "SELECT ha.node_join($1, $2, $3, $4, $5, $6)",
             &[&existing, &name, &own, &region, &wish.consistency, &wish.unlogged],

@@ -89,14 +89,8 @@ pub fn set_member(state: &GroupState, node: NodeId, option: &str, value: &str) -
     ))
 }
 
-/// Makes a member a reporting standby, or an ordinary one. `may_be_old` says whether a member that has the log may run
-/// the previous release, which would not accept the move of the vote.
-pub fn set_reporting(
-    core: &MemberLoop,
-    node: NodeId,
-    is_on: bool,
-    may_be_old: impl Fn(&Member) -> bool,
-) -> Result<Plan, RequestError> {
+/// Makes a member a reporting standby, or an ordinary one.
+pub fn set_reporting(core: &MemberLoop, node: NodeId, is_on: bool) -> Result<Plan, RequestError> {
     let state = core.state().ok_or_else(no_member)?;
     let key = Entries::member_key(node, REPORTING);
     let expected = state.entries.get(&key).map(str::to_owned);
@@ -114,14 +108,6 @@ pub fn set_reporting(
             return Err(refusal
                 .detail("It is a witness, which has no data.")
                 .hint("Name a standby."));
-        }
-        if let Some(old) = state.members.values().find(|member| may_be_old(member)) {
-            return Err(refusal
-                .detail(format!(
-                    "Member \"{}\" runs the previous release, or has not answered.",
-                    old.name
-                ))
-                .hint("Upgrade and start all members first."));
         }
     }
     set_entry(core, key, expected, is_on.then(|| "on".to_owned()))

@@ -127,7 +127,7 @@ pub struct SlotCopies {
     pub(crate) needs: u32,
     /// The slots that it could continue.
     pub(crate) names: Vec<String>,
-    /// The restart LSN and the catalog xmin of each. The previous release sends none.
+    /// The restart LSN and the catalog xmin of each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) starts: Vec<(u64, u32)>,
     /// It would help if the primary's slots needed less WAL.
@@ -153,13 +153,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reports_of_the_previous_release_are_read_and_written_unchanged() {
+    fn the_reports_keep_their_form() {
         let offer = r#"{"guarded":7,"slots":[{"name":"a","plugin":"p","database":5,"restart":1,"confirmed":2,"catalog_xmin":7,"two_phase":false,"two_phase_at":0,"failover":true,"snapshot":1,"mapping":2}],"lost":[{"name":"b","plugin":"p","database":5,"is_lost":true}]}"#;
         let read: SlotOffer = serde_json::from_str(offer).unwrap();
         assert_eq!(serde_json::to_string(&read).unwrap(), offer);
-        let copies = r#"{"needs":7,"names":["a"],"lacks_wal":true,"shortfall":{"reason":"r","hint":"h","is_lasting":true},"wants":[1,0]}"#;
-        let read: SlotCopies =
-            serde_json::from_str(&copies.replace("{\"needs", "{\"known\":[],\"needs")).unwrap();
+        let copies = r#"{"needs":7,"names":["a"],"starts":[[1,7]],"lacks_wal":true,"shortfall":{"reason":"r","hint":"h","is_lasting":true},"wants":[1,0]}"#;
+        let read: SlotCopies = serde_json::from_str(copies).unwrap();
         assert_eq!(serde_json::to_string(&read).unwrap(), copies);
     }
 }

@@ -14,7 +14,7 @@ use pg_ha_model::group::{Command, Entries};
 use super::protocol::KnownSlot;
 use super::{LogicalSlot, precedes};
 
-/// The key of the horizon. A group has it while it has several members, none of which runs the previous release.
+/// The key of the horizon. A group has it while it has several members.
 pub const KEY: &str = "logical_slots";
 const PREFIX: &str = "logical_slots.";
 const DROPPED: &str = "dropped ";

@@ -8,17 +8,6 @@ use super::LogicalSlot;
 use super::protocol::KnownSlot;
 use super::wal::{LocalWal, WalRoom};
 
-/// What is known of the releases that the members run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Releases {
-    /// None runs the previous one.
-    Current,
-    /// Some member does. As the primary it would not maintain the registry.
-    Mixed,
-    /// Some member has not been heard.
-    Unknown,
-}
-
 /// What a driver has read. It reads `retained` before `slots`, so that the rows of their positions are protected.
 #[derive(Debug, Clone)]
 pub struct SlotObservation<'a> {
@@ -50,8 +39,6 @@ pub struct SlotObservation<'a> {
     pub has_native_sync: bool,
     /// Users can create logical slots on a standby (16 and later).
     pub allows_standby_slots: bool,
-    /// The members' releases.
-    pub releases: Releases,
 }
 
 impl SlotObservation<'_> {

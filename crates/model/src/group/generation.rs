@@ -39,7 +39,7 @@ impl GroupState {
         })
     }
 
-    /// The command that drops such a member. It is an entry, which the previous release applies alike.
+    /// The command that drops such a member. The command sets an entry.
     pub fn drop_left_behind(&self, id: MemberId) -> Command {
         let key = Entries::member_key(id.node, DROPPED);
         Command::SetEntry {

@@ -54,8 +54,6 @@ pub enum Request {
     AwaitOthers(Vec<Dependency>),
     /// Fails unless the group can have these tables strict, if any are named.
     Consistency(Option<Vec<TableName>>),
-    /// Only `Release::PREVIOUS` sends it, before it sets the level synchronous.
-    Synchronous,
     /// Shows that the group can be reached, before a residency rule changes.
     Residency,
     /// Serves these in order, for as long as they succeed. Answered by the reply that stops it, or else by the last
@@ -149,7 +147,8 @@ pub enum Reply<Entry> {
     /// The marker follows all changes of the frozen tables in the group's stream.
     Frozen {
         marker: u64,
-        /// Always true. Otherwise `Release::PREVIOUS` would not send [`Request::Keep`].
+        /// Never read. `Release::PREVIOUS` requires the field.
+        #[serde(default)]
         durable: bool,
     },
     /// The step must be taken back and repeated.

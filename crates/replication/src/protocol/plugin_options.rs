@@ -76,7 +76,7 @@ impl PluginOptions {
     /// The options as START_REPLICATION takes them, in a fixed order. Values still need quoting as SQL literals.
     pub fn to_pairs(&self) -> Vec<(String, String)> {
         [
-            // `Release::PREVIOUS` requires these two.
+            // Without these two, a provider that is too old would fail before it names its version.
             ("proto_min", PROTOCOL.to_string()),
             ("proto_max", PROTOCOL.to_string()),
             ("server_version_num", self.server_version_num.to_string()),

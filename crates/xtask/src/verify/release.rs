@@ -12,7 +12,7 @@ use super::counting::Counting;
 use super::{PartOutcome, program};
 
 /// Each release's version and commit.
-pub(super) const RELEASES: [(&str, &str); 7] = [
+pub(super) const RELEASES: [(&str, &str); 8] = [
     ("0.1.0", "3a38c2d"),
     ("0.2.0", "7f67641"),
     ("0.3.0", "8775776"),
@@ -20,6 +20,7 @@ pub(super) const RELEASES: [(&str, &str); 7] = [
     ("0.5.0", "7e4894ea"),
     ("0.6.0", "644d9907"),
     ("0.7.0", "b54cda7a"),
+    ("0.8.0", "f5721302"),
 ];
 
 /// A release is built in this checkout's target directory, where the dependencies are built already. Its library and
@@ -107,8 +108,7 @@ fn build(server: &Server, source: &Path, programs: &[String], log: &str) -> Resu
     }
     command
         // As in this checkout's manifest, or the dependencies would be compiled again.
-        .args(["--config", "profile.dev.package.\"*\".debug=false"])
-        .args(["--config", "profile.dev.build-override.debug=false"])
+        .args(["--config", "profile.dev.debug=false"])
         .env("CARGO_INCREMENTAL", "0")
         .arg("--target-dir")
         .arg(layout::target(None))

@@ -1,9 +1,9 @@
-{{/* Combinations of values that the schema cannot reject. With --reuse-values, an earlier chart's release lacks newer keys. */}}
+{{/* Combinations of values that the schema cannot reject. */}}
 {{- define "pg-ha.checks" -}}
 {{- $values := .Values -}}
-{{- $sharding := $values.sharding | default dict -}}
-{{- $owner := $values.owner | default dict -}}
-{{- $restore := $values.restore | default dict -}}
+{{- $sharding := $values.sharding -}}
+{{- $owner := $values.owner -}}
+{{- $restore := $values.restore -}}
 {{- $backup := $values.backup -}}
 {{- if gt (len (compact (list $values.join $sharding.coordinator $sharding.shardOf $restore.enabled))) 1 -}}
 {{- fail "only one of join, restore.enabled, sharding.coordinator and sharding.shardOf can be set" -}}
@@ -26,8 +26,8 @@
 {{- if and $values.region $values.regionFrom -}}
 {{- fail "only one of region and regionFrom can be set" -}}
 {{- end -}}
-{{- $homeVotes := eq ($values.failoverScope | default "") "region" -}}
-{{- $remoteSync := eq ($values.syncRegion | default "") "other" -}}
+{{- $homeVotes := eq $values.failoverScope "region" -}}
+{{- $remoteSync := eq $values.syncRegion "other" -}}
 {{- if and $homeVotes $remoteSync -}}
 {{- fail "failoverScope region and syncRegion other exclude each other" -}}
 {{- end -}}
@@ -40,7 +40,7 @@
 {{- if and $owner.existingSecret (not $owner.name) -}}
 {{- fail "owner.existingSecret needs owner.name" -}}
 {{- end -}}
-{{- if eq ($owner.name | default "") $values.auth.superuser -}}
+{{- if eq $owner.name $values.auth.superuser -}}
 {{- fail "owner.name cannot be the superuser" -}}
 {{- end -}}
 {{- if and $backup.enabled (eq $backup.driver "directory") $backup.existingSecret -}}
@@ -63,9 +63,9 @@
 {{/* What a release shares with the other site of its group. */}}
 {{- define "pg-ha.siteChecks" -}}
 {{- $values := .Values -}}
-{{- $owner := $values.owner | default dict -}}
+{{- $owner := $values.owner -}}
 {{- $backup := $values.backup -}}
-{{- if or ($values.restore | default dict).enabled $values.detach -}}
+{{- if or $values.restore.enabled $values.detach -}}
 {{- fail "standbyOf cannot be combined with restore.enabled or detach, which found a group" -}}
 {{- end -}}
 {{- if not $values.auth.existingSecret -}}

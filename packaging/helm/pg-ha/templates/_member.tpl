@@ -42,10 +42,9 @@
 {{- $values := .root.Values -}}
 {{- $release := include "pg-ha.name" $root -}}
 {{- $hasData := eq .role "data" -}}
-{{- /* With --reuse-values, a release of an earlier chart lacks these keys. */ -}}
-{{- $sharding := $values.sharding | default dict -}}
-{{- $account := $values.serviceAccount | default dict -}}
-{{- $owner := and $hasData (dig "owner" "name" "" $values.AsMap) -}}
+{{- $sharding := $values.sharding -}}
+{{- $account := $values.serviceAccount -}}
+{{- $owner := and $hasData $values.owner.name -}}
 {{- $region := $values.region -}}
 {{- if and $values.standbyOf (not $region) (not $values.regionFrom) -}}
 {{- $region = $release -}}
@@ -55,7 +54,7 @@
 {{- $backup = include "pg-ha.repository" (dict "use" "backup" "source" (include "pg-ha.backupSource" $root | fromJson)) | fromJson -}}
 {{- end -}}
 {{- $restore := dict -}}
-{{- if and $hasData (dig "restore" "enabled" false $values.AsMap) -}}
+{{- if and $hasData $values.restore.enabled -}}
 {{- $restore = include "pg-ha.repository" (dict "use" "restore" "source" (include "pg-ha.restoreSource" $root | fromJson)) | fromJson -}}
 {{- end -}}
 {{- /* A pod cannot have one claim as two volumes. */ -}}
@@ -67,7 +66,7 @@ metadata:
   annotations: {{ merge (empty $values.detach | ternary dict (dict "pg-ha/detach" "true")) $values.podAnnotations | toJson }}
 spec:
   {{- include "pg-ha.pod" $root | nindent 2 }}
-  automountServiceAccountToken: {{ $account.automountToken | default false }}
+  automountServiceAccountToken: {{ $account.automountToken }}
   {{- if or $account.create $account.name }}
   serviceAccountName: {{ $account.name | default $release | toJson }}
   {{- end }}

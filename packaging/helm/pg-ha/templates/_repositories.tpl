@@ -3,7 +3,7 @@
 {{/* The one that the group writes to, as JSON. */}}
 {{- define "pg-ha.backupSource" -}}
 {{- $backup := .Values.backup -}}
-{{- $source := dict "name" ($backup.name | default "") -}}
+{{- $source := dict "name" $backup.name -}}
 {{- if eq $backup.driver "directory" -}}
 {{- $_ := set $source "claim" (include "pg-ha.backupClaim" .) -}}
 {{- else -}}
@@ -23,7 +23,7 @@
 {{- else -}}
 {{- $source = include "pg-ha.backupSource" . | fromJson -}}
 {{- end -}}
-{{- set $source "name" ($restore.name | default "") | toJson -}}
+{{- set $source "name" $restore.name | toJson -}}
 {{- end }}
 
 {{/* How a pod reaches one, as JSON. Takes source, and use: backup or restore. */}}

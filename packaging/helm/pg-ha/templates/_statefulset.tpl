@@ -18,7 +18,7 @@ spec:
     {{- if eq .role "witness" }}
     # Kubernetes would restart the witness together with a member, and the group would have no majority.
     type: OnDelete
-    {{- else if eq ($values.updateStrategy | default "") "OnDelete" }}
+    {{- else if eq $values.updateStrategy "OnDelete" }}
     type: OnDelete
     {{- else }}
     # The defaults. Only what the chart has set goes away at a change to OnDelete, which rejects it.
@@ -45,7 +45,7 @@ spec:
 
 {{/* A text that changes when an upgrade makes Kubernetes restart the members. Empty if it never does. */}}
 {{- define "pg-ha.rollout" -}}
-{{- if ne (.Values.updateStrategy | default "") "OnDelete" -}}
+{{- if ne .Values.updateStrategy "OnDelete" -}}
 {{- include "pg-ha.member" (dict "root" . "role" "data" "resources" .Values.resources) | sha256sum -}}
 {{- end -}}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- $owner := .Values.owner | default dict }}
+{{- $owner := .Values.owner }}
 {{- if and $owner.name (not $owner.existingSecret) }}
 {{- $name := include "pg-ha.ownerSecret" . }}
 {{- $password := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "password" "" | b64dec | default (randAlphaNum 32) }}

@@ -14,12 +14,13 @@ use super::load::Background;
 use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::init;
-use super::unfinished::{pg_ha, released};
+use super::unfinished::{pg_ha, released, upgrade_cold};
 use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-const PREVIOUS: &str = "0.7.0";
+/// The last release without the group's access rules.
+const RELEASE: &str = "0.7.0";
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -38,14 +39,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "an upgraded group never adopts its members' lines, or does while they differ",
         |stage| upgrade(stage, make_alike),
     )
-    .needs(&[Need::Release(PREVIOUS)])
+    .needs(&[Need::Release(RELEASE)])
     .full_only(),
     Scenario::new(
         "command_access_upgrade_applied",
         "an upgraded group whose members' lines differ cannot be given one list",
         |stage| upgrade(stage, apply_list),
     )
-    .needs(&[Need::Release(PREVIOUS)])
+    .needs(&[Need::Release(RELEASE)])
     .full_only(),
     Scenario::new(
         "command_rotate_lagging_standby",
@@ -295,10 +296,10 @@ fn apply_list(user: &Operator<'_>) -> Result<()> {
     Ok(())
 }
 
-/// One standby of a group of the previous release has a narrowed line, until `unite`.
+/// One standby of a group of [`RELEASE`] has a narrowed line, until `unite`.
 fn upgrade(stage: &Stage, unite: fn(&Operator<'_>) -> Result<()>) -> Result<()> {
     let user = Operator::new(stage)?;
-    let old = released(stage, PREVIOUS)?;
+    let old = released(stage, RELEASE)?;
     for (verb, name, from) in [
         ("init", "n1", None),
         ("standby", "n2", Some("n1")),
@@ -314,9 +315,7 @@ fn upgrade(stage: &Stage, unite: fn(&Operator<'_>) -> Result<()>) -> Result<()> 
     let narrowed = read(&user, "n2")?.replace(NARROW[0], NARROW[1]);
     fs::write(file(&user, "n2"), &narrowed)?;
 
-    old.replace_extension(&stage.install.extension_files()?)?;
-    user.run("n1", &["restart"])?;
-    user.sql(&superuser(&user, "n1")?, "ALTER EXTENSION pg_ha UPDATE")?;
+    upgrade_cold(&user, stage, &old, &["w3", "n2", "n1"])?;
     await_finding(&user, "n1", "differ from the primary's on \"n2\"")?;
     refused(
         &mut user.on("n1", &["allow", "--remove", "192.0.2.0/24"])?,

@@ -8,18 +8,19 @@ use testkit::command::trimmed_output;
 use super::members::superuser;
 use super::operator::{Operator, refused};
 use super::setup::{application, init};
-use super::unfinished::{pg_ha, released};
+use super::unfinished::{pg_ha, released, upgrade_cold};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-const PREVIOUS: &str = "0.7.0";
+/// The last release that has stored the password in the catalog.
+const RELEASE: &str = "0.7.0";
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "link_password_upgrade",
-        "a cluster of 0.7.0 stops beside a new group, keeps its password in the database, or loses its delayed standby",
+        "a cluster of 0.7.0 keeps its password in the database, or loses its delayed standby",
         upgrade,
     )
-    .needs(&[Need::Release(PREVIOUS)])
+    .needs(&[Need::Release(RELEASE)])
     .weight(2)
     .full_only(),
     Scenario::new(
@@ -37,7 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// The nodes' passwords, as a node gets them.
 pub(super) const LINK_PASSWORD: &str = "SELECT DISTINCT substring(node ->> 'dsn' FROM 'password=(\\w+)') \
-    FROM jsonb_array_elements(ha.node_exchange('{\"format\": 1, \"knows_databases\": true}') -> 'nodes') node";
+    FROM jsonb_array_elements(ha.node_exchange('{\"format\": 1}') -> 'nodes') node";
 const FINDINGS: &str =
     "SELECT coalesce(string_agg(check_name || ': ' || found, '; '), 'none') FROM ha.doctor() WHERE NOT ok";
 const ADVICE: &str = "SELECT hint FROM ha.doctor() WHERE NOT ok AND check_name = 'nodes'' password'";
@@ -135,7 +136,7 @@ fn lost_by_group(stage: &Stage) -> Result<()> {
 
 fn upgrade(stage: &Stage) -> Result<()> {
     let user = Operator::new(stage)?;
-    let old = released(stage, PREVIOUS)?;
+    let old = released(stage, RELEASE)?;
     for (verb, name, from) in [
         ("init", "n1", None),
         ("standby", "n2", Some("n1")),
@@ -153,25 +154,12 @@ fn upgrade(stage: &Stage) -> Result<()> {
         "CREATE TABLE orders (id int PRIMARY KEY)",
     )?;
 
-    // The old group reads only its catalog, so a new group's stream must give it the password of a new member.
+    upgrade_cold(&user, stage, &old, &["n3", "n2", "n1"])?;
     user.add("join", "eu1", "n1")?;
     user.add("standby", "eu2", "eu1")?;
     let eu1 = superuser(&user, "eu1")?;
-    user.wait_for_value(&eu1, IN_CATALOG, "none")?;
-    user.wait_for_value(
-        &n1,
-        "SELECT count(*) FROM ha.node_catalog WHERE dsn ~ 'password=\\w'",
-        "5",
-    )?;
-
     user.sql(&n3, "ALTER SYSTEM SET recovery_min_apply_delay = '1h'")?;
-    old.replace_extension(&stage.install.extension_files()?)?;
-    user.run("n1", &["restart"])?;
-    // A password that is changed before the update would be in the catalog again.
-    let asks_for_update =
-        format!("SELECT count(*) FROM ({ADVICE}) a (hint) WHERE hint ~ '^Run ALTER EXTENSION'");
-    user.wait_for_value(&n1, &asks_for_update, "1")?;
-    user.sql(&n1, "ALTER EXTENSION pg_ha UPDATE")?;
+    user.run("n1", &["restart", "n3"])?;
     user.run("n1", &["tls", "enable"])?;
     // Another change of the strings must not hide that the backups have the password.
     user.run("n1", &["tls", "renew", "--authority", "--yes"])?;

@@ -71,6 +71,26 @@ fn init(user: &Operator<'_>, install: &Install, name: &str) -> Result<()> {
     ensure_version(user, name, RELEASE)
 }
 
+/// Stops the members in this order, which ends with the primary, and starts them with this release and its catalog.
+pub(super) fn upgrade_cold(
+    user: &Operator<'_>,
+    stage: &Stage,
+    old: &Install,
+    members: &[&str],
+) -> Result<()> {
+    for name in members {
+        trimmed_output(&mut pg_ha(user, old, &["stop", "-D", name]))?;
+    }
+    old.replace_extension(&stage.install.extension_files()?)?;
+    for name in members.iter().rev() {
+        trimmed_output(&mut pg_ha(user, old, &["start", "-D", name]))?;
+    }
+    let primary = user.superuser(members.last().context("no member")?, "shop")?;
+    let is_updated = "SELECT extversion > '0.7.0' FROM pg_extension WHERE extname = 'pg_ha'";
+    user.wait_for_value(&primary, is_updated, "t")?;
+    user.sql(&primary, "ALTER EXTENSION pg_ha UPDATE").map(drop)
+}
+
 fn ensure_version(user: &Operator<'_>, name: &str, wanted: &str) -> Result<()> {
     let query = "SELECT extension_version FROM ha.status";
     user.wait_for_value(&user.superuser(name, "shop")?, query, wanted)

@@ -36,7 +36,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "a node cannot join through one of the previous release, or the other way round",
         previous_release,
     )
-    .needs(&[Need::Release("0.7.0")])
+    .needs(&[Need::Release("0.8.0")])
     .full_only(),
 ];
 
@@ -274,7 +274,7 @@ fn owner_dumps(stage: &Stage) -> Result<()> {
 
 /// Node 2 has the current library and joins through node 1. Node 3 joins through node 2. Both of those run the release.
 fn previous_release(stage: &Stage) -> Result<()> {
-    let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.7.0")?)))?;
+    let cluster = stage.cluster(Plan::nodes(3).private_copies(Some(release_files("0.8.0")?)))?;
     let (one, two, database) = (cluster.node(1)?, cluster.node(2)?, &cluster.database);
     two.install.replace_extension(&stage.install.extension_files()?)?;
     two.restart()?;

@@ -41,7 +41,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "maintenance_update",
         "REINDEX stops a stream on the catalog of the previous release, or ALTER EXTENSION pg_ha UPDATE does",
         |stage| {
-            let site = Site::start(stage, Plan::nodes(2), Mode::Automatic, Some("0.7.0"))?;
+            let site = Site::start(stage, Plan::nodes(2), Mode::Automatic, Some("0.8.0"))?;
             site.run_all(&[Job::Sql(REINDEX), Job::Sql(UPDATE)], &Hold::Disable)
         },
     )

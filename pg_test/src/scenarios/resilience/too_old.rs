@@ -15,8 +15,8 @@ use crate::harness::standalone_router::{StandaloneRouter, addresses};
 use crate::harness::wire::{Wire, startup};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
-const TOO_OLD: &str = "0.6.0";
-const PREVIOUS: &str = "0.7.0";
+const TOO_OLD: &str = "0.7.0";
+const PREVIOUS: &str = "0.8.0";
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "too_old_refused",
@@ -170,7 +170,7 @@ fn group_refuses_member(stage: &Stage, group: &Region, writer: &Writer) -> Resul
     group.wait_complete()
 }
 
-/// The programs of `TOO_OLD` and `PREVIOUS` name no version at their login. Later ones do.
+/// The programs of `TOO_OLD` name no version at their login. Later ones do.
 fn server_refuses_client(node: &Node) -> Result<()> {
     let login = [
         ("user", "postgres"),
@@ -186,6 +186,9 @@ fn server_refuses_client(node: &Node) -> Result<()> {
                 .contains(&refusal("the router or command", TOO_OLD)),
         "the login got {answer:?}"
     );
+    let answer = Wire::open(node.port)?.ask(&[&startup(0, &login[..3])])?;
+    let wanted = refusal("the router", &format!("before {PREVIOUS}"));
+    ensure!(answer.message.contains(&wanted), "the login got {answer:?}");
     let request = format!("SELECT ha.node_exchange('{{\"format\": 1, \"version\": \"{TOO_OLD}\"}}')");
     node.rejects(&request, &["55000"], &[&refusal("the calling node", TOO_OLD)])
         .map(drop)

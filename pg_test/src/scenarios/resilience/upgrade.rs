@@ -28,8 +28,10 @@ use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 /// From this release an upgrade is rolling, and from earlier ones cold.
-const PREVIOUS: &str = "0.7.0";
-const RELEASES: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", PREVIOUS];
+const PREVIOUS: &str = "0.8.0";
+const RELEASES: [&str; 8] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", PREVIOUS,
+];
 
 const CONFLICTS: &str =
     "a group and its peers lose rows, counters, tombstones, quarantined changes or a backup";
@@ -91,6 +93,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     from!("0.4.0", "upgrade_cold_0_4", CONFLICTS, conflicts::upgrade),
     from!("0.5.0", "upgrade_cold_0_5", CONFLICTS, conflicts::upgrade),
     from!("0.6.0", "upgrade_cold_0_6", CONFLICTS, conflicts::upgrade),
+    from!("0.7.0", "upgrade_cold_0_7", CONFLICTS, conflicts::upgrade),
     from!("0.2.0", "upgrade_cold_automatic", AUTOMATIC, automatic::upgrade),
     from!("0.3.0", "upgrade_cold_strict", STRICT, strict::upgrade),
     from!("0.4.0", "upgrade_cold_synchronous", SYNCHRONOUS, synchronous::upgrade),

@@ -137,19 +137,25 @@ fn commands(cluster: &Cluster, node: &Node) -> Result<()> {
             client.ask(&[&batch.concat(), SYNC])?
         };
         ensure!(
-            answer.lines.first().is_some_and(|line| line == "ERROR 55000"),
-            "{answer:?}"
+            !answer.lines.iter().any(|line| line == "ERROR 55000"),
+            "a client's text was taken for a router's command: {answer:?}"
         );
         drop(client);
         other.check("SHOW work_mem", "4MB")?;
     }
-    let mut backend = app(node.port, &[("ha.router_backend", "1")])?;
-    backend.send(&[&query(ADOPT), &query("SELECT 'as another client'")])?;
-    backend.expect("ERROR 55000")?;
-    let next = backend.answer()?;
-    ensure!(!next.tags.contains('D'), "an old router's client got {next:?}");
+    let unnamed = app(node.port, &[("ha.router_backend", "1")]);
+    ensure!(
+        unnamed.is_err(),
+        "a router that names no version has got a backend"
+    );
     // The pool's reads would wait for the position in this report.
-    let mut backend = app(node.port, &[("ha.router_backend", "1")])?;
+    let mut backend = app(
+        node.port,
+        &[
+            ("ha.router_backend", "1"),
+            ("pg_ha.client_version", env!("CARGO_PKG_VERSION")),
+        ],
+    )?;
     let carrier = b"pg_ha_router_directive\0DISCARD SEQUENCES /*pg_ha directive*/\0\0\x06";
     backend.send(&[&message(b'P', &[carrier, b"await ffffffffffffffff  "]), SYNC])?;
     let report = loop {

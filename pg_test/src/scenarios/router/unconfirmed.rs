@@ -220,7 +220,10 @@ fn killed(stage: &Stage) -> Result<()> {
         old.port,
         "postgres",
         &cluster.database,
-        &[("ha.router_backend", "1")],
+        &[
+            ("ha.router_backend", "1"),
+            ("pg_ha.client_version", env!("CARGO_PKG_VERSION")),
+        ],
     );
     ensure!(
         marked.is_err_and(|error| error.to_string().contains("57P03")),

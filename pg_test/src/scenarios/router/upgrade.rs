@@ -14,11 +14,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "a router loses settings or statements on a server of another release",
     scenario,
 )
-.needs(&[Need::Release("0.7.0")])
+.needs(&[Need::Release("0.8.0")])
 .full_only()];
 
 fn scenario(stage: &Stage) -> Result<()> {
-    let release = release_files("0.7.0")?;
+    let release = release_files("0.8.0")?;
     let cluster = trio(stage, |plan| {
         plan.with("ha.router_pool_size", "1")
             .private_copies(Some(release))
@@ -38,7 +38,7 @@ fn scenario(stage: &Stage) -> Result<()> {
         client.check_batch(&[&parse("s", text)], "1Z", "")?;
         clients.push(client);
     }
-    exercise(&mut clients, one).context("on a primary of release 0.7.0")?;
+    exercise(&mut clients, one).context("on a primary of release 0.8.0")?;
     // The session may end with its server.
     _ = one.exec("SELECT ha.switchover('n2')");
     group::other_primary(&cluster, one)?;

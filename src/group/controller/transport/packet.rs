@@ -70,8 +70,6 @@ pub(crate) struct MemberStatus {
     pub(crate) fault: Option<MemberFault>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) router: Option<RouterReport>,
-    #[serde(flatten)]
-    pub(crate) abilities: Abilities,
     /// A changed parameter waits for a restart. None from a member that is being rewound or re-cloned.
     #[serde(default)]
     pub(crate) pending_restart: Option<bool>,
@@ -104,25 +102,6 @@ pub(crate) struct MemberStatus {
     /// None from a member that does not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) concerns: Option<Concerns>,
-}
-
-/// Flags that are always true. A leader of [`pg_ha_model::Release::PREVIOUS`] sends no Raft log to a member without them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Abilities {
-    reassembles: bool,
-    keeps_entries: bool,
-    knows_regions: bool,
-}
-
-impl Default for Abilities {
-    fn default() -> Abilities {
-        Abilities {
-            reassembles: true,
-            keeps_entries: true,
-            knows_regions: true,
-        }
-    }
 }
 
 /// How far a member's planned stop has come.

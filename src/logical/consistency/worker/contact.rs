@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use super::observe::Catalog;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::node::release::has_current_catalog;
 use crate::pg::error::SqlResult;
 use crate::pg::libpq::{FirstValue, InterruptMode};
 use crate::pg::{self, bgworker, spi};
@@ -63,17 +62,12 @@ fn record() -> SqlResult<()> {
                                WHERE datid IS NULL AND r.state = 'streaming' \
                                  AND a.backend_start > coalesce((SELECT at FROM ha.token_contact), '-infinity')) \
                    ON CONFLICT (only_row) DO UPDATE SET at = excluded.at";
-    if has_current_catalog() {
-        spi::execute(sql, &[])?;
-    }
+    spi::execute(sql, &[])?;
     Ok(())
 }
 
 /// Whether this server, or another member, was started before the recorded contact.
 fn has_kept_running(asks_others: bool) -> SqlResult<bool> {
-    if !has_current_catalog() {
-        return Ok(false);
-    }
     let sql = "SELECT pg_postmaster_start_time() < at, extract(epoch FROM at)::text FROM ha.token_contact";
     let recorded: Option<(bool, String)> = spi::read_one(sql, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
     let (Some((is_older, at)), Some(local)) = (recorded, shmem::local_node()) else {

@@ -18,10 +18,6 @@ use crate::pg::{datum, server, session, spi};
 use crate::shmem::layout::Database;
 use crate::shmem::{self, databases};
 
-/// The `application_name`s of the command. That of the previous release sets no other mark.
-const COMMAND_NAME: &str = "pg_ha command";
-const IMPORT_NAME: &str = "pg_ha import";
-
 const LOCAL_CURE: &str = "To change this group alone, a superuser can first run SET ha.replicate_ddl = off.";
 
 /// A feature of the utility hook.
@@ -59,10 +55,7 @@ fn object(database: &Database, refusal: Report) {
 
 /// Whether this is a session of the command `pg_ha`, which goes to each group itself.
 fn is_command() -> bool {
-    let is_named = |name: String| name.starts_with(COMMAND_NAME) || name == IMPORT_NAME;
-    (server::setting("application_name").is_some_and(is_named)
-        || server::setting(pg_ha_model::marker::COMMAND).as_deref() == Some("on"))
-        && session::current_user().1
+    server::setting(pg_ha_model::marker::COMMAND).as_deref() == Some("on") && session::current_user().1
 }
 
 /// Whether a statement changes a role, or its rights on a parameter. A setting for one database concerns only that.

@@ -43,7 +43,7 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
         Request::Check(requirements) => check(requirements),
         Request::Roles(changed) => Ok(roles::serve(changed)),
         Request::AwaitOthers(dependencies) => Ok(await_others(&dependencies)),
-        Request::Consistency(None) | Request::Synchronous | Request::Residency => Ok(Reply::Done),
+        Request::Consistency(None) | Request::Residency => Ok(Reply::Done),
         Request::Consistency(Some(tables)) => {
             strict_checks::require_group()?;
             let known = tables

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::rows::finding;
 use crate::cluster::connection::Connection;
 
-/// One for each index in `ha.ddl_jobs`, which an older catalog lacks.
+/// One for each index in `ha.ddl_jobs`, which an outdated catalog lacks.
 pub(super) fn findings(connection: &Connection, node: &str) -> Vec<Value> {
     let jobs = connection.objects("SELECT * FROM ha.ddl_jobs WHERE index_name IS NOT NULL", &[]);
     jobs.unwrap_or_default()

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::thread::{self, ScopedJoinHandle};
 
 use pg_ha_failover::slots::CANNOT_CONTINUE;
-use pg_ha_model::marker;
 use pg_ha_model::verdict::{Concern, RESUME};
 use serde_json::{Value, json};
 
@@ -284,19 +283,21 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         report.findings.extend(index_jobs::findings(connection, &name));
         report.lost_writes = lost_writes(connection, &name);
         report.closed_gate = verdict::of_token(connection, &report.subscriptions);
-        // Only a superuser may ask, and an older catalog lacks the function.
+        // Only a superuser may ask, and an outdated catalog lacks the function.
         report.imports = connection
             .objects("SELECT * FROM ha.import_subscriptions()", &[])
             .unwrap_or_default();
         add_databases(connection, &local, &mut report);
     }
-    // An older catalog lacks these columns.
+    // An outdated catalog lacks these columns.
     report.slots = rows(
         "SELECT to_jsonb(s) || jsonb_build_object('time_left', extract(epoch FROM time_left)) AS row \
            FROM ha.status_slots s WHERE behind OR wal_status = 'lost' ORDER BY slot_name",
     )
     .unwrap_or_default();
-    report.is_paused = is_paused(connection);
+    report.is_paused = connection
+        .exists("SELECT WHERE ha.failover_is_paused()", &[])
+        .unwrap_or(false);
     let of_group = group_findings(connection, &local, &report, mode);
     report.findings.splice(..0, of_group);
     let stopped = report
@@ -316,14 +317,6 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
     Ok((name, report))
 }
 
-fn is_paused(connection: &Connection) -> bool {
-    match connection.exists("SELECT WHERE ha.failover_is_paused()", &[]) {
-        Ok(is_paused) => is_paused,
-        // An outdated catalog lacks the function.
-        Err(_) => reasons(connection).contains(marker::PAUSED),
-    }
-}
-
 /// A line for each member on whether it could become primary. On a primary this runs each member's doctor.
 fn reasons(connection: &Connection) -> String {
     let sql = "SELECT string_agg(node_name || ': ' || reason, E'\\n') FROM ha.explain_failover()";
@@ -339,7 +332,7 @@ fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
     Ok(rows.map(|mut row| row["row"].take()).collect())
 }
 
-/// The tables of the connected database in which this primary has seen writes lose. An older catalog gives none.
+/// The tables of the connected database in which this primary has seen writes lose. An outdated catalog gives none.
 fn lost_writes(connection: &Connection, node: &str) -> Vec<Value> {
     // Planning the query costs a new session more than asking this first.
     if !connection
@@ -436,7 +429,7 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
             "If \"pg_ha restore --group\" has been interrupted, run it again, or with --cancel on any member's host.",
         );
     }
-    // An older catalog lacks these views.
+    // An outdated catalog lacks these views.
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE node_name = $1 AND state <> 'ready'";
     if let Ok(Some(state)) = connection.value(sql, &[&local["group_name"].as_str()]) {

@@ -54,10 +54,7 @@ fn set(first: &Connection, login: &Conninfo, is_local: &str) -> Result<()> {
 
 /// Takes the login from all members, once no import is under way.
 pub(crate) fn forget(first: &Connection) -> Result<()> {
-    if first.exists("SELECT WHERE to_regproc('ha.import_login_set') IS NOT NULL", &[])? {
-        first.execute("SELECT ha.import_login_set(NULL, false)", &[])?;
-    }
-    Ok(())
+    first.execute("SELECT ha.import_login_set(NULL, false)", &[])
 }
 
 /// For the end of an import whose password was in the database.

@@ -85,14 +85,8 @@ impl Peers {
             .names
             .iter()
             .position(|name| name == slot)
-            .is_some_and(|index| {
-                report
-                    .starts
-                    .get(index)
-                    .map_or(!registry.is_kept(), |(restart, catalog_xmin)| {
-                        registry.covers(slot, Lsn(*restart), *catalog_xmin)
-                    })
-            })
+            .and_then(|index| report.starts.get(index))
+            .is_some_and(|(restart, catalog_xmin)| registry.covers(slot, Lsn(*restart), *catalog_xmin))
     }
 
     /// The catalog xmin that each other member with data needs; None if it has not reported.

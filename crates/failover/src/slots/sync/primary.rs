@@ -10,7 +10,7 @@ use pg_ha_model::{Lsn, Millis, NodeId};
 use super::peers::Peers;
 use crate::slots::protocol::{KnownSlot, OfferedSlot, SlotCopies, SlotOffer};
 use crate::slots::registry::{Registration, Registry};
-use crate::slots::server::{Releases, SlotCommand, SlotObservation};
+use crate::slots::server::{SlotCommand, SlotObservation};
 use crate::slots::shortfall::Cause;
 use crate::slots::{LogicalSlot, MAX_SLOTS, guard, needed_snapshot, older, precedes};
 use crate::state_table::Condition;
@@ -137,12 +137,9 @@ impl Primary {
             let horizon =
                 self.guard_copies(registry, peers.needs(state, view.me), &slots, seen, &mut commands);
             let offer = self.build_offer(&slots, seen);
-            if seen.releases == Releases::Current || seen.releases == Releases::Unknown && registry.is_kept()
-            {
-                wanted.horizon = Some(self.paced(view.now, registry, horizon));
-                wanted.slots = self.registrations(registry, &offer, seen);
-                wanted.dropped = self.tombstones(view, registry, &wanted, gone);
-            }
+            wanted.horizon = Some(self.paced(view.now, registry, horizon));
+            wanted.slots = self.registrations(registry, &offer, seen);
+            wanted.dropped = self.tombstones(view, registry, &wanted, gone);
             self.offer = Some(offer);
             // If this server becomes a standby, these slots follow the next primary's.
             let names = BTreeSet::from_iter(seen.slots.iter().map(|slot| slot.name.clone()));

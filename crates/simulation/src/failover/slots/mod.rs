@@ -6,7 +6,7 @@
 //! - no primary removes the catalog rows of such a copy;
 //! - a slot that survives can be decoded, from a position that its consumer has confirmed;
 //! - a dropped slot stays dropped;
-//! - a switchover loses no slot, also while a member runs the previous release and the group keeps no registry;
+//! - a switchover loses no slot;
 //! - in the end every standby has every copy;
 //! - the standbys' [feedback] releases nothing that they need.
 
@@ -17,7 +17,6 @@ pub(super) mod server;
 use std::collections::BTreeMap;
 
 use pg_ha_failover::slots::bridge::Bridge;
-use pg_ha_failover::slots::server::Releases;
 use pg_ha_failover::slots::{holds, registry, released};
 use pg_ha_model::group::GroupState;
 use pg_ha_model::{Epoch, Lsn, NodeId};
@@ -61,15 +60,9 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         ..drawn
     };
     let description = format!("{settings:?}");
-    let upgrade_at = if is_calm && random.percent(75) {
-        u64::MAX
-    } else {
-        random.below(2 * START as usize) as u64
-    };
     let mut history = History {
         world: World::new(random, settings, Breakage::None),
         is_calm,
-        upgrade_at,
         consumers: ["a", "b", "c"].map(Consumer::new).into(),
         vacuums: Vec::new(),
         streams: Streams::new(seed),
@@ -111,8 +104,6 @@ struct Vacuum {
 struct History {
     world: World,
     is_calm: bool,
-    /// Until then a member runs the previous release.
-    upgrade_at: u64,
     consumers: Vec<Consumer>,
     vacuums: Vec<Vacuum>,
     streams: Streams,
@@ -190,7 +181,7 @@ impl History {
         self.check_primary()?;
         for index in 0..self.consumers.len() {
             self.answer(index, is_stormy);
-            if is_stormy || (START..self.upgrade_at).contains(&self.world.now) && !self.is_calm {
+            if is_stormy {
                 self.call(index);
             }
         }
@@ -199,19 +190,12 @@ impl History {
 
     /// Applies what restarts, rejoins and lost state directories do to slots.
     fn follow_member(&mut self, id: NodeId, is_stormy: bool) {
-        let World {
-            nodes, random, now, ..
-        } = &mut self.world;
+        let World { nodes, random, .. } = &mut self.world;
         let Some(node) = nodes.get_mut(&id) else { return };
         let (Some(server), Some(slots)) = (&node.server, node.slots.as_deref_mut()) else {
             return;
         };
         let watch = self.members.entry(id).or_default();
-        slots.releases = if *now < self.upgrade_at {
-            Releases::Mixed
-        } else {
-            Releases::Current
-        };
         slots.failures = if is_stormy && !self.is_calm { 3 } else { 0 };
         if std::mem::replace(&mut watch.run, node.run) != node.run {
             slots.last_removed = 0;
@@ -384,7 +368,7 @@ impl History {
                 crash_after: None,
             });
         }
-        if !self.is_calm && self.world.now >= self.upgrade_at + START {
+        if !self.is_calm && self.world.now >= START {
             self.strike_call(index);
         }
     }
@@ -468,10 +452,6 @@ impl History {
         let is_new =
             std::mem::replace(&mut self.checked_epoch, epoch).is_some_and(|last| Some(last) != epoch);
         let is_planned = epoch.is_some_and(|epoch| epoch.number as usize == world.checks.clean + 1);
-        if self.upgrade_at == u64::MAX && !is_planned {
-            // Lost packets have caused a failover, for which the previous release promises less.
-            return Ok(());
-        }
         let removed = removed_rows(&self.vacuums, server);
         let is_recorded = slots.recorded == slots.requests
             && node

@@ -9,7 +9,7 @@ use pg_ha_failover::ServerRole;
 use pg_ha_failover::member::MemberLoop;
 use pg_ha_failover::slots::bridge::{Bridge, BridgeChange, BridgeObservation};
 use pg_ha_failover::slots::protocol::KnownSlot;
-use pg_ha_failover::slots::server::{Releases, SlotCommand, SlotCopy, SlotObservation};
+use pg_ha_failover::slots::server::{SlotCommand, SlotCopy, SlotObservation};
 use pg_ha_failover::slots::shortfall::Cause;
 use pg_ha_failover::slots::sync::MAX_STEPS;
 use pg_ha_failover::slots::wal::{LocalWal, WalRoom};
@@ -70,7 +70,6 @@ pub(in crate::failover) struct SlotServer {
     pub(super) copied_to: Vec<(String, Vec<NodeId>)>,
     /// Its last step was that of a primary, and has left nothing to do.
     pub(super) is_settled: bool,
-    pub(super) releases: Releases,
     /// Parts of 100 of the changes to a copy that fail.
     pub(super) failures: usize,
     /// The slot that cannot be marked as lost, and for how many more attempts.
@@ -94,7 +93,6 @@ impl SlotServer {
             seen_requests: 0,
             copied_to: Vec::new(),
             is_settled: false,
-            releases: Releases::Mixed,
             failures: 0,
             busy: None,
         }
@@ -211,7 +209,6 @@ impl SlotServer {
             mappings: Vec::new(),
             has_native_sync: false,
             allows_standby_slots: false,
-            releases: self.releases,
         }
     }
 

@@ -17,6 +17,7 @@ use crate::runner::scenario::Stage;
 const BAD_VALUES: &[(&str, &str)] = &[
     ("members=0", "members"),
     ("replicas=3", "replicas"),
+    ("regionFrom=null", "regionFrom"),
     ("storage.size=\"large\"", "size"),
     ("settings.work_mem=\"1MB\\nfsync=off\"", "work_mem"),
     ("resources.limit={}", "limit"),
@@ -238,18 +239,6 @@ const EFFECTS: &[(&str, &[&str])] = &[
         &[
             "metadata.labels['topology.kubernetes.io/zone']",
             "name: PG_HA_SYNC_REGION\n              value: \"other\"",
-        ],
-    ),
-    // As with --reuse-values after chart 0.3.0.
-    (
-        "owner=null,restore=null,detach=null,updateStrategy=null,disruptionBudget=null,serviceAccount=null,affinity=null,\
-         standbyOf=null,regionFrom=null,failoverScope=null,syncRegion=null,\
-         initdbArgs=null,extraEnv=null,auth.hba=null,backup.name=null,backup.enabled=true",
-        &[
-            "kind: PodDisruptionBudget",
-            "type: RollingUpdate",
-            "value: \"/backup\"",
-            "automountServiceAccountToken: false",
         ],
     ),
 ];

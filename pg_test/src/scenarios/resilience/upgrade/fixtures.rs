@@ -119,6 +119,13 @@ pub(super) fn record(stage: &Stage, release: &str) -> Result<()> {
     n1.stop(Stop::Immediate)?;
     fs::create_dir_all(&directory)?;
     copy_directory(&state_directory(n1), &directory.join("state"))?;
+    for entry in fs::read_dir(directory.join("state"))? {
+        let entry = entry?;
+        // Locks, sockets and the reserve of disk space store nothing.
+        if entry.metadata()?.len() == 0 || entry.file_name() == "pg_ha.reserve" {
+            fs::remove_file(entry.path())?;
+        }
+    }
     fs::write(directory.join("recorded.json"), format!("{recorded:#}\n"))?;
     Ok(())
 }

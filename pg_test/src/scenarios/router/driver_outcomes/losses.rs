@@ -18,7 +18,7 @@ use crate::harness::standalone_router::StandaloneRouter;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::runner::scenario::Stage;
 
-pub(super) const RELEASE: &str = "0.7.0";
+pub(super) const RELEASE: &str = "0.8.0";
 
 const OLD_PRIMARY: usize = 1;
 const NEW_PRIMARY: usize = 2;

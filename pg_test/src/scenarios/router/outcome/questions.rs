@@ -56,7 +56,12 @@ impl Backend {
         let mut wire = Wire::open(node.port)?;
         wire.send(&[&startup(
             0,
-            &[("user", user), ("database", database), ("ha.router_backend", "1")],
+            &[
+                ("user", user),
+                ("database", database),
+                ("ha.router_backend", "1"),
+                ("pg_ha.client_version", env!("CARGO_PKG_VERSION")),
+            ],
         )])?;
         let report = parameter(&mut wire, "ha.router")?;
         let bookmark = report

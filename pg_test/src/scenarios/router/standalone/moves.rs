@@ -64,7 +64,15 @@ fn under_load(stage: &Stage, cluster: &Cluster, router: &StandaloneRouter) -> Re
 
 /// Waits until a server begins no more transactions for such routers.
 fn await_drain(node: &Node) -> Result<()> {
-    let mut inquiry = Wire::connect(node.port, "postgres", DATABASE, &[("ha.router_backend", "4")])?;
+    let mut inquiry = Wire::connect(
+        node.port,
+        "postgres",
+        DATABASE,
+        &[
+            ("ha.router_backend", "4"),
+            ("pg_ha.client_version", env!("CARGO_PKG_VERSION")),
+        ],
+    )?;
     wait::until("the drain begins", TIMEOUT, || {
         inquiry.send(&[SYNC])?;
         let mut seen = String::new();

@@ -62,15 +62,7 @@ impl Member {
             parameters = connection::with(&parameters, &[("password", &password)])?;
         }
         let connection = session::connect_to_extension(&mut parameters)?;
-        if !connection.exists(
-            "SELECT WHERE to_regprocedure('ha.restore_step(jsonb)') IS NOT NULL",
-            &[],
-        )? {
-            return Err(
-                Error::new("cannot restore a group that has the previous release's catalog")
-                    .hint("Upgrade pg_ha on every member, and run ALTER EXTENSION pg_ha UPDATE."),
-            );
-        }
+        crate::cluster::release::require_catalog(&connection)?;
         let mut member = Member {
             server,
             written: None,

@@ -1,0 +1,74 @@
+-- pg_ha 0.8.0 to 0.9.0.
+--
+-- A new installation runs the earlier scripts and then this one, so that it has the same definitions as an upgraded one.
+-- The 0.9.0 library also runs on the previous catalog, until this script has run.
+--
+-- A new function is executable by PUBLIC unless it is revoked here: put its REVOKE and GRANT beside it.
+
+\echo Use "ALTER EXTENSION pg_ha UPDATE" to load this file. \quit
+
+-- Default privileges ------------------------------------------------------------------------------------------
+
+-- Keep this section before all grants and new objects.
+
+-- This script creates its objects under PostgreSQL's own defaults. Its last section restores the role's.
+DO $suspend$
+DECLARE
+    entry record;
+    restore text := '';
+BEGIN
+    FOR entry IN
+        SELECT CASE WHEN d.defaclnamespace <> 0 THEN 'IN SCHEMA ha' END AS scope, k.objects, a.*,
+               CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+          FROM pg_default_acl d
+          JOIN (VALUES ('r', 'r', 'TABLES'), ('S', 's', 'SEQUENCES'), ('f', 'f', 'ROUTINES'), ('T', 'T', 'TYPES'))
+               k (type, acl_type, objects) ON k.type::"char" = d.defaclobjtype,
+               LATERAL (SELECT CASE d.defaclnamespace WHEN 0 THEN acldefault(k.acl_type::"char", d.defaclrole) END) b (builtin),
+               LATERAL ((SELECT true, * FROM aclexplode(d.defaclacl) EXCEPT SELECT true, * FROM aclexplode(b.builtin))
+                        UNION ALL
+                        (SELECT false, * FROM aclexplode(b.builtin) EXCEPT SELECT false, * FROM aclexplode(d.defaclacl)))
+               a (is_added)
+         WHERE pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, 'ha'::regnamespace)
+           AND a.grantee <> d.defaclrole
+    LOOP
+        DECLARE
+            add text := format('ALTER DEFAULT PRIVILEGES %s GRANT %s ON %s TO %s %s;', entry.scope, entry.privilege_type,
+                               entry.objects, entry.role, CASE WHEN entry.is_grantable THEN 'WITH GRANT OPTION' END);
+            remove text := format('ALTER DEFAULT PRIVILEGES %s REVOKE %s ON %s FROM %s;', entry.scope,
+                                  entry.privilege_type, entry.objects, entry.role);
+        BEGIN
+            EXECUTE CASE WHEN entry.is_added THEN remove ELSE add END;
+            restore := restore || CASE WHEN entry.is_added THEN add ELSE remove END;
+        END;
+    END LOOP;
+    PERFORM set_config('pg_ha_script.default_privileges', restore, true);
+END
+$suspend$;
+
+-- Privileges --------------------------------------------------------------------------------------------------
+
+-- Keep this section last.
+
+DO $privileges$
+DECLARE
+    extension pg_extension := (SELECT e FROM pg_extension e WHERE extname = 'pg_ha');
+BEGIN
+    EXECUTE current_setting('pg_ha_script.default_privileges');
+
+    -- A GRANT in a script records all privileges on the object as the extension's own. pg_dump would then leave out
+    -- those that an administrator has granted. From PostgreSQL 17 on, the record depends on its roles.
+    UPDATE pg_init_privs i
+       SET initprivs = ARRAY(SELECT item FROM unnest(i.initprivs) item
+                              WHERE EXISTS (SELECT FROM aclexplode(ARRAY[item]) a
+                                             WHERE a.grantee IN (0, a.grantor, 'pg_monitor'::regrole, 'ha_replication'::regrole)))
+      FROM pg_depend d
+     WHERE (d.classid, d.objid, d.refobjid, d.deptype) = (i.classoid, i.objoid, extension.oid, 'e')
+       AND EXISTS (SELECT FROM aclexplode(i.initprivs) a
+                    WHERE a.grantee NOT IN (0, a.grantor, 'pg_monitor'::regrole, 'ha_replication'::regrole));
+    DELETE FROM pg_shdepend s USING pg_depend d, pg_init_privs i
+     WHERE s.deptype = 'i' AND s.dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+       AND (d.classid, d.objid, d.refobjid, d.deptype) = (s.classid, s.objid, extension.oid, 'e')
+       AND (i.classoid, i.objoid, i.objsubid) = (s.classid, s.objid, s.objsubid)
+       AND NOT EXISTS (SELECT FROM aclexplode(i.initprivs) a WHERE s.refobjid IN (a.grantor, a.grantee));
+END
+$privileges$;
