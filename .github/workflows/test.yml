@@ -1,4 +1,5 @@
-# `cargo verify` and the lints for each change, and once a week `cargo verify --full` and a drawn journey.
+# `cargo verify` and the lints for each change, all tests of a pull request's subjects, and once a week
+# `cargo verify --full` and a drawn journey.
 name: Test
 
 on:
@@ -47,10 +48,12 @@ jobs:
           rustup component add clippy rustfmt
       - if: env.FULL == 'false'
         run: .ci/run
-      - if: env.FULL == 'true'
+      - if: env.FULL == 'true' || github.event_name == 'pull_request'
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: github.event_name == 'pull_request'
+        run: cargo verify --changed --for 5h
       # It stops before the job's limit, so that the summary and the logs are kept.
       - if: env.FULL == 'true'
         run: cargo verify --full --for 5h30m

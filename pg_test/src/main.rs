@@ -154,7 +154,7 @@ fn list(json: bool) {
         let needs: Vec<String> = needs.collect();
         if json {
             let is_brief = brief.iter().any(|first| first.name == name);
-            let line = serde_json::json!({"name": name, "tier": tier, "brief": is_brief, "needs": needs});
+            let line = serde_json::json!({"name": name, "file": scenario.file, "tier": tier, "brief": is_brief, "needs": needs});
             println!("{line}");
         } else if needs.is_empty() {
             println!("{name} ({tier})\n    {}", scenario.story);

@@ -130,6 +130,18 @@ const PARTS: [&str; 19] = [
     "walkthrough",
 ];
 
+/// The options that select tests in another way than by subject.
+const OTHER_SELECTIONS: [&str; 8] = [
+    "quick",
+    "full",
+    "long",
+    "containers",
+    "packages",
+    "rpm",
+    "arm64",
+    "only",
+];
+
 #[derive(Debug, Default, Clone, Args)]
 pub(crate) struct VerifyArguments {
     #[command(flatten)]
@@ -170,6 +182,12 @@ pub(crate) struct VerifyArguments {
     /// One regression file; or scenarios by name or prefix, separated by commas
     #[arg(long, value_name = "NAME")]
     pub(crate) only: Option<String>,
+    /// The tests of these subjects, with their scenarios of all tiers
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = crate::verify::subjects::parse, conflicts_with_all = OTHER_SELECTIONS)]
+    pub(crate) subject: Vec<String>,
+    /// Like --subject, for those whose files differ from main
+    #[arg(long, conflicts_with = "subject", conflicts_with_all = OTHER_SELECTIONS)]
+    pub(crate) changed: bool,
     /// The seed of the random choices, to replay a failure
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
@@ -213,6 +231,10 @@ impl VerifyArguments {
             ("--pg", self.build.server.pg.map(|major| major.to_string())),
             ("--pg-config", path(&self.build.server.pg_config)),
             ("--only", self.only.clone()),
+            (
+                "--subject",
+                Some(self.subject.join(",")).filter(|list| !list.is_empty()),
+            ),
             ("--parts", self.parts.as_ref().map(|parts| parts.join(","))),
             ("--seed", self.seed.map(|seed| seed.to_string())),
         ];

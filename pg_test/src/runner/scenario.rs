@@ -288,6 +288,8 @@ impl std::fmt::Display for Tier {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
+    /// The source file that defines it.
+    pub(crate) file: &'static str,
     /// The failure that a user would suffer if this did not hold.
     pub(crate) story: &'static str,
     pub(crate) run: fn(&Stage) -> Result<()>,
@@ -304,9 +306,11 @@ pub(crate) struct Scenario {
 
 impl Scenario {
     /// A scenario of the default tier that has no special needs and occupies one job slot.
+    #[track_caller]
     pub(crate) const fn new(name: &'static str, story: &'static str, run: fn(&Stage) -> Result<()>) -> Self {
         Self {
             name,
+            file: std::panic::Location::caller().file(),
             story,
             run,
             needs: &[],

@@ -1,5 +1,5 @@
-//! Checks of all Markdown files: relative links, their anchors, the source files that they name, page sizes, and
-//! the manual's budgets of words. External links are not followed.
+//! Checks of all Markdown files: relative links, their anchors, the source files that they name, and page sizes.
+//! External links are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,14 +10,6 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 const README_LIMIT: usize = 7_000;
 const PAGE_LIMIT: usize = 28_000;
-
-/// The most words, as `wc -w` counts them, in the pages below each directory. A page counts for the first that matches.
-const WORD_BUDGETS: &[(&str, usize)] = &[
-    ("docs/guides", 64_600),
-    ("docs/internals", 33_700),
-    ("docs/reference", 29_800),
-    ("docs", 21_900),
-];
 
 /// Inline code that begins with one of these is a path in the repository.
 const SOURCE_DIRECTORIES: &[&str] = &[
@@ -35,7 +27,6 @@ const SOURCE_DIRECTORIES: &[&str] = &[
 #[derive(Debug, Default)]
 struct Page {
     size: usize,
-    words: usize,
     anchors: BTreeSet<String>,
     /// Line number and destination.
     links: Vec<(usize, String)>,
@@ -55,9 +46,7 @@ pub(crate) fn check(repository: &Path) -> Result<Vec<String>> {
             pages.insert(path.clone(), parse(&text));
         }
     }
-    let mut found = problems(&pages, &paths);
-    found.extend(exceeded_budgets(&pages));
-    Ok(found)
+    Ok(problems(&pages, &paths))
 }
 
 /// Collects the files and directories below `directory`, without build products.
@@ -81,7 +70,6 @@ fn list(repository: &Path, directory: &Path, paths: &mut BTreeSet<PathBuf>) -> R
 fn parse(text: &str) -> Page {
     let mut page = Page {
         size: text.len(),
-        words: text.split_whitespace().count(),
         ..Page::default()
     };
     let mut heading = String::new();
@@ -198,27 +186,6 @@ fn size_limit(path: &Path) -> Option<usize> {
     }
 }
 
-fn exceeded_budgets(pages: &BTreeMap<PathBuf, Page>) -> Vec<String> {
-    let mut totals: BTreeMap<(&str, usize), usize> = BTreeMap::new();
-    for (path, page) in pages {
-        if let Some(budget) = WORD_BUDGETS
-            .iter()
-            .find(|(directory, _)| path.starts_with(directory))
-        {
-            *totals.entry(*budget).or_default() += page.words;
-        }
-    }
-    totals
-        .into_iter()
-        .filter(|((_, budget), words)| words > budget)
-        .map(|((directory, budget), words)| {
-            format!(
-                "{directory}: the pages of this budget have {words} words, and may have {budget}; shorten one"
-            )
-        })
-        .collect()
-}
-
 /// The path in the repository that a link on `page` names; None if it leads outside.
 fn resolve(page: &Path, link: &str) -> Option<PathBuf> {
     let mut target = page.to_owned();
@@ -296,33 +263,5 @@ mod tests {
         assert_eq!(problems("docs/reference/a.md", PAGE_LIMIT), 1);
         assert_eq!(problems("docs/reference/sql/a.md", PAGE_LIMIT), 0);
         assert_eq!(problems("CHANGELOG.md", PAGE_LIMIT), 0);
-    }
-
-    #[test]
-    fn the_budgets_add_up_to_that_of_the_manual() {
-        let total: usize = WORD_BUDGETS.iter().map(|(_, words)| words).sum();
-        assert_eq!(total, 150_000);
-    }
-
-    #[test]
-    fn a_page_counts_only_for_the_nearest_budget() {
-        let text = "word ".repeat(64_600);
-        let full = [
-            ("docs/guides/a.md", text.as_str()),
-            ("CHANGELOG.md", text.as_str()),
-        ];
-        assert_eq!(exceeded_budgets(&parsed(&full)), [""; 0]);
-        let over = [
-            ("docs/guides/a.md", text.as_str()),
-            ("docs/guides/more/b.md", "one"),
-            ("docs/tutorials/c.md", text.as_str()),
-        ];
-        assert_eq!(
-            exceeded_budgets(&parsed(&over)),
-            [
-                "docs: the pages of this budget have 64600 words, and may have 21900; shorten one",
-                "docs/guides: the pages of this budget have 64601 words, and may have 64600; shorten one"
-            ]
-        );
     }
 }

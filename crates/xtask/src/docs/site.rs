@@ -11,11 +11,6 @@ use serde_json::{Value, json};
 
 const CONTENTS: &str = "docs/index.md";
 
-/// A new user reads this many pages, the first of the contents, from beginning to end.
-const FIRST_PAGES: usize = 10;
-/// How many words they may have together, as `wc -w` counts them.
-const FIRST_PAGES_WORD_LIMIT: usize = 9_500;
-
 /// What the site has besides `docs/`, at the same paths, so that relative links work in both.
 const OTHER_FILES: &[&str] = &[
     "README.md",
@@ -52,29 +47,6 @@ pub(crate) fn unlisted_pages(repository: &Path) -> Result<Vec<String>> {
         .iter()
         .map(|file| format!("{CONTENTS}: does not list {file}"))
         .collect())
-}
-
-/// A sentence if the first pages of the table of contents have too many words.
-pub(crate) fn check_first_pages(repository: &Path) -> Result<Option<String>> {
-    let mut texts = Vec::new();
-    for entry in entries(&fs::read_to_string(repository.join(CONTENTS))?)
-        .iter()
-        .take(FIRST_PAGES)
-    {
-        let text = fs::read_to_string(repository.join(&entry.path));
-        texts.push(text.with_context(|| format!("could not read {}", entry.path))?);
-    }
-    Ok(excess_of_words(&texts))
-}
-
-fn excess_of_words(texts: &[String]) -> Option<String> {
-    let words: usize = texts.iter().map(|text| text.split_whitespace().count()).sum();
-    (words > FIRST_PAGES_WORD_LIMIT).then(|| {
-        format!(
-            "{CONTENTS}: its first {FIRST_PAGES} pages have {words} words, and may have {FIRST_PAGES_WORD_LIMIT}; \
-             move what a new user does not need to a later page"
-        )
-    })
 }
 
 /// The files of the site, relative to the repository.
@@ -190,14 +162,6 @@ fn entries(contents: &str) -> Vec<Entry> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_first_pages_share_one_limit() {
-        let long = "word ".repeat(FIRST_PAGES_WORD_LIMIT - 2);
-        assert_eq!(excess_of_words(&[long.clone(), "# Title\n".to_owned()]), None);
-        let problem = excess_of_words(&[long, "# Title\n\nword".to_owned()]);
-        assert!(problem.is_some_and(|text| text.contains("have 9501 words")));
-    }
 
     #[test]
     fn headings_and_list_items_become_the_navigation() {

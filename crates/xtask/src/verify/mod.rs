@@ -25,6 +25,7 @@ mod shipped;
 mod simulation;
 mod source_text;
 mod spread_types;
+pub(crate) mod subjects;
 mod upgrades;
 
 use std::hash::{BuildHasher, RandomState};
@@ -72,7 +73,16 @@ pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
     if let Some(name) = given.only.as_deref().filter(|name| !regress::exists(name)) {
         scenarios::require_named(name)?;
     }
-    let progress = Progress::open(given)?;
+    let mut given = given.clone();
+    if given.changed {
+        given.subject = subjects::changed()?;
+        if given.subject.is_empty() {
+            say!("No file of a subject differs from main.");
+            return Ok(ExitCode::SUCCESS);
+        }
+        say!("These subjects differ from main: {}", given.subject.join(", "));
+    }
+    let progress = Progress::open(&given)?;
     if given.resume || given.failed {
         say!("Going on with: cargo verify {}", progress.options.join(" "));
     }
@@ -94,6 +104,8 @@ pub(crate) fn run(given: &VerifyArguments) -> Result<ExitCode> {
         run.regression(run.main());
     } else if let Some(name) = only {
         run.scenarios(run.main(), "scenarios", Selection::Named(name));
+    } else if !arguments.subject.is_empty() {
+        of_subjects(&run, &arguments.subject);
     } else {
         tier(&run)?;
     }
@@ -166,6 +178,23 @@ fn tier(run: &Run) -> Result<()> {
         run.budgets(main);
     }
     Ok(())
+}
+
+/// The checks that take seconds, and all tests of these subjects.
+fn of_subjects(run: &Run, names: &[String]) {
+    let main = run.main();
+    run.format();
+    run.rules();
+    run.build(main);
+    run.docs(main);
+    run.regression(main);
+    if subjects::reach(names, "crates/") {
+        run.pure(false);
+    }
+    if subjects::reach(names, "crates/simulation/") {
+        run.simulation();
+    }
+    run.scenarios(main, "scenarios", Selection::OfSubjects(names));
 }
 
 /// Does work for cargo alone in the processor time that builds and servers leave over. With `--for` it is done at once,

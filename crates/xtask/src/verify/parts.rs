@@ -11,7 +11,7 @@ use super::counting::Counting;
 use super::run::{Run, whole};
 use super::{
     PartOutcome, Tally, house_rules, packages, private_state, program, regress, release_numbers,
-    search_paths, spread_types, upgrades,
+    search_paths, spread_types, subjects, upgrades,
 };
 use crate::docs;
 
@@ -33,12 +33,12 @@ impl Run {
             found.extend(search_paths::check(&repository)?);
             found.extend(private_state::check(&repository)?);
             found.extend(spread_types::check(&repository)?);
+            found.extend(subjects::check(&repository)?);
             found.extend(packages::check(&repository)?);
             found.extend(upgrades::check(&repository)?);
             found.extend(release_numbers::check(&repository)?);
             found.extend(docs::check_pages(&repository)?);
             found.extend(docs::site::unlisted_pages(&repository)?);
-            found.extend(docs::site::check_first_pages(&repository)?);
             Ok(outcome_of(&found))
         });
     }

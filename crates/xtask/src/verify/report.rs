@@ -16,8 +16,14 @@ pub(super) struct Line {
     pub(super) test: Test,
     /// None if it has not run.
     pub(super) result: Option<(Verdict, Attempt)>,
-    /// Whether a skip fails the run.
+    /// Whether a skip, or a pass that needed a second attempt, fails the run.
     pub(super) is_required: bool,
+}
+
+/// Whether `pg_test/flaky.txt` lists the test.
+pub(super) fn is_known_as_flaky(test: &Test) -> bool {
+    let mut lines = include_str!("../../../../pg_test/flaky.txt").lines();
+    lines.any(|line| line.split_once(": ").is_some_and(|(name, _)| name == test.name))
 }
 
 impl Line {
@@ -27,7 +33,7 @@ impl Line {
 
     fn fails(&self) -> bool {
         self.verdict() == Some(Verdict::Failed)
-            || (self.verdict() == Some(Verdict::Skipped) && self.is_required)
+            || (matches!(self.verdict(), Some(Verdict::Skipped | Verdict::Flaky)) && self.is_required)
     }
 }
 
@@ -49,12 +55,12 @@ impl Counts {
             match &line.result {
                 None => counts.left += 1,
                 Some((Verdict::Passed, attempt)) => counts.passed += attempt.passed.max(1),
-                Some((Verdict::Flaky, attempt)) => {
+                Some((Verdict::Flaky, attempt)) if !line.is_required => {
                     counts.passed += (attempt.passed + attempt.failed).max(1);
                     counts.flaky += 1;
                 }
                 Some((Verdict::Skipped, _)) if !line.is_required => counts.skipped += 1,
-                Some((Verdict::Skipped | Verdict::Failed, attempt)) => {
+                Some((Verdict::Skipped | Verdict::Flaky | Verdict::Failed, attempt)) => {
                     counts.passed += attempt.passed;
                     counts.failed += attempt.failed.max(1);
                 }
@@ -177,7 +183,7 @@ pub(super) fn exceptions(lines: &[Line]) -> String {
     }
     let flaky: Vec<&Line> = lines
         .iter()
-        .filter(|line| line.verdict() == Some(Verdict::Flaky))
+        .filter(|line| line.verdict() == Some(Verdict::Flaky) && !line.fails())
         .collect();
     let failed: Vec<&Line> = lines.iter().filter(|line| line.fails()).collect();
     for (title, lines) in [
@@ -188,10 +194,10 @@ pub(super) fn exceptions(lines: &[Line]) -> String {
             let _ = writeln!(text, "\n{title}:");
         }
         for (verdict, attempt) in lines.iter().filter_map(|line| line.result.as_ref()) {
-            let skip = if *verdict == Verdict::Skipped {
-                "could not run: "
-            } else {
-                ""
+            let skip = match verdict {
+                Verdict::Skipped => "could not run: ",
+                Verdict::Flaky if !is_known_as_flaky(&attempt.test) => "not in pg_test/flaky.txt: ",
+                _ => "",
             };
             let (name, note) = (named(&attempt.test), attempt.note.replace('\n', "\n    "));
             let _ = writeln!(
@@ -289,6 +295,14 @@ mod tests {
         lines[1].is_required = true;
         assert_eq!(Counts::of(&lines).exit_code(), ExitCode::FAILURE);
         assert!(exceptions(&lines).contains("could not run: needs root"));
+    }
+
+    #[test]
+    fn a_flaky_test_that_is_not_known_can_fail_the_run() {
+        let mut lines = [line("scenarios", Some(Verdict::Flaky), (0, 1), "a")];
+        lines[0].is_required = true;
+        assert_eq!(Counts::of(&lines).closing_line(), "0 passed, 1 failed");
+        assert!(exceptions(&lines).contains("not in pg_test/flaky.txt"));
     }
 
     #[test]

@@ -318,7 +318,11 @@ impl Run {
                     && ![testkit::NEEDS_CITUS, testkit::OTHER_VERSIONS_ONLY].contains(&attempt.note.as_str())
             };
             Line {
-                is_required: matches!(&result, Some((Verdict::Skipped, attempt)) if is_required(attempt)),
+                is_required: match &result {
+                    Some((Verdict::Skipped, attempt)) => is_required(attempt),
+                    Some((Verdict::Flaky, _)) => self.arguments.full && !report::is_known_as_flaky(&test),
+                    _ => false,
+                },
                 test,
                 result,
             }

@@ -16,7 +16,7 @@ use testkit::cleanup;
 use testkit::results::{Test, Verdict};
 
 use super::run::{Run, whole};
-use super::{PartOutcome, needs, program};
+use super::{PartOutcome, needs, program, subjects};
 
 /// Which scenarios to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,12 +32,16 @@ pub(super) enum Selection<'a> {
     Emulated,
     /// A list with commas. Each item is a scenario, or else a prefix.
     Named(&'a str),
+    /// Those of these subjects, in all tiers.
+    OfSubjects(&'a [String]),
 }
 
 /// A line of `pg_ha_test list --json`.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Scenario {
     name: String,
+    /// Its source file, which decides on its subjects.
+    file: String,
     tier: String,
     /// The first of its family.
     brief: bool,
@@ -64,6 +68,10 @@ impl Selection<'_> {
                         || scenario.name == "group_failover_once"
                         || scenario.needs.iter().any(|need| need == "OtherProcessor")
                 }
+                Selection::OfSubjects(names) => names.iter().any(|name| match name.as_str() {
+                    subjects::CORE => ["smoke", "default"].contains(&tier),
+                    name => tier != "named" && subjects::of_file(&scenario.file).contains(name),
+                }),
                 Selection::Named(list) => list.split(',').any(|item| {
                     let is_prefix = !known.iter().any(|name| name == item);
                     scenario.name == item || is_prefix && scenario.name.starts_with(item)
@@ -346,6 +354,10 @@ mod tests {
     fn selected(selection: Selection<'_>) -> String {
         let scenario = |name: &str, tier: &str, need: &str| Scenario {
             name: name.to_owned(),
+            file: format!(
+                "pg_test/src/scenarios/{}/mod.rs",
+                if need == "Root" { "ddl" } else { "router" }
+            ),
             tier: tier.to_owned(),
             brief: name == "types",
             needs: vec![need.to_owned()],
@@ -372,6 +384,14 @@ mod tests {
         assert_eq!(selected(Selection::All), "types types_all wagtail");
         assert_eq!(selected(Selection::Repeatable), "types types_all");
         assert_eq!(selected(Selection::Containers), "image");
+    }
+
+    #[test]
+    fn a_subject_has_the_scenarios_of_its_files_in_all_tiers() {
+        let of = |name: &str| selected(Selection::OfSubjects(&[name.to_owned()]));
+        assert_eq!(of("ddl"), "types types_all");
+        assert_eq!(of("router"), "wagtail image");
+        assert_eq!(of("core"), selected(Selection::Default));
     }
 
     #[test]
