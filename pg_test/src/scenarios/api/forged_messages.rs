@@ -137,7 +137,7 @@ fn forwarded(stage: &Stage) -> Result<()> {
     one.exec("INSERT INTO t VALUES (1)")?;
     cluster.sync(1, 2)?;
     cluster.sync(2, 3)?;
-    ensure!(
+    ensure_rows!(
         three.number("SELECT count(*) FROM t")? == 1,
         "the row has not come"
     );

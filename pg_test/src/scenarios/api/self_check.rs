@@ -83,7 +83,7 @@ fn servers(stage: &Stage) -> Result<()> {
         "a session survived the kill of its server"
     );
     one.start()?;
-    ensure!(
+    ensure_rows!(
         one.on("postgres").number("SELECT a FROM kept")? == 1,
         "the row is gone after crash recovery"
     );

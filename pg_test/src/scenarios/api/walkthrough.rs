@@ -147,7 +147,7 @@ fn conclude(cluster: &Cluster, committed: &[u64]) -> Result<()> {
         tpcb::balanced(node)?;
         let total = node.number("SELECT count(*) FROM pgbench_history")?;
         let sent: u64 = committed.iter().sum();
-        ensure!(
+        ensure_rows!(
             u64::try_from(total) == Ok(sent),
             "{} has {total} history rows for {sent} transactions",
             node.name

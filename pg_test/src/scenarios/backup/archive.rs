@@ -196,7 +196,7 @@ impl Archived {
         backup.start()?;
         self.expect(backup, "SELECT pg_is_in_recovery()", "f")?;
         let restored = backup.text("SELECT count(*) FROM t")?;
-        ensure!(
+        ensure_rows!(
             restored == rows.to_string(),
             "the restore has {restored} of {rows} rows"
         );

@@ -103,7 +103,7 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
 
     let mut restored = test.restore(&["--target-time", &time])?;
     let found = restored.session.text(rows)?;
-    ensure!(found == wanted, "the restored rows are {found}, not {wanted}");
+    ensure_rows!(found == wanted, "the restored rows are {found}, not {wanted}");
     // A new group, with a former member's name.
     let dsn = format!(
         "host=127.0.0.1 port={} dbname={database} user=postgres",

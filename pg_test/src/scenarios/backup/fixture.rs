@@ -331,7 +331,7 @@ impl Backed {
     /// Restores, and compares the number of rows of `t`.
     pub(super) fn expect_rows(&self, options: &[&str], wanted: i64) -> Result<()> {
         let rows = self.restore(options)?.session.number("SELECT count(*) FROM t")?;
-        ensure!(
+        ensure_rows!(
             rows == wanted,
             "the restore with {options:?} has {rows} rows, not {wanted}"
         );

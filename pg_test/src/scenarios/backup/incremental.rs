@@ -57,7 +57,7 @@ fn change_and_back_up(test: &Backed, kind: &str) -> Result<String> {
 
 fn expect_restore(test: &Backed) -> Result<()> {
     let (wanted, found) = (test.text(ROWS)?, test.restore(&[])?.session.text(ROWS)?);
-    ensure!(found == wanted, "the restored rows are {found}, not {wanted}");
+    ensure_rows!(found == wanted, "the restored rows are {found}, not {wanted}");
     Ok(())
 }
 

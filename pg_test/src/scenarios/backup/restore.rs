@@ -122,7 +122,7 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     let state = "SELECT concat_ws(' ', (SELECT count(*) FROM t), (SELECT count(*) FROM ha.nodes), pg_is_in_recovery(), \
                         current_setting('archive_mode'), current_setting('ha.node_name') = '')";
     let state = restored.session.text(state)?;
-    ensure!(
+    ensure_rows!(
         state == "6 0 f off t",
         "the restored server is not one of its own: {state}"
     );

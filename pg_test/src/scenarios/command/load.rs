@@ -158,7 +158,7 @@ impl<'a> Load<'a> {
         times.sort();
         // Of two rows with one id, one would be gone.
         let rows = self.user.sql(&dsn, HISTORY)?;
-        ensure!(
+        ensure_rows!(
             rows == times.len().to_string(),
             "{} commits left {rows} rows",
             times.len()

@@ -167,7 +167,7 @@ fn earlier_minor(stage: &Stage) -> Result<()> {
         &has_setting,
     ]);
     let found = trimmed_output(query.args(["-c", "TABLE orders", "-h"]).arg(&user.home))?;
-    ensure!(found == "0\n1", "the restored server answers {found:?}");
+    ensure_rows!(found == "0\n1", "the restored server answers {found:?}");
 
     // After its minor upgrade, the standby takes the group's list.
     if stage.install.has_setting(NAME) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use testkit::wide_link::WideLink;
 
 use super::hosts::Hosts;
@@ -174,7 +174,7 @@ fn disaster(hosts: &Hosts, link: &WideLink, page: &mut Page) -> Result<()> {
     hosts.until(4, "pg_ha switchover n1 --dry-run")?;
     hosts.run(4, "postgres", "pg_ha switchover n1")?;
     let rows = hosts.run(1, "postgres", &format!("psql -XAt shop -c \"{ORDERS}\""))?;
-    ensure!(rows == "1 2 4", "the rows are {rows}");
+    ensure_rows!(rows == "1 2 4", "the rows are {rows}");
     Ok(())
 }
 

@@ -261,7 +261,7 @@ fn update_before_insert(stage: &Stage) -> Result<()> {
     let row = nodes
         .node(3)?
         .text("SELECT string_agg(concat_ws(' ', id, v, length(big)), ', ' ORDER BY id) FROM t")?;
-    ensure!(
+    ensure_rows!(
         row == "1 second 5000, 2 second",
         "the updates should have brought whole rows: {row:?}"
     );
@@ -310,7 +310,7 @@ fn unfinished(stage: &Stage) -> Result<()> {
         ends.and(updated)
     })?;
     let there = three.text("SELECT string_agg(id || left(big, 1) || length(big), ' ' ORDER BY id) FROM t")?;
-    ensure!(
+    ensure_rows!(
         there == "115000 1225000 1335000",
         "n3 should have all three rows: {there}"
     );
@@ -431,7 +431,7 @@ fn key_changes(stage: &Stage) -> Result<()> {
     let lengths = nodes
         .node(3)?
         .text("SELECT count(*) FROM t WHERE length(big) = 4000")?;
-    ensure!(lengths == "7", "{lengths} of 7 rows have their large values");
+    ensure_rows!(lengths == "7", "{lengths} of 7 rows have their large values");
     Ok(())
 }
 

@@ -111,7 +111,7 @@ fn run(stage: &Stage) -> Result<()> {
     nothing_missing(&cluster)?;
     compare::identical(&cluster, &["hot"])?;
     let count = cluster.node(1)?.number("SELECT count(*) FROM hot")?;
-    ensure!(
+    ensure_rows!(
         u64::try_from(count) == Ok(ROWS),
         "{count} of {ROWS} rows are left"
     );

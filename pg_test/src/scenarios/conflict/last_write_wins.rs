@@ -64,7 +64,7 @@ fn all_conflicts(cluster: &Cluster) -> Result<u64> {
 fn expect_value(cluster: &Cluster, id: u32, wanted: &str) -> Result<()> {
     for node in &cluster.nodes {
         let found = node.text(&format!("SELECT v FROM t WHERE id = {id}"))?;
-        ensure!(
+        ensure_rows!(
             found == wanted,
             "row {id} on {} is {found:?}; the later change made it {wanted:?}",
             node.name
@@ -142,7 +142,7 @@ fn alternating(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])?;
     let sum = one.number("SELECT sum(n) FROM t")?;
-    ensure!(
+    ensure_rows!(
         sum == 100,
         "20 updates of 5 remaining rows make a sum of 100, it is {sum}"
     );

@@ -59,7 +59,7 @@ fn balanced(cluster: &Cluster, transactions: u64) -> Result<()> {
             node.name,
             sql::show(&rows)
         );
-        ensure!(
+        ensure_rows!(
             row[4] == Some(transactions.to_string()),
             "{} has {:?} rows of history for {transactions} transactions",
             node.name,

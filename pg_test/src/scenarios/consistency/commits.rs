@@ -210,7 +210,7 @@ fn notify(stage: &Stage) -> Result<()> {
         next(&mut there, 1)? == ["row 1"],
         "the first notification is not the trigger's"
     );
-    ensure!(
+    ensure_rows!(
         there.query("SELECT FROM t WHERE id = 1", &[])?.len() == 1,
         "the notification has come before its row"
     );

@@ -1,7 +1,7 @@
 //! Failure story: the primary keeps the row versions of a second's updates for its standbys, and every update of a hot row
 //! reads them; or it removes those that a standby's query needs.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 
 use crate::harness::group;
 use crate::harness::node::Node;
@@ -56,7 +56,7 @@ fn run(stage: &Stage) -> Result<()> {
     let end = primary.text("SELECT pg_current_wal_flush_lsn()")?;
     standby.eventually(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"), "t")?;
     let after = reader.text("SELECT n FROM hot")?;
-    ensure!(
+    ensure_rows!(
         before == after,
         "the query's row has changed from {before} to {after}"
     );

@@ -203,7 +203,7 @@ fn early_cancel(stage: &Stage) -> Result<()> {
         server_error.sqlstate == "57014",
         "it was refused by {server_error}"
     );
-    ensure!(session.number(COMMITTED)? == 0, "the cancelled row is there");
+    ensure_rows!(session.number(COMMITTED)? == 0, "the cancelled row is there");
     // The session is as good as before.
     session.exec("DROP TRIGGER late ON acknowledged; INSERT INTO acknowledged VALUES (-1)")?;
     ensure_rows!(session.number(COMMITTED)? == 1, "the row is missing");

@@ -73,7 +73,7 @@ fn vanished_primary(stage: &Stage) -> Result<()> {
     stage.measured(format!("the stream started {delay} ms after the promotion"));
     ensure!(delay < STREAM_DELAY.as_millis() as i64, "it took {delay} ms");
     let arrived = new.number("SELECT count(*) FROM written")?;
-    ensure!(
+    ensure_rows!(
         arrived == acknowledged.len() as i64,
         "{arrived} rows have arrived"
     );

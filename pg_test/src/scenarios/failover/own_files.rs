@@ -96,7 +96,7 @@ fn rejoin(stage: &Stage, method: Method) -> Result<()> {
     group::wait_complete(&cluster)?;
     let rows =
         old.text("SELECT string_agg(v || ' ' || n, ', ') FROM (SELECT v, count(*) n FROM t GROUP BY v) c")?;
-    ensure!(rows == "fresh 2000", "the rejoined member has {rows}");
+    ensure_rows!(rows == "fresh 2000", "the rejoined member has {rows}");
     ensure!(
         old.text("SHOW ha.node_name")? == old.name,
         "it has another member's name"

@@ -91,7 +91,7 @@ fn sync(fault_run: &FaultRun<'_>) -> Result<()> {
     let before = fault_run.writer.acknowledged();
     wait::holds("nothing is acknowledged without n3", LONGER_THAN_A_LEASE, || {
         let more = fault_run.writer.acknowledged() - before;
-        ensure!(more == 0, "{more} rows were acknowledged");
+        ensure_rows!(more == 0, "{more} rows were acknowledged");
         Ok(())
     })?;
     wait_names(one, "FIRST 2 (n2, n3)")?;

@@ -256,7 +256,7 @@ fn failover(stage: &Stage) -> Result<()> {
             old.start()?;
         }
         group::wait_complete(&group)?;
-        ensure!(
+        ensure_rows!(
             !reader.has(lost)?,
             "the subscriber has a row that was never committed"
         );
@@ -343,7 +343,7 @@ fn is_held(group: &Cluster, reader: &Reader, time: Duration) -> Result<()> {
         },
     )?;
     wait::holds("the subscriber is held back", time, || {
-        ensure!(!reader.has(3)?, "it has a row that no standby has");
+        ensure_rows!(!reader.has(3)?, "it has a row that no standby has");
         Ok(())
     })
 }
@@ -428,7 +428,7 @@ fn stopped(stage: &Stage) -> Result<()> {
         took < Duration::from_secs(30),
         "the server took {took:?} to end, for a subscriber that is held back"
     );
-    ensure!(!reader.has(3)?, "the subscriber got the row as the server ended");
+    ensure_rows!(!reader.has(3)?, "the subscriber got the row as the server ended");
     for node in [one, two, three] {
         node.start()?;
     }

@@ -89,7 +89,7 @@ fn sync_event(stage: &Stage) -> Result<()> {
         let lsn = first.text("SELECT ha.sync_event()")?;
         ensure!(waits(&lsn, "60 s")? == "t", "it did not come in a minute");
         let there = last.number(&format!("SELECT count(*) FROM t WHERE id = {id}"))?;
-        ensure!(there == 1, "n4 did not wait for row {id}");
+        ensure_rows!(there == 1, "n4 did not wait for row {id}");
     }
     // Held up two nodes before.
     disable(&cluster, first, second)?;

@@ -352,7 +352,7 @@ fn rights(stage: &Stage) -> Result<()> {
         ),
     )?;
     let left = two.number("SELECT count(*) FROM r")?;
-    ensure!(left == 0, "{left} rows are left");
+    ensure_rows!(left == 0, "{left} rows are left");
     Ok(())
 }
 

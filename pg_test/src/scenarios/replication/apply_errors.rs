@@ -101,7 +101,7 @@ fn constraint(stage: &Stage) -> Result<()> {
     one.exec("BEGIN; INSERT INTO t VALUES (1, 1); INSERT INTO t VALUES (2, 200); COMMIT")?;
     stopped(&cluster, since, &["small", "23514"])?;
     let count = two.number("SELECT count(*) FROM t")?;
-    ensure!(
+    ensure_rows!(
         count == 0,
         "half of the failed transaction is there: {count} rows"
     );

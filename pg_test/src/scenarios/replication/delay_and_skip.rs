@@ -116,7 +116,7 @@ fn skip(stage: &Stage) -> Result<()> {
     two.exec(statement)?;
     cluster.sync(1, 2)?;
     let ids = two.rows("SELECT id FROM t ORDER BY id")?;
-    ensure!(
+    ensure_rows!(
         sql::show(&ids) == "1\n4",
         "exactly the named transaction should be missing; there are: {}",
         sql::show(&ids)
@@ -182,7 +182,7 @@ fn skip(stage: &Stage) -> Result<()> {
     one.exec("INSERT INTO t VALUES (8, 8)")?;
     cluster.sync(1, 2)?;
     let count = two.number("SELECT count(*) FROM t WHERE id >= 1000")?;
-    ensure!(count == 0, "{count} rows of the skipped transaction are there");
+    ensure_rows!(count == 0, "{count} rows of the skipped transaction are there");
     one.exec("DELETE FROM t WHERE v >= 100 OR id >= 1000 OR id = 2")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["t"])?;
@@ -479,7 +479,7 @@ fn large(stage: &Stage) -> Result<()> {
     two.exec("ALTER TABLE t ADD CONSTRAINT small CHECK (v < 100)")?;
     let holds = |rows: i64| -> Result<()> {
         let found = two.number("SELECT count(*) FROM t")?;
-        ensure!(found == rows, "n2 has {found} rows, not {rows}");
+        ensure_rows!(found == rows, "n2 has {found} rows, not {rows}");
         Ok(())
     };
 

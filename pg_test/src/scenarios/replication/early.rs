@@ -184,7 +184,7 @@ fn commit(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     let counts = "SELECT (SELECT count(*) FROM big) || ' ' || (SELECT count(*) FROM small)";
     let counts = two.text(counts)?;
-    ensure!(
+    ensure_rows!(
         counts == "2 1",
         "rows of big and small before the commit: {counts}"
     );
@@ -208,7 +208,7 @@ fn commit(stage: &Stage) -> Result<()> {
     }
 
     let xid = writer.begin(&insert("big", 10_000))?;
-    ensure!(writer.end("ROLLBACK", &xid)? == 0, "rows survived a rollback");
+    ensure_rows!(writer.end("ROLLBACK", &xid)? == 0, "rows survived a rollback");
 
     let xid = writer.begin(&format!(
         "INSERT INTO log VALUES (0, 'kept'); SAVEPOINT s; {}",
@@ -409,7 +409,7 @@ fn crash(stage: &Stage) -> Result<()> {
             two.eventually(&old, "0").context(what.clone())?;
             two.exec("UPDATE gate SET open = true")?;
             let early = writer.end("COMMIT", &xid).context(what.clone())?;
-            ensure!(
+            ensure_rows!(
                 early == 0,
                 "{early} rows of a transaction that was ended survived: {what}"
             );
@@ -422,7 +422,7 @@ fn crash(stage: &Stage) -> Result<()> {
     two.kill_server()?;
     two.start()?;
     let early = writer.end("SELECT", &xid)?;
-    ensure!(
+    ensure_rows!(
         early == 3000,
         "{early} of 3000 rows that were committed early survived a crash"
     );

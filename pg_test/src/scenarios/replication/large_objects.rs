@@ -267,7 +267,7 @@ fn tools(stage: &Stage) -> Result<()> {
     one.on("postgres").exec("CREATE DATABASE restored")?;
     output(one.client("pg_restore").args(["-e", "-d", "restored"]).arg(&dump))?;
     let restored = psql(one, "restored", &[files])?;
-    ensure!(restored == "2|t|2", "the restored database has {restored}");
+    ensure_rows!(restored == "2|t|2", "the restored database has {restored}");
     Ok(())
 }
 

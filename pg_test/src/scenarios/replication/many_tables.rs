@@ -182,7 +182,7 @@ fn measure(cluster: &Cluster, schema: &str, count: usize) -> Result<Times> {
     let arrived = two.number(&format!(
         "SELECT (SELECT count(*) FROM {schema}.t0) * 10 + (SELECT count(*) FROM {schema}.t150)"
     ))?;
-    ensure!(arrived == 1, "t0 and t150 have {arrived:02} rows");
+    ensure_rows!(arrived == 1, "t0 and t150 have {arrived:02} rows");
     wait_no_lag(cluster)?;
     timed("dropping all tables", &|| {
         let mut session = one.session()?;

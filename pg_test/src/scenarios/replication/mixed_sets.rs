@@ -63,7 +63,7 @@ fn sets(stage: &Stage) -> Result<()> {
     let expect = |when: &str, wanted: [i64; 3]| -> Result<()> {
         cluster.sync(1, 2)?;
         let found = [count("a")?, count("b")?, count("c")?];
-        ensure!(
+        ensure_rows!(
             found == wanted,
             "{when}: n2 should have {wanted:?} rows in a, b, c and has {found:?}"
         );
@@ -110,7 +110,7 @@ fn sets(stage: &Stage) -> Result<()> {
     )?;
     cluster.sync(1, 2)?;
     let ids = two.rows("SELECT id FROM a WHERE id >= 10")?;
-    ensure!(
+    ensure_rows!(
         crate::harness::sql::show(&ids) == "10",
         "of rows 10 and 11 only 10 came before the removal; n2 has {ids:?}"
     );
@@ -205,7 +205,7 @@ fn drops(stage: &Stage) -> Result<()> {
         one.number("SELECT sum(id) FROM a")?,
         two.number("SELECT sum(id) FROM a")?,
     );
-    ensure!(
+    ensure_rows!(
         left == 6 && right == 6,
         "rows 1, 2, 3 make 6; n1 has {left}, n2 {right}"
     );
@@ -252,7 +252,7 @@ fn rebuilt_node(stage: &Stage) -> Result<()> {
     three.exec("INSERT INTO a VALUES (5, 5)")?;
     cluster.sync(3, 2)?;
     let rows = two.text("SELECT string_agg(id::text, ',' ORDER BY id) FROM a")?;
-    ensure!(rows == "1,2,3,4,5", "n2 has the rows {rows}, wanted 1 to 5");
+    ensure_rows!(rows == "1,2,3,4,5", "n2 has the rows {rows}, wanted 1 to 5");
     let origins = two.text("SELECT count(*)::text FROM ha.origin_ids WHERE node_id = 1")?;
     ensure!(
         origins == "2",

@@ -105,7 +105,7 @@ fn types(stage: &Stage) -> Result<()> {
                 "after {statement}\n  sent    {sent:?}\n  arrived {arrived:?}"
             );
         }
-        ensure!(
+        ensure_rows!(
             sent.len() == arrived.len(),
             "{} rows sent, {} arrived",
             sent.len(),
@@ -136,7 +136,7 @@ fn toast(stage: &Stage) -> Result<()> {
     )?;
     let kept = "SELECT count(*) FROM big WHERE id NOT IN (101, 103) AND length(payload) = 128000";
     let count = cluster.node(2)?.number(kept)?;
-    ensure!(
+    ensure_rows!(
         count == 8,
         "8 rows kept their large value on n1, {count} did on n2"
     );
@@ -258,7 +258,7 @@ fn no_key(stage: &Stage) -> Result<()> {
     let count = cluster
         .node(2)?
         .number("SELECT count(*) FROM log WHERE what = 'row'")?;
-    ensure!(
+    ensure_rows!(
         count == 101,
         "an insert-only set carries no update or delete, yet n2 has {count} of 101 rows as inserted"
     );
@@ -340,7 +340,7 @@ fn truncate(stage: &Stage) -> Result<()> {
     one.exec("TRUNCATE quiet")?;
     cluster.sync(1, 2)?;
     let count = cluster.node(2)?.number("SELECT count(*) FROM quiet")?;
-    ensure!(
+    ensure_rows!(
         count == 1,
         "quiet is in a set that does not send TRUNCATE, yet n2 has {count} rows instead of 1"
     );

@@ -45,7 +45,7 @@ fn filters(cluster: &Cluster) -> Result<()> {
     };
     let expect = |wanted: &str| -> Result<()> {
         let found = two.text("SELECT string_agg(id::text, ' ' ORDER BY id) FROM dated")?;
-        ensure!(found == wanted, "n2 has rows {found}, not {wanted}");
+        ensure_rows!(found == wanted, "n2 has rows {found}, not {wanted}");
         Ok(())
     };
     // Existing rows are copied, and later ones are streamed.
@@ -101,6 +101,6 @@ fn time_limit(cluster: &Cluster) -> Result<()> {
     cluster.sync(1, 2)?;
     expect_progress()?;
     let rows = two.number("SELECT count(*) FROM slow")?;
-    ensure!(rows == 600, "n2 has {rows} rows");
+    ensure_rows!(rows == 600, "n2 has {rows} rows");
     Ok(())
 }

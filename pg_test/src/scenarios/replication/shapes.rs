@@ -41,7 +41,7 @@ fn same(cluster: &Cluster, when: &str, queries: &[&str]) -> Result<()> {
         let ordered = format!("SELECT t::text FROM ({query}) t ORDER BY 1");
         let left = cluster.node(1)?.rows(&ordered)?;
         let right = cluster.node(2)?.rows(&ordered)?;
-        ensure!(
+        ensure_rows!(
             left == right,
             "{when}: {query}: n1 has {} rows, n2 {}; first n1: {} n2: {}",
             left.len(),

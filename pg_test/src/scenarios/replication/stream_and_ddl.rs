@@ -205,7 +205,7 @@ fn subscriber(stage: &Stage) -> Result<()> {
             let by_index = session.rows(&format!("SELECT count(*) FROM t WHERE {condition}"))?;
             session.exec("SET enable_seqscan = on; SET enable_indexscan = off; SET enable_bitmapscan = off; SET enable_indexonlyscan = off")?;
             let by_table = session.rows(&format!("SELECT count(*) FROM t WHERE {condition}"))?;
-            ensure!(
+            ensure_rows!(
                 by_index == by_table,
                 "after {statement}: {} rows by {index}, {} in the table",
                 sql::show(&by_index),
@@ -313,7 +313,7 @@ fn restored(stage: &Stage) -> Result<()> {
     one.exec("UPDATE t SET v = 'after the restore' WHERE id = 1")?;
     wait::holds("nothing is applied", Duration::from_secs(3), || {
         let v = two.text("SELECT v FROM t WHERE id = 1")?;
-        ensure!(v == "before the backup", "row 1 became {v:?}");
+        ensure_rows!(v == "before the backup", "row 1 became {v:?}");
         Ok(())
     })
 }

@@ -201,7 +201,7 @@ fn ends(stage: &Stage) -> Result<()> {
     other.exec("INSERT INTO small SELECT g, repeat('chunks', 20) FROM generate_series(11, 3000) AS g")?;
     cluster.sync(1, 2)?;
     compare::identical(&cluster, &["small"])?;
-    ensure!(
+    ensure_rows!(
         two.number("SELECT count(*) FROM big")? == 0,
         "rows of a transaction in progress are visible"
     );
@@ -392,7 +392,7 @@ fn ddl(stage: &Stage) -> Result<()> {
         let (here, there) = (one.text(&sum)?, two.text(&sum)?);
         ensure!(here == there, "{what}: n1 has {here}, n2 has {there}");
     }
-    ensure!(
+    ensure_rows!(
         two.number("SELECT count(*) FROM big WHERE c = id")? == 2001 + 1501,
         "rows with the column that was added and dropped again"
     );
@@ -505,7 +505,7 @@ fn crash(stage: &Stage) -> Result<()> {
     cluster.sync(1, 2)?;
     wait_spooled(&cluster, two, &name, 0)?;
     compare::identical(&cluster, &["big", "small"])?;
-    ensure!(
+    ensure_rows!(
         one.number(&format!("SELECT count(*) FROM big WHERE id >= {next}"))? == 0,
         "the provider has rows of a transaction that it never committed"
     );

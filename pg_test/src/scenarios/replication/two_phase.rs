@@ -154,7 +154,7 @@ fn ends(stage: &Stage) -> Result<()> {
     // Others go on.
     session.exec("INSERT INTO other VALUES (1, 'x')")?;
     cluster.sync(1, 2)?;
-    ensure!(
+    ensure_rows!(
         two.number("SELECT count(*) FROM t")? == 0,
         "rows show before the commit"
     );
@@ -522,7 +522,7 @@ fn paths(stage: &Stage) -> Result<()> {
     arrives(4)?;
     cluster.sync(1, 3)?;
     let rows = three.text("SELECT string_agg(v, ',') FROM t")?;
-    ensure!(rows == "a", "n3 has {rows} of what was prepared");
+    ensure_rows!(rows == "a", "n3 has {rows} of what was prepared");
     Ok(())
 }
 
@@ -549,7 +549,7 @@ fn alike(stage: &Stage) -> Result<()> {
     session.exec("COMMIT PREPARED 'a'")?;
     cluster.sync(1, 2)?;
     let rows = two.text("SELECT string_agg(v, ',' ORDER BY v) FROM k")?;
-    ensure!(rows == "new,same", "n2 has {rows}");
+    ensure_rows!(rows == "new,same", "n2 has {rows}");
     Ok(())
 }
 

@@ -299,6 +299,6 @@ fn replaced(stage: &Stage) -> Result<()> {
     three.exec("INSERT INTO t VALUES (1, 'of the new one')")?;
     cluster.sync(3, 2)?;
     let count = two.number("SELECT count(*) FROM t")?;
-    ensure!(count == 1, "{count} rows came from the new provider");
+    ensure_rows!(count == 1, "{count} rows came from the new provider");
     Ok(())
 }

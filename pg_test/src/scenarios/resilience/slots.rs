@@ -460,7 +460,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
         if level == "remote_apply" {
             // Acknowledged commits are visible there at once.
             let count = two.number("SELECT count(*) FROM t")? - before;
-            ensure!(count == 31, "{count} of 31 rows are visible");
+            ensure_rows!(count == 31, "{count} of 31 rows are visible");
         }
     }
     if stage.long {
@@ -547,7 +547,7 @@ fn synchronous(stage: &Stage) -> Result<()> {
         }
     })?;
     let there = two.number("SELECT count(*) FROM t WHERE id = 9000")?;
-    ensure!(there == 1, "the commit returned before its row was there");
+    ensure_rows!(there == 1, "the commit returned before its row was there");
     set(one, NAMES, "")?;
     cluster.sync_all()?;
     compare::identical(&cluster, &["t"])?;

@@ -102,7 +102,7 @@ fn begin(cluster: &Cluster, one: &Node, two: &Node, id: usize) -> Result<()> {
     );
     compare::identical(cluster, &["kept", "emptied_1", "emptied_2", "emptied_3"])?;
     let count = two.number("SELECT count(*) FROM kept")?;
-    ensure!(
+    ensure_rows!(
         usize::try_from(count)? == id,
         "{count} of {id} rows are there after subscription {id}"
     );

@@ -140,7 +140,7 @@ fn disk_full(stage: &Stage) -> Result<()> {
                 two.number("SELECT count(*) FROM t")?,
                 two.number("SELECT count(*) FROM free")?,
             );
-            ensure!(
+            ensure_rows!(
                 full == 1 && free == 0,
                 "t has {full} rows and free has {free}, while the first change cannot be applied"
             );
@@ -245,7 +245,7 @@ fn spool(stage: &Stage) -> Result<()> {
         Duration::from_secs(4),
         || {
             let rows = two.number("SELECT count(*) FROM t")?;
-            ensure!(
+            ensure_rows!(
                 rows == 0,
                 "t has {rows} rows of a transaction that cannot be kept"
             );

@@ -1,7 +1,7 @@
 //! Failure story: a standby's host loses power, and the transactions that came through its router keep their locks on
 //! the primary.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::wire::{Wire, query};
 use super::{await_router, connect, routed};
@@ -65,7 +65,7 @@ fn scenario(stage: &Stage) -> Result<()> {
 
     await_waiting("ClientWrite", "1")?;
     let rows = slow.answer()?.lines.len();
-    ensure!(rows == 1000, "the slow client got {rows} rows");
+    ensure_rows!(rows == 1000, "the slow client got {rows} rows");
     for client in [&mut idle, &mut slow] {
         client.run("COMMIT")?;
     }

@@ -59,7 +59,7 @@ fn scenario(stage: &Stage) -> Result<()> {
               WHERE live_revision_id IS NOT NULL AND slug LIKE '{name}-%'"
         );
         let stored = node.text(&query)?;
-        ensure!(
+        ensure_rows!(
             stored == committed.join(" "),
             "committed {committed:?}, but stored {stored}"
         );

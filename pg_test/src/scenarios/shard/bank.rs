@@ -245,7 +245,7 @@ fn transfer(shared: &Shared, client: usize, login: &Login) -> Result<()> {
         let mut transaction = connection.transaction()?;
         for (account, amount) in accounts.iter().zip([-amount, amount]) {
             let updated = transaction.execute(&update, &[account, &amount])?;
-            ensure!(updated == 1, "account {account} has {updated} rows");
+            ensure_rows!(updated == 1, "account {account} has {updated} rows");
             transaction.execute(&insert, &[account, &id, &amount])?;
         }
         transaction.commit()?;

@@ -106,7 +106,7 @@ fn settings(site: &Site<'_>) -> Result<()> {
         .read_to_string(&mut copied)?;
     ensure!(copied.lines().count() == 50, "COPY gives {copied}");
     let prepared = client.query_one("SELECT count(*) FROM notes WHERE id > $1", &[&0])?;
-    ensure!(
+    ensure_rows!(
         prepared.try_get::<_, i64>(0)? == 50,
         "a prepared query misses rows"
     );

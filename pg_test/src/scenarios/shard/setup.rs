@@ -76,7 +76,7 @@ fn setup(site: &Site<'_>) -> Result<()> {
     let balanced = "SELECT count, changes = balances FROM (SELECT count(*), sum(delta) AS changes FROM pgbench_history) h, \
                     (SELECT sum(abalance) AS balances FROM pgbench_accounts) a";
     let found = sql::show(&owner.rows(balanced)?);
-    ensure!(found == "100 | t", "history and balances give {found}");
+    ensure_rows!(found == "100 | t", "history and balances give {found}");
     for group in ['a', 'b'] {
         ensure!(
             site.shards(group, "pgbench_accounts")? == 2,
@@ -140,7 +140,7 @@ fn new_role(site: &Site<'_>) -> Result<()> {
         "a wrong password gives {error:#}"
     );
     coordinator.sql(&set_password(PASSWORD))?;
-    ensure!(count()? == 100_000, "the role reads other rows");
+    ensure_rows!(count()? == 100_000, "the role reads other rows");
     // Shard groups log in to each other too.
     patiently("the role can query through a shard group", || {
         let mut session = site.host("b1")?.router("clerk", PASSWORD).session()?;

@@ -124,7 +124,7 @@ fn rewritten(stage: &Stage) -> Result<()> {
     first.exec("INSERT INTO t VALUES (0, 'later')")?;
     cluster.sync(1, 2)?;
     let rows = second.number("SELECT count(*) FROM t")?;
-    ensure!(rows == 101, "{rows} of 101 rows are there");
+    ensure_rows!(rows == 101, "{rows} of 101 rows are there");
     truncated_meanwhile(&cluster)
 }
 
@@ -160,7 +160,7 @@ fn truncated_meanwhile(cluster: &Cluster) -> Result<()> {
     }
     cluster.sync(1, 2)?;
     let rows = sql::show(&second.rows("SELECT id FROM u ORDER BY id")?);
-    ensure!(rows == "2\n3", "u has {rows:?}");
+    ensure_rows!(rows == "2\n3", "u has {rows:?}");
     let attempts = second.number("SELECT max(attempts) FROM ha.subscription_tables")?;
     ensure!(attempts == 0, "a copy failed {attempts} times");
 
@@ -180,7 +180,7 @@ fn truncated_meanwhile(cluster: &Cluster) -> Result<()> {
     change_options(cluster, second, NAME, r#"{"apply_delay": null}"#)?;
     cluster.sync(1, 2)?;
     let rows = sql::show(&second.rows("SELECT id FROM u")?);
-    ensure!(rows == "4", "u has {rows:?}");
+    ensure_rows!(rows == "4", "u has {rows:?}");
     Ok(())
 }
 
@@ -214,7 +214,7 @@ fn without_truncate(stage: &Stage) -> Result<()> {
     second.exec("DELETE FROM t WHERE id = -1")?;
     wait_for_table(second, "t", "replicating")?;
     let rows = second.number("SELECT count(*) FROM t")?;
-    ensure!(rows == 103, "{rows} rows are there, of 103");
+    ensure_rows!(rows == 103, "{rows} rows are there, of 103");
     let after = second.text(index)?;
     ensure!(before == after, "the index was rebuilt, which blocks readers");
     let twice = second.rows("INSERT INTO t VALUES (-4, 8, 'row')").err();

@@ -151,7 +151,7 @@ fn indexes(stage: &Stage) -> Result<()> {
     ] {
         let query = format!("SET enable_seqscan = off; SELECT count(*) FROM big WHERE {condition}");
         let found = second.number(&query)?;
-        ensure!(found == rows, "{condition}: {found} rows, not {rows}");
+        ensure_rows!(found == rows, "{condition}: {found} rows, not {rows}");
     }
     for (statement, state) in [
         ("INSERT INTO big (id) VALUES (5)", "23505"),
@@ -304,7 +304,7 @@ fn killed(stage: &Stage) -> Result<()> {
     let found =
         "SET enable_seqscan = off; SELECT count(*) FROM big WHERE (slow(42 + id - id)::text || id) > ''";
     let found = second.number(found)?;
-    ensure!(found == 20_000, "the index finds {found} of 20000 rows");
+    ensure_rows!(found == 20_000, "the index finds {found} of 20000 rows");
     // The killed worker's pages were released before the next worker wrote.
     let pages = |node: &Node| node.number("SELECT pg_relation_size('big')");
     let (there, here) = (pages(first)?, pages(second)?);
@@ -356,7 +356,7 @@ fn ranges(stage: &Stage) -> Result<()> {
     await_held()?;
     second.eventually("SELECT copy_rows > 0 FROM ha.copied_tables", "t")?;
     let visible = second.number("SELECT count(*) FROM big")?;
-    ensure!(
+    ensure_rows!(
         visible == 0,
         "a reader sees {visible} rows of the unfinished copy"
     );
@@ -367,7 +367,7 @@ fn ranges(stage: &Stage) -> Result<()> {
     hold.release();
     await_copy("= 0").context("with concurrent changes")?;
     let copied = second.number("SELECT copy_rows FROM ha.copied_tables")?;
-    ensure!(
+    ensure_rows!(
         copied == 39_991,
         "{copied} rows were copied, not those of the snapshot"
     );

@@ -235,7 +235,7 @@ fn third_node(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
     let kept = second.number("SELECT count(*) FROM rows WHERE v = 'third'")?;
-    ensure!(
+    ensure_rows!(
         kept == 101,
         "{kept} of 101 rows that the third node changed are as it left them"
     );
@@ -312,7 +312,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
     let back = second.number("SELECT count(*) FROM rows WHERE id IN (1, 11)")?;
-    ensure!(back == 0, "{back} deleted rows came back");
+    ensure_rows!(back == 0, "{back} deleted rows came back");
 
     // A TRUNCATE that precedes the copied rows must not remove them.
     disable(&cluster, third, second)?;
@@ -326,7 +326,7 @@ fn deleted(stage: &Stage) -> Result<()> {
     cluster.sync_all()?;
     compare::identical(&cluster, &["rows"])?;
     let kept = second.number("SELECT count(*) FROM rows")?;
-    ensure!(
+    ensure_rows!(
         kept == 11,
         "{kept} rows are left of 11 that were written after the TRUNCATE"
     );

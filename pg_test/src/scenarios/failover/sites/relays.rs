@@ -424,7 +424,7 @@ fn cut_off(stage: &Stage) -> Result<()> {
         let client = postgres::Client::connect(&dsn, postgres::NoTls)?;
         Session::of(client, "the router of w1").number("SELECT count(*) FROM acknowledged")
     })?;
-    ensure!(rows == 1, "the west has {rows} rows");
+    ensure_rows!(rows == 1, "the west has {rows} rows");
     // The slots advance every ten seconds.
     wait::holds("the WAL for a rewind is kept", Duration::from_secs(3), || {
         primary.expect(kept, &shared)

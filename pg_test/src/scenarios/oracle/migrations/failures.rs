@@ -171,7 +171,7 @@ impl Migration<'_> {
         let failure = failure_of(outcome);
         if self.is_like_plain {
             let expected = failure_of(as_owner(self.pair.plain.node(1)?)?.exec(statement));
-            ensure!(
+            ensure_rows!(
                 failure == expected,
                 "[outcome differs] the plain server: {expected:?}"
             );
@@ -196,7 +196,7 @@ impl Migration<'_> {
         if self.is_like_plain {
             let plain = self.pair.plain.node(1)?;
             let expected = interrupt(plain, plain, &statement, &how)?;
-            ensure!(
+            ensure_rows!(
                 failure == expected,
                 "[outcome differs] the plain server: {expected:?}"
             );

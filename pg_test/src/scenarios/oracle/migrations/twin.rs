@@ -1,6 +1,6 @@
 //! A twin session: one role logged in on a node and on the plain server, which run each statement with equal outcomes.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use crate::harness::node::Node;
@@ -105,7 +105,7 @@ impl Twin {
                 },
             ) if found == expected || is_of_row(&found) && is_of_row(&expected) => Ok(Outcome::Failed),
             (found, expected) => {
-                bail!("[outcome differs]\nthe node:  {found:?}\nthe plain server:  {expected:?}")
+                bail_rows!("[outcome differs]\nthe node:  {found:?}\nthe plain server:  {expected:?}")
             }
         }
     }

@@ -213,7 +213,7 @@ impl Turns {
                 match take_turn(region, database) {
                     Ok(number) => {
                         let before = last.insert(database, number).unwrap_or(0);
-                        ensure!(
+                        ensure_rows!(
                             number > before,
                             "{database} has lost an update: {number} follows {before}"
                         );
