@@ -26,12 +26,11 @@ pub(super) fn checks() -> Vec<Check> {
 
 fn data_pages() -> Check {
     const WANTED: &str = "none is damaged";
-    let mut objects: BTreeMap<String, usize> = BTreeMap::new();
+    scrub::comparison::refresh();
+    let mut objects: BTreeMap<(String, bool), usize> = BTreeMap::new();
     for mark in scrub::load().marks {
-        let object = mark
-            .object
-            .unwrap_or_else(|| format!("file \"{}\"", pages::path(mark.page)));
-        *objects.entry(object).or_default() += 1;
+        let key = (scrub::object_of(&mark), mark.missing > 0);
+        *objects.entry(key).or_default() += mark.missing.max(1) as usize;
     }
     if objects.is_empty() {
         let found = if !pages::have_checksums() {
@@ -43,9 +42,13 @@ fn data_pages() -> Check {
         };
         return Check::new("data pages", true, found, WANTED, "");
     }
-    let damage = objects
-        .iter()
-        .map(|(object, count)| format!("{} of {object}", text::count(count, "page", "pages")));
+    let damage = objects.iter().map(|((object, is_missing), count)| {
+        let pages = text::count(count, "page", "pages");
+        format!(
+            "{pages} {} {object}",
+            if *is_missing { "missing from" } else { "of" }
+        )
+    });
     let own = status::nodes().into_iter().find(|row| row.is_local);
     let reinit = format!(
         "pg_ha reinit {}",

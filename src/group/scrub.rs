@@ -1,11 +1,16 @@
-//! The scrub worker: reads a slice of the data pages, confirms what a query has found, and looks at the damaged pages
-//! again. [`super::upkeep`] starts it for each such round. It takes no lock, snapshot or buffer.
+//! The scrub worker: reads a slice of the data pages, confirms what a query has found, looks at the damaged pages
+//! again, and [compares](comparison) the files with another member's. [`super::upkeep`] starts it for each such round. It
+//! reads the pages without a lock, snapshot or buffer.
+
+pub(crate) mod comparison;
+pub(crate) mod successor;
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pg_ha_failover::scrub::gaps::Gap;
 use pg_ha_failover::scrub::{MAX_MARKS, Mark, Pace, Page, Record};
 use pgrx::prelude::*;
 use serde_json::json;
@@ -26,6 +31,12 @@ fn path() -> PathBuf {
 /// Without the file, the next pass finds the damage again.
 pub(crate) fn load() -> Record {
     state_dir::read_json(&path()).ok().flatten().unwrap_or_default()
+}
+
+/// What a mark is in, for people.
+pub(crate) fn object_of(mark: &Mark) -> String {
+    let file = || format!("file \"{}\"", pages::path(mark.page));
+    mark.object.clone().unwrap_or_else(file)
 }
 
 /// The time since a moment. One in the future is of a clock that was wrong, and counts as long ago.
@@ -102,6 +113,8 @@ enum Reading {
 struct Round {
     record: Record,
     chunk: Box<Chunk>,
+    /// The database that this worker has opened.
+    database: Option<u32>,
 }
 
 impl Round {
@@ -147,13 +160,48 @@ impl Round {
         latch::pause(CONFIRMATION_DELAY);
         bgworker::handle_interrupts(0);
         if self.failure(page) == first {
-            self.record.marks.push(Mark { page, object: None });
-            self.save();
-            let message = format!("block {} of \"{}\" is damaged", page.block, pages::path(page));
-            log!("pg_ha scrub: {message}");
-            if self.record.marks.len() == 1 {
-                events::record("page_damaged", Severity::Error, &message, json!(page));
-            }
+            self.mark(page, 0);
+        }
+    }
+
+    /// Records a damaged page, or so many `missing` ones.
+    fn mark(&mut self, page: Page, missing: u32) {
+        let marks = &mut self.record.marks;
+        if marks.len() >= MAX_MARKS || marks.iter().any(|mark| mark.covers(page)) {
+            return;
+        }
+        marks.push(Mark {
+            page,
+            object: None,
+            missing,
+        });
+        self.save();
+        let state = if missing == 0 { "damaged" } else { "missing" };
+        let message = format!("block {} of \"{}\" is {state}", page.block, pages::path(page));
+        log!("pg_ha scrub: {message}");
+        if self.record.marks.len() == 1 {
+            events::record("page_damaged", Severity::Error, &message, json!(page));
+        }
+    }
+
+    /// Keeps the first run of zeros among the pages that were just read, unless it goes on from the last one.
+    fn note_zeros(&mut self, first: Page, read: u32) {
+        let Some(start) = (0..read).find(|index| self.chunk.is_new(*index)) else {
+            return;
+        };
+        let count = (start..read)
+            .take_while(|index| self.chunk.is_new(*index))
+            .count() as u32;
+        let first = Page {
+            block: first.block + start,
+            ..first
+        };
+        let zeros = &mut self.record.zeros;
+        let is_full = zeros.len() >= MAX_MARKS;
+        match zeros.last_mut() {
+            Some(last) if last.end() == first && first.block % FILE_PAGES != 0 => last.count += count,
+            _ if is_full || !shmem::is_group_of_several() => {}
+            _ => zeros.push(Gap { first, count }),
         }
     }
 
@@ -162,6 +210,7 @@ impl Round {
         bgworker::handle_interrupts(0);
         let (count, failed): (u32, Vec<u32>) = match self.chunk.read(first, count, source) {
             Ok(read) => {
+                self.note_zeros(first, read);
                 let is_invalid = |index: &u32| !self.chunk.is_valid(*index, first.block + index);
                 (read, (0..read).filter(is_invalid).collect())
             }
@@ -187,12 +236,29 @@ impl Round {
     fn forget_sound_pages(&mut self) {
         let mut marks = std::mem::take(&mut self.record.marks);
         let had_marks = !marks.is_empty();
-        marks.retain(|mark| self.failure(mark.page) != Reading::Sound);
-        if had_marks && marks.is_empty() {
+        marks.retain(|mark| match mark.gap() {
+            Some(gap) => self.has_hole(gap),
+            None => self.failure(mark.page) != Reading::Sound,
+        });
+        self.record.marks = marks;
+        self.report_if_sound(had_marks);
+    }
+
+    fn report_if_sound(&self, had_marks: bool) {
+        if had_marks && self.record.marks.is_empty() {
             let message = "the damaged pages are sound again, or gone";
             events::record("pages_sound", Severity::Info, message, json!({}));
         }
-        self.record.marks = marks;
+    }
+
+    /// Opens a database, or any for the shared catalogs. False if this worker has opened another.
+    fn connect(&mut self, database: u32) -> bool {
+        if self.database.is_none() {
+            let first = identity::on_disk().ok().flatten().map(|own| own.database_oid);
+            self.database = Some(database).filter(|oid| *oid != 0).or(first);
+            self.database.inspect(|oid| bgworker::connect(*oid));
+        }
+        self.database.is_some_and(|oid| database == 0 || database == oid)
     }
 
     /// Goes on with the pass, for about so many bytes.
@@ -254,16 +320,17 @@ impl Round {
         let Some(database) = unnamed.map(|mark| mark.page.database) else {
             return;
         };
+        if self.database.is_some() && !self.connect(database) {
+            return;
+        }
         let is_here = |mark: &&mut Mark| mark.page.database == database;
         for mark in self.record.marks.iter_mut().filter(is_here) {
-            mark.object = Some(format!("file \"{}\"", pages::path(mark.page)));
+            mark.object = Some(object_of(mark));
         }
         self.save();
-        let first = identity::on_disk().ok().flatten().map(|own| own.database_oid);
-        let Some(connected) = Some(database).filter(|oid| *oid != 0).or(first) else {
+        if !self.connect(database) {
             return;
-        };
-        bgworker::connect(connected);
+        }
         for mark in self.record.marks.iter_mut().filter(is_here) {
             mark.object = describe(mark.page).or(mark.object.take());
         }
@@ -291,6 +358,7 @@ pub(crate) fn run() {
     let mut round = Round {
         record: load(),
         chunk: Chunk::new(),
+        database: None,
     };
     round.check_suspect();
     round.forget_sound_pages();
@@ -298,5 +366,11 @@ pub(crate) fn run() {
         round.go_on(interval);
     }
     round.save();
+    round.compare();
     round.name_marks();
+    if let Some(area) = shmem::area().filter(|_| !comparison::is_due()) {
+        area.scrub
+            .is_comparison_asked
+            .store(false, std::sync::atomic::Ordering::Release);
+    }
 }

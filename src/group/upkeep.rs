@@ -101,6 +101,7 @@ impl Upkeep {
                 .pause()
         };
         shared.has_suspect()
+            || scrub::comparison::is_due()
             || shmem::scrub::damaged_pages() > 0 && is_older(self.started_at, RETRY_INTERVAL)
             || guc::scrub_interval().is_some_and(is_slice_due) && pages::have_checksums()
     }

@@ -86,6 +86,12 @@ impl Chunk {
         &self.0[..PAGE_BYTES]
     }
 
+    /// Whether the page at `index` has never been written.
+    pub(crate) fn is_new(&self, index: u32) -> bool {
+        let header = &self.0[index as usize * PAGE_BYTES..][..size_of::<pg_sys::PageHeaderData>()];
+        header.iter().all(|byte| *byte == 0)
+    }
+
     /// Whether the server would accept the page at `index` as this block.
     pub(crate) fn is_valid(&mut self, index: u32, block: u32) -> bool {
         let page = &mut self.0[index as usize * PAGE_BYTES..][..PAGE_BYTES];

@@ -11,6 +11,11 @@ pub(crate) struct ScrubState {
     damaged_pages: AtomicU32,
     pub(crate) sliced_at: AtomicI64,
     pub(crate) total_bytes: AtomicU64,
+    /// When the files were last compared with another member's, and how many microseconds that took.
+    pub(crate) compared_at: AtomicI64,
+    pub(crate) comparison_cost: AtomicU64,
+    /// A session waits for a comparison. The worker clears it.
+    pub(crate) is_comparison_asked: AtomicBool,
     /// Any process writes it, without a lock. Two at once name a wrong page, which is read in vain.
     suspect: [AtomicU32; 4],
     has_suspect: AtomicBool,

@@ -87,6 +87,7 @@ pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZon
     retirement::reject()?;
     reject_if_stale()?;
     session::exempt_from_drain();
+    crate::group::scrub::successor::check(target.as_deref())?;
     text(request::call_controller(
         &Request::Switchover {
             target,

@@ -1,5 +1,7 @@
 //! The scrub: a member reads all its data pages at an even pace, and remembers those that are damaged.
 
+pub mod gaps;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -82,6 +84,25 @@ pub struct Mark {
     pub page: Page,
     /// The table or index, for people. None until it has been looked up.
     pub object: Option<String>,
+    /// If pages are missing: how many from `page` on may be. 0: the page fails its checksum.
+    #[serde(default)]
+    pub missing: u32,
+}
+
+impl Mark {
+    /// The pages that may be missing, if the mark is for such.
+    pub fn gap(&self) -> Option<gaps::Gap> {
+        (self.missing > 0).then_some(gaps::Gap {
+            first: self.page,
+            count: self.missing,
+        })
+    }
+
+    /// Whether the mark is for this page too.
+    pub fn covers(&self, page: Page) -> bool {
+        let block = self.page.block.saturating_add(self.missing.saturating_sub(1));
+        (self.page..=Page { block, ..self.page }).contains(&page)
+    }
 }
 
 /// What a member keeps in its state directory.
@@ -98,6 +119,10 @@ pub struct Record {
     pub total_bytes: u64,
     /// The damaged pages.
     pub marks: Vec<Mark>,
+    /// Pages of zeros that the pass has found, until they are compared with another member's.
+    pub zeros: Vec<gaps::Gap>,
+    /// The gap whose relation is being looked up. It stays if the database cannot be opened.
+    pub lookup: Option<gaps::Lookup>,
 }
 
 /// The pace at which `total_bytes` are read once in `interval`, which is not zero.

@@ -21,6 +21,8 @@ pub(crate) enum Topic {
     Profile,
     /// Whether it could use a directory for a tablespace.
     Tablespace,
+    /// The pages that it lacks.
+    MissingPages,
 }
 
 pub(crate) enum Exchange {
@@ -31,9 +33,14 @@ pub(crate) enum Exchange {
 impl Exchange {
     pub(crate) fn of(mut request: Value) -> Exchange {
         let question = |topic: Topic| Some(Exchange::Question(topic, request.get_mut(topic.key())?.take()));
-        let found = [Topic::Findings, Topic::Profile, Topic::Tablespace]
-            .into_iter()
-            .find_map(question);
+        let found = [
+            Topic::Findings,
+            Topic::Profile,
+            Topic::Tablespace,
+            Topic::MissingPages,
+        ]
+        .into_iter()
+        .find_map(question);
         found.unwrap_or(Exchange::Handshake(request))
     }
 }
@@ -44,6 +51,7 @@ impl Topic {
             Topic::Findings => "findings",
             Topic::Profile => "profile",
             Topic::Tablespace => "tablespace",
+            Topic::MissingPages => "missing_pages",
         }
     }
 

@@ -22,6 +22,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         standby,
     ),
     Scenario::new(
+        "damage_short_file",
+        "a standby whose table has lost half its file counts half the rows, passes the doctor, or is promoted",
+        short_file,
+    ),
+    Scenario::new(
+        "damage_gaps",
+        "a file that is gone, pages of zeros or a lost database go unnoticed, or busy tables count as missing pages",
+        gaps,
+    )
+    .full_only(),
+    Scenario::new(
         "damage_primary",
         "nothing finds a damaged page that no query reads, or the primary keeps it, or switches over again and again",
         primary,
@@ -142,6 +153,97 @@ fn standby(stage: &Stage) -> Result<()> {
     three.exec("SELECT ha.reinit('n2')")?;
     await_known(three, 0)?;
     two.eventually(READ, "500500")
+}
+
+/// Creates a table of 45 pages, which every member has on disk. Returns its path within a data directory.
+fn written_table(cluster: &Cluster, primary: &Node, name: &str) -> Result<String> {
+    primary.exec(&format!(
+        "CREATE TABLE {name} AS SELECT generate_series(1, 10000) n"
+    ))?;
+    primary.exec("CHECKPOINT")?;
+    let end = primary.text("SELECT pg_current_wal_flush_lsn()")?;
+    cluster.on_all(|node| {
+        node.eventually(
+            &format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{end}', true)"),
+            "t",
+        )?;
+        node.exec("CHECKPOINT")
+    })?;
+    primary.text(&format!("SELECT pg_relation_filepath('{name}')"))
+}
+
+fn short_file(stage: &Stage) -> Result<()> {
+    let cluster = start(stage, group::plan(3))?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    let path = two.data().join(written_table(&cluster, one, "big")?);
+    two.stop(Stop::Fast)?;
+    OpenOptions::new().write(true).open(path)?.set_len(22 * 8192)?;
+    two.start()?;
+    one.eventually(
+        FINDINGS,
+        "member \"n2\": data pages: damaged: 23 pages missing from table public.big in database demo",
+    )?;
+    await_known(three, 1)?;
+    for _ in 0..10 {
+        ensure_rows!(
+            reader(three)? == "n3",
+            "the standby with the short file gets reads"
+        );
+    }
+    one.rejects(
+        "SELECT ha.switchover('n2')",
+        &["55000"],
+        &["public.big", "pg_ha reinit n2"],
+    )?;
+    one.exec("SELECT ha.reinit('n2')")?;
+    await_known(one, 0)?;
+    two.eventually("SELECT count(*) FROM big", "10000")
+}
+
+fn gaps(stage: &Stage) -> Result<()> {
+    let cluster = start(stage, group::plan(3).with("ha.scrub_interval", "1"))?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    one.exec("SELECT ha.pause(); CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 9000) n")?;
+    wait::holds("busy tables lack nothing", Duration::from_secs(12), || {
+        for statement in [
+            "CREATE TABLE busy AS SELECT generate_series(1, 20000) n",
+            "CREATE INDEX CONCURRENTLY ON busy (n)",
+            "CREATE DATABASE brief STRATEGY file_copy",
+            "DELETE FROM busy",
+            "VACUUM busy",
+            "BEGIN; CREATE TABLE undone AS SELECT generate_series(1, 9000); CHECKPOINT; ROLLBACK",
+            "DROP TABLE busy",
+            "DROP DATABASE brief",
+        ] {
+            one.exec(statement)?;
+        }
+        cluster.expect_all("SELECT count(*) FROM ha.events WHERE kind = 'page_damaged'", "0")
+    })?;
+
+    let finding = |pages: &str, table: &str| {
+        format!("data pages: damaged: {pages} missing from table public.{table} in database demo")
+    };
+    fs::remove_file(two.data().join(written_table(&cluster, one, "gone")?))?;
+    two.eventually(FINDINGS, &finding("45 pages", "gone"))?;
+    one.exec("DROP TABLE gone")?;
+    await_known(one, 0)?;
+
+    let path = one.data().join(written_table(&cluster, one, "zeroed")?);
+    OpenOptions::new()
+        .write(true)
+        .open(path)?
+        .write_all_at(&[0; 2 * 8192], 5 * 8192)?;
+    one.eventually(FINDINGS, &finding("2 pages", "zeroed"))?;
+    one.exec("DROP TABLE zeroed")?;
+    await_known(one, 0)?;
+
+    one.exec("CREATE DATABASE lost")?;
+    written_table(&cluster, one, "later")?;
+    let oid = one.text("SELECT oid FROM pg_database WHERE datname = 'lost'")?;
+    three.stop(Stop::Fast)?;
+    fs::remove_dir_all(three.data().join("base").join(oid))?;
+    three.start()?;
+    await_known(one, 1)
 }
 
 fn primary(stage: &Stage) -> Result<()> {
