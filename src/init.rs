@@ -3,7 +3,7 @@
 use pgrx::pg_guard;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
-use crate::group::{fence, recovery_settings, rejoin, restart, settings};
+use crate::group::{fence, recovery_settings, rejoin, restart, settings, start_fence};
 use crate::guc;
 use crate::hooks::{
     executor, function_call, object_access, permissions, planner, redact_log, shmem, utility, xact,
@@ -36,6 +36,7 @@ extern "C-unwind" fn _PG_init() {
         write_sets::is_database_strict,
         write_sets::is_database_synchronous,
     );
+    start_fence::lift();
     redact_log::register();
     root_certificate::register(tls::files().root_file());
     if restart::is_starting_postmaster() && server::is_ordinary() {
@@ -53,6 +54,9 @@ extern "C-unwind" fn _PG_init() {
                 .and_then(|()| rejoin::override_recovery_targets()),
         );
         settings::register();
+        if let Err(error) = start_fence::write() {
+            error.log();
+        }
         recovery_settings::raise_at_start();
         tls::repair_at_start();
         wal::torn_record::register();

@@ -3,8 +3,10 @@
 use pg_ha_model::{CatalogState, Release};
 use pgrx::pg_sys;
 
+use super::entries;
+use crate::pg::error::SqlResult;
 use crate::pg::process_cell::ProcessCell;
-use crate::pg::{inval, server, systable};
+use crate::pg::{bgworker, inval, server, systable};
 
 /// An invalidation generation, and the release at that time. The end of each script raises the generation.
 static KNOWN: ProcessCell<Option<(u64, Option<Release>)>> = ProcessCell::new(None);
@@ -52,4 +54,24 @@ pub(crate) fn catalog_state() -> CatalogState {
 /// Whether this database has a catalog that the library works on: that of [`Release::PREVIOUS`], or the current one.
 pub(crate) fn has_catalog() -> bool {
     catalog_state() >= CatalogState::Previous
+}
+
+/// The group's entry with the release of its first database's catalog. All members read it, also without a database.
+const GROUP_ENTRY: &str = "catalog_release";
+
+/// Whether the group's catalog has been updated, after which no member can run [`Release::PREVIOUS`] any more.
+pub(crate) fn is_group_updated() -> bool {
+    entries::get(GROUP_ENTRY).and_then(|version| Release::of(&version)) > Some(Release::PREVIOUS)
+}
+
+/// Tells the group of its updated catalog, and returns whether it knows. For a worker in the primary's first database.
+pub(crate) fn publish_to_group() -> SqlResult<bool> {
+    if is_group_updated() {
+        return Ok(true);
+    }
+    let release = bgworker::read(|| SqlResult::Ok(catalog_release()))?;
+    let Some(release) = release.filter(|release| *release > Release::PREVIOUS) else {
+        return Ok(false);
+    };
+    entries::set(GROUP_ENTRY, Some(&release.to_string())).map(|()| true)
 }

@@ -12,8 +12,11 @@ use pgrx::{PgMemoryContexts, pg_guard, pg_sys};
 use super::compat::guc::{find, string_fields};
 use super::server;
 
+type Adapter = fn(&CStr) -> Option<CString>;
+
 static RELOAD_CALLBACK: OnceLock<fn()> = OnceLock::new();
 static PREVIOUS_CHECK: OnceLock<pg_sys::GucStringCheckHook> = OnceLock::new();
+static ADAPTED_CHECK: OnceLock<(Adapter, pg_sys::GucStringCheckHook)> = OnceLock::new();
 static STARTUP_CALLBACK: OnceLock<fn(i32)> = OnceLock::new();
 static mut STARTUP_VALUE: c_int = 0;
 
@@ -65,6 +68,37 @@ extern "C-unwind" fn run_reload_callback() {
     let parallel = unsafe { pg_sys::InitializingParallelWorker || pg_sys::IsInParallelMode() };
     if let Some(callback) = RELOAD_CALLBACK.get().filter(|_| !parallel) {
         callback();
+    }
+}
+
+/// Lets the check of a text setting see what `adapt` makes of a value, unless that is None. The setting keeps the value
+/// itself. Call it for one setting, in `_PG_init`; its check must not replace the value.
+pub(crate) fn adapt_check(name: &CStr, adapt: Adapter) {
+    let Some((_, setting)) = string_setting(name) else {
+        return;
+    };
+    // SAFETY: in `_PG_init`, in a process with one thread. The library is never unloaded.
+    unsafe {
+        if ADAPTED_CHECK.set((adapt, (*setting).check_hook)).is_ok() {
+            (*setting).check_hook = Some(adapted_check);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn adapted_check(
+    value: *mut *mut c_char,
+    extra: *mut *mut c_void,
+    source: GucSource::Type,
+) -> bool {
+    let Some((adapt, Some(check))) = ADAPTED_CHECK.get() else {
+        return true;
+    };
+    // SAFETY: the server passes a pointer to null or to a zero-terminated text. Its own check only reads that text.
+    unsafe {
+        let adapted = (*value).as_ref().and_then(|text| adapt(CStr::from_ptr(text)));
+        let mut seen = adapted.as_ref().map_or(*value, |text| text.as_ptr().cast_mut());
+        pg_sys::ffi::pg_guard_ffi_boundary(|| check(&raw mut seen, extra, source))
     }
 }
 

@@ -5,6 +5,18 @@
 
 use std::path::Path;
 
+/// The setting that keeps a member from starting without pg_ha. The server checks its items once the libraries are loaded,
+/// and only pg_ha accepts [`START_FENCE`].
+pub const START_FENCE_SETTING: &str = "wal_consistency_checking";
+/// The server's refusal shows this item, so it names the cause.
+pub const START_FENCE: &str = "pg_ha_is_missing_from_shared_preload_libraries";
+
+/// A value of [`START_FENCE_SETTING`] with the owner's items of `list`, and with the fence or without it.
+pub fn with_start_fence(list: &str, is_fenced: bool) -> String {
+    let others = entries(list).filter(|item| *item != START_FENCE);
+    Vec::from_iter(others.chain(is_fenced.then_some(START_FENCE))).join(",")
+}
+
 /// PostgreSQL's own libraries that are commonly preloaded. None has a commit callback.
 const WITHOUT_CALLBACK: [&str; 5] = [
     "auth_delay",

@@ -223,6 +223,9 @@ impl Controller {
         {
             log_once(error.to_string());
         }
+        if let Err(error) = crate::group::start_fence::maintain() {
+            log_once(error.to_string());
+        }
         crate::group::clients::publish(&Default::default());
         self.slots.drop_copies();
         if let Err(error) = self.maintenance.release_wal() {

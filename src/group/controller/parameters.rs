@@ -8,7 +8,7 @@ use super::log_throttle::log_once;
 use super::transport::packet::LimitsReport;
 use crate::group::parameters::check::{self, ChangeCheck};
 use crate::group::parameters::{self, Changes};
-use crate::group::recovery_settings;
+use crate::group::{recovery_settings, start_fence};
 use crate::node::events::{self, Severity};
 use crate::pg::thread;
 
@@ -50,6 +50,9 @@ impl ParameterTask {
             return false;
         }
         self.checked = Some((Instant::now(), applied));
+        if let Err(error) = start_fence::maintain() {
+            log_once(error.to_string());
+        }
         let changes = parameters::unapplied();
         if changes.is_empty() {
             let (running, next) = recovery_settings::limits();

@@ -7,6 +7,7 @@ use pgrx::pg_sys::Oid;
 use super::{POLL_INTERVAL, announce_sequences, leftover_slots};
 use crate::group::access;
 use crate::logical::catalog::{pending_cleanup, row_versions};
+use crate::node::release;
 use crate::pg::bgworker;
 use crate::pg::error::{LastLogged, SqlResult};
 use crate::shmem::{databases, tombstone_hints, watermarks};
@@ -37,6 +38,8 @@ fn adopt_access_rules() -> SqlResult<bool> {
 pub(super) struct Chores {
     /// None once the group has access rules.
     adoption_next: Option<Instant>,
+    /// None once the group knows that its catalog is updated.
+    publication_next: Option<Instant>,
     last_cleanup: Option<Instant>,
     last_unpark_start: Option<Instant>,
     last_announcement: Option<Instant>,
@@ -47,6 +50,7 @@ impl Chores {
     pub(super) fn new() -> Self {
         Self {
             adoption_next: Some(Instant::now()),
+            publication_next: (!databases::is_further()).then(Instant::now),
             last_cleanup: None,
             last_unpark_start: None,
             last_announcement: None,
@@ -100,6 +104,14 @@ impl Chores {
                 Ok(true) => self.adoption_next = None,
                 Ok(false) => {}
                 Err(error) => last_logged.log("pg_ha could not adopt the access rules of pg_hba.conf", error),
+            }
+        }
+        if has_read_catalogs && self.publication_next.is_some_and(|at| at <= Instant::now()) {
+            self.publication_next = Some(Instant::now() + POLL_INTERVAL);
+            match release::publish_to_group() {
+                Ok(true) => self.publication_next = None,
+                Ok(false) => {}
+                Err(error) => last_logged.log("pg_ha could not tell the group of its updated catalog", error),
             }
         }
         if self.purge_next <= Instant::now() {

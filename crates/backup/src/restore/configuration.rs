@@ -39,6 +39,7 @@ const ORIGINAL_ONLY: &[&str] = &[
     "restore_command",
     "synchronized_standby_slots",
     "synchronous_standby_names",
+    pg_ha_model::preload::START_FENCE_SETTING,
 ];
 
 /// For a backup without configuration files: one of another tool's, or of release 0.2.0 on Debian.

@@ -37,7 +37,7 @@ pub(crate) const MULTI_MASTER: [(&str, &str); 2] =
 pub(crate) const FAILOVER_ONLY: &str = "ha.failover_only";
 
 /// Settings that say which server this is and where its files are. A new member never inherits them.
-pub(crate) const NOT_INHERITED: [&str; 18] = [
+pub(crate) const NOT_INHERITED: [&str; 19] = [
     "data_directory",
     "config_file",
     "hba_file",
@@ -56,6 +56,7 @@ pub(crate) const NOT_INHERITED: [&str; 18] = [
     "primary_slot_name",
     "synchronous_standby_names",
     "recovery_min_apply_delay",
+    pg_ha_model::preload::START_FENCE_SETTING,
 ];
 
 /// The settings that pg_ha writes where a minor release has them, and that these programs lack. They would not start

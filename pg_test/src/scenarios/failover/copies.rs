@@ -224,7 +224,7 @@ fn dropped_primary(stage: &Stage) -> Result<()> {
     old.expect("SELECT pg_is_in_recovery()", "t")
 }
 
-fn drop_member(primary: &Node, member: &Node) -> Result<()> {
+pub(super) fn drop_member(primary: &Node, member: &Node) -> Result<()> {
     primary.exec(&format!("SELECT ha.node_set('{}', 'nosync', 'on')", member.name))?;
     wait::until(&format!("{} is dropped", member.name), TIMEOUT, || {
         let dropping = format!("SELECT ha.node_drop('{}')", member.name);

@@ -19,6 +19,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         alter_system,
     ).full_only(),
     Scenario::new(
+        "group_start_without_library",
+        "a former primary whose configuration has lost pg_ha starts, and commits beside its successor",
+        without_library,
+    ),
+    Scenario::new(
         "group_command_line",
         "with restore_command or another of the group's settings on the command line, no failover ever happens",
         command_line,
@@ -196,4 +201,37 @@ fn doctor(stage: &Stage) -> Result<()> {
     }
     one.write_file("postgresql.auto.conf", "")?;
     one.eventually(FINDINGS, "")
+}
+
+fn without_library(stage: &Stage) -> Result<()> {
+    const FENCES: &str =
+        "SELECT count(*) FROM pg_file_settings WHERE setting ~ 'pg_ha_is_missing' AND error IS NULL";
+    const WITHOUT: &[(&str, &str)] = &[("shared_preload_libraries", "pg_stat_statements")];
+    let cluster = group::start(stage, group::plan(3))?;
+    let one = cluster.node(1)?;
+    cluster.on_all(|node| node.eventually(FENCES, "1"))?;
+    one.exec("ALTER SYSTEM RESET ALL")?;
+    one.eventually(FENCES, "1")?;
+
+    one.configure(WITHOUT)?;
+    one.kill_server()?;
+    let new = group::other_primary(&cluster, one)?;
+    ensure_rows!(one.start().is_err(), "the former primary runs without pg_ha");
+    let log = one.log_tail(5);
+    ensure!(
+        log.contains("pg_ha_is_missing_from_shared_preload_libraries"),
+        "its log does not name the cause"
+    );
+    one.configure(&[("shared_preload_libraries", "pg_ha")])?;
+    one.start()?;
+    group::wait_complete(&cluster)?;
+
+    // The last member of a group is a plain server again.
+    for node in cluster.nodes.iter().filter(|node| node.number != new.number) {
+        super::copies::drop_member(new, node)?;
+    }
+    new.eventually(FENCES, "0")?;
+    new.configure(WITHOUT)?;
+    new.restart()?;
+    new.on("postgres").exec("CREATE TABLE plain ()")
 }

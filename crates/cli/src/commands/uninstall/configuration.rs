@@ -56,6 +56,7 @@ fn replacement(name: &str, value: &str) -> Option<String> {
                 &others.map(str::trim).collect::<Vec<_>>().join(", "),
             ))
         }
+        pg_ha_model::preload::START_FENCE_SETTING => Some(String::new()),
         // An empty command would keep all WAL.
         "archive_command" if runs_backup_program => Some(settings::line(name, "true")),
         "restore_command" if runs_backup_program => Some(String::new()),

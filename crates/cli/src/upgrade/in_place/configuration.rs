@@ -46,7 +46,8 @@ pub(super) fn carry_over(workspace: &Workspace, journal: &Journal) -> Result<()>
         copy_entries(&layout.configuration(Side::Old), &configuration, layout)?;
     }
     adapt_to_version(workspace, layout)?;
-    settings::remove_from_auto_conf(&new, settings::unknown_to(&layout.new.programs()).into_iter())?;
+    let unknown = settings::unknown_to(&layout.new.programs()).into_iter();
+    settings::remove_from_auto_conf(&new, unknown.chain([pg_ha_model::preload::START_FENCE_SETTING]))?;
     directory::edit_file(&new.join(AUTO_FILE), |text| {
         with_parameters(text, &journal.parameters)
     })?;
