@@ -1,7 +1,6 @@
 //! `pg_ha database`: the further databases of a cluster. The same command continues after an interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal;
 use std::sync::atomic::Ordering::SeqCst;
 
 use pg_ha_join::terms::Wish;
@@ -41,7 +40,7 @@ pub(crate) enum DatabaseAction {
     Remove {
         /// The database
         name: String,
-        /// Do not ask for confirmation on a terminal
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
         /// Go on although the connected group's copy may lack rows
@@ -417,7 +416,7 @@ fn remove(session: &Session, name: &str, yes: bool, force: bool) -> Result<()> {
     }
     let consequence =
         format!("The groups' copies of database \"{name}\" will no longer get each other's changes.");
-    output::confirm(&consequence, yes || !std::io::stdin().is_terminal())?;
+    output::confirm(&consequence, yes)?;
     interrupt::RESUMABLE.store(true, SeqCst);
     // The connected group goes last, and so takes writes all the time.
     while let Some(site) = sites.pop() {

@@ -253,7 +253,12 @@ fn a_removed_database_leaves_nothing(user: &Operator<'_>) -> Result<()> {
                          (SELECT count(*) FROM pg_replication_origin WHERE roname LIKE '%\\_db%'), \
                          (SELECT count(*) FROM pg_stat_activity WHERE datname = 'wiki' AND backend_type <> 'client backend')";
     user.sql(&user.superuser("m1", "wiki")?, PAGE)?;
-    user.run("n1", &["database", "remove", "wiki"])?;
+    refused(
+        &mut user.on("n1", &["database", "remove", "wiki"])?,
+        1,
+        "needs confirmation",
+    )?;
+    user.run("n1", &["database", "remove", "wiki", "--yes"])?;
     for name in ["n1", "m1"] {
         user.wait_for_value(&user.superuser(name, "shop")?, traces, "1|0|0")?;
         ensure!(user.sql(&user.superuser(name, "wiki")?, &format!("{PAGE}; {COUNT}"))? == "5");
@@ -290,7 +295,8 @@ fn a_removed_database_leaves_nothing(user: &Operator<'_>) -> Result<()> {
     }
     let doctor = user.on("n1", &["doctor"])?.output()?;
     ensure!(String::from_utf8_lossy(&doctor.stdout).contains("\"notes\" on group \"m1\""));
-    user.run("n1", &["database", "remove", "notes"]).map(drop)
+    user.run("n1", &["database", "remove", "notes", "--yes"])
+        .map(drop)
 }
 
 fn life(stage: &Stage) -> Result<()> {
@@ -352,7 +358,7 @@ fn life(stage: &Stage) -> Result<()> {
     add(BARE_JOIN, "m1", "n2", &new)?;
     // It must begin on the older version.
     user.run("m1", &["database", "add", "late"])?;
-    user.run("m1", &["database", "remove", "late"])?;
+    user.run("m1", &["database", "remove", "late", "--yes"])?;
     // The new group has no standby, to save servers.
     user.run("n2", &["upgrade", "--to", "m1", "--yes", "--force"])?;
     let port = user.port("m1")?.to_string();
