@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::time::Duration;
 
 use pg_ha_replication::consistency::lease::{self, Honoured, Ticket};
 
@@ -69,6 +70,14 @@ impl Leases {
     pub(crate) fn has_succeeded(&self) -> bool {
         let since = self.primary_since.load(Acquire);
         since != 0 && lease::has_succeeded(since, boottime::now_ms())
+    }
+
+    /// For how long this server has replicated as a primary.
+    pub(crate) fn time_as_primary(&self) -> Duration {
+        match self.primary_since.load(Acquire) {
+            0 => Duration::ZERO,
+            since => Duration::from_millis(boottime::now_ms().saturating_sub(since)),
+        }
     }
 
     pub(crate) fn incarnation(&self) -> u64 {

@@ -19,10 +19,13 @@ use crate::logical::catalog::{applied_tables, tokens as catalog};
 use crate::node::identity;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{compat, latch, lock, relation, server, session, snapshot, spi};
-use crate::shmem::tokens;
+use crate::shmem::{leases, tokens};
 
 /// The longest wait for a lease. A healthy group asks for one twice a second.
 const MAX_WAIT: Duration = Duration::from_secs(2);
+/// How long a new primary may take to get its first lease. It asks only when its predecessor's has run out, and the
+/// streams must connect.
+const FIRST_LEASE_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
@@ -118,9 +121,16 @@ pub(super) fn await_leases(tables: &[Oid]) -> SqlResult<Vec<Rc<WriteSet>>> {
     Ok(unverified)
 }
 
+fn longest_wait() -> Duration {
+    let for_first = leases::get().map(|leases| FIRST_LEASE_WAIT.saturating_sub(leases.time_as_primary()));
+    let longest = for_first.unwrap_or_default().max(MAX_WAIT);
+    lock::timeout().unwrap_or(longest).min(longest)
+}
+
 fn wait(set: &WriteSet) -> SqlResult<()> {
     let wait_event = compat::activity::wait_event(c"PgHaReadLease");
-    let (started, limit) = (Instant::now(), lock::timeout().unwrap_or(MAX_WAIT).min(MAX_WAIT));
+    let started = Instant::now();
+    let limit = longest_wait();
     while !has_lease(set) {
         if started.elapsed() >= limit {
             return Err(no_lease(set));

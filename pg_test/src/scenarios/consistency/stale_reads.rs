@@ -1,14 +1,24 @@
 //! Guards against reads that miss an acknowledged commit under the consistency synchronous: on a group without a lease,
 //! in the defaults of a COPY, and of large objects.
 
-use anyhow::{Result, ensure};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
 
 use super::history::{BUMP, READ};
-use super::support::{CURRENT, HOLDER, Pending, STRICT, TROUBLE, WAITING, app, expect, fails, synchronous};
+use super::support::{
+    CURRENT, HOLDER, Pending, STRICT, SYNCHRONOUS, TROUBLE, WAITING, app, expect, fails, set_up, synchronous,
+};
 use crate::faults::Direction;
 use crate::harness::cluster::Plan;
 use crate::harness::node::Node;
+use crate::harness::region::Region;
 use crate::harness::sql::Session;
+use crate::harness::wire::Wire;
+use crate::harness::{group, template, wait};
 use crate::runner::scenario::{Need, Scenario, Stage};
 use crate::scenarios::support::{disable, enable};
 
@@ -42,6 +52,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "stale_reads_large_objects",
         "a large object is read in its old state after another group's commit was acknowledged",
         large_objects,
+    )
+    .full_only(),
+    Scenario::new(
+        "stale_reads_switchover",
+        "a switchover fails the reads that the router has held, because the new primary has no lease yet",
+        switchover,
     )
     .full_only(),
 ];
@@ -223,4 +239,50 @@ fn large_objects(stage: &Stage) -> Result<()> {
     expect(&mut sessions[0], &read, "a-b")?;
     one.exec("SELECT ha.replicate_large_objects(false)")?;
     cluster.expect_all(TROUBLE, "0 | 0 | 0")
+}
+
+/// Nodes 1 and 3 are one group, and node 2 another. The first switches over without the token, and back with it.
+fn switchover(stage: &Stage) -> Result<()> {
+    let plan = group::plan(3).with("ha.router", "transaction");
+    let cluster = stage.cluster(plan.node(2, |spec| spec.later = false))?;
+    let (one, two, three) = (cluster.node(1)?, cluster.node(2)?, cluster.node(3)?);
+    for founder in [one, two] {
+        template::use_ready_database(founder, &cluster.database)?;
+        cluster.create_node(founder)?;
+    }
+    cluster.subscribe(1, 2)?;
+    cluster.subscribe(2, 1)?;
+    set_up(&cluster, SCHEMA)?;
+    group::register(one, three, &cluster.database)?;
+    three.copy_from(one)?;
+    three.start()?;
+    let region = Region::of(&cluster, vec![1, 3]);
+    one.exec(SYNCHRONOUS)?;
+    for (old, new, holder) in [(one, three, two), (three, one, three)] {
+        region.wait_complete()?;
+        region.wait_copied()?;
+        let value = holder.text(BUMP)?;
+        old.eventually(CURRENT, "t")?;
+        two.eventually(CURRENT, "t")?;
+        let mut reader = Wire::connect(new.router_port(), "postgres", &cluster.database, &[])?;
+        let has_switched = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let reads = scope.spawn(|| -> Result<()> {
+                while !has_switched.load(SeqCst) {
+                    reader.check(READ, &value)?;
+                    wait::pause(Duration::from_millis(10));
+                }
+                Ok(())
+            });
+            let switched = group::switch_over(old, new)
+                .and_then(|()| new.eventually("SELECT pg_is_in_recovery()", "f"))
+                .and_then(|()| new.eventually(CURRENT, "t"));
+            has_switched.store(true, SeqCst);
+            reads
+                .join()
+                .map_err(|_| anyhow!("the reader panicked"))?
+                .and(switched)
+        })?;
+    }
+    Ok(())
 }
