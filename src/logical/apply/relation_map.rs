@@ -1,6 +1,8 @@
 //! The relation map: the tables that the provider has described, and their local counterparts.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+use std::mem;
 use std::rc::Rc;
 
 use pg_ha_replication::origin::dedup::{DedupTable, TableShape};
@@ -13,7 +15,7 @@ use super::exec::target::{LookupKey, RemoteTable, Target};
 use super::exec::{self, ApplyError, OpenTarget};
 use crate::logical::catalog::{applied_tables, copied_progress, subscription_tables};
 use crate::pg::inval::{self, Invalidated};
-use crate::pg::{bgworker, spi};
+use crate::pg::{bgworker, session, spi};
 use crate::shmem::layout::TableCounters;
 use crate::shmem::table_stats;
 
@@ -43,6 +45,8 @@ pub(super) struct MappedTable {
     counters: Option<&'static TableCounters>,
     /// The executor state cached from an earlier transaction.
     cached: Option<CachedEState>,
+    /// The last sweep has taken it for dropped, and no change of it has arrived since.
+    seems_dropped: bool,
 }
 
 /// An error while checking whether a table may be truncated.
@@ -58,11 +62,16 @@ pub(crate) enum TruncateError {
 /// buffers, and some kilobytes: a transaction that changes thousands of tables must not hold that of all of them.
 const MAX_OPEN: usize = 128;
 
+/// The least number of descriptions between two sweeps for dropped tables.
+const SWEEP_INTERVAL: u64 = 128;
+
 /// All described tables, and those that the current transaction has opened.
 pub(crate) struct Tables {
     subscription_id: i32,
     known: FxHashMap<u32, MappedTable>,
     descriptions: u64,
+    /// The value of `descriptions` from which a sweep is due.
+    next_sweep: u64,
     /// The sync states of tables that are being copied, by schema and name.
     sync_states: HashMap<(String, String), TableSyncState>,
     open: Vec<(u32, OpenTarget)>,
@@ -79,6 +88,7 @@ impl Tables {
             subscription_id,
             known: FxHashMap::default(),
             descriptions: 0,
+            next_sweep: SWEEP_INTERVAL,
             sync_states: HashMap::new(),
             open: Vec::new(),
             cached: 0,
@@ -103,6 +113,7 @@ impl Tables {
             dedup_table: None,
             counters: None,
             cached: None,
+            seems_dropped: false,
         };
         if let Some(before) = self.known.insert(relation.id, known)
             && let Some(cached) = before.cached
@@ -127,7 +138,7 @@ impl Tables {
 
     /// Makes the stream skip one table until the sync states are replaced.
     pub(super) fn mark_copy_pending(&mut self, schema: String, name: String) {
-        let mut sync_states = core::mem::take(&mut self.sync_states);
+        let mut sync_states = mem::take(&mut self.sync_states);
         sync_states.insert((schema, name), TableSyncState::Closed);
         self.set_sync_states(sync_states);
     }
@@ -238,7 +249,11 @@ impl Tables {
     pub(crate) fn resolve(&mut self, id: u32) -> Result<(), ApplyError> {
         self.process_invalidations();
         let subscription_id = self.subscription_id;
+        if self.descriptions >= self.next_sweep {
+            self.forget_dropped(id);
+        }
         let known = self.known.get_mut(&id).ok_or(ApplyError::UnknownTable(id))?;
+        known.seems_dropped = false;
         if known.target.is_none() {
             let mut target = Target::resolve(&known.remote)?;
             if !matches!(target.key, LookupKey::Index { .. }) || !target.merges.is_empty() {
@@ -253,6 +268,39 @@ impl Tables {
             known.dedup_table = None;
         }
         Ok(())
+    }
+
+    /// Forgets the tables that two sweeps in a row take for dropped, except the one that is `wanted`. In a transaction.
+    ///
+    /// The stream does not tell of a drop, so this goes by the name: this node has no such table, or the provider has
+    /// described another one under it since. If a change arrives all the same, the stream starts again with new
+    /// descriptions.
+    fn forget_dropped(&mut self, wanted: u32) {
+        let mut newest_first: Vec<(&u32, &mut MappedTable)> = self.known.iter_mut().collect();
+        newest_first.sort_unstable_by_key(|(_, known)| Reverse(known.serial));
+        let mut names = HashSet::new();
+        let mut forgotten = Vec::new();
+        let mut existing = 0;
+        for (id, known) in newest_first {
+            let RemoteTable { namespace, name, .. } = &*known.remote;
+            let exists = names.insert((namespace.clone(), name.clone()))
+                && session::find_relation(namespace, name).is_some();
+            let is_in_use = *id == wanted || self.open.iter().any(|(open, _)| open == id);
+            existing += u64::from(exists);
+            if mem::replace(&mut known.seems_dropped, !exists) && !exists && !is_in_use {
+                forgotten.push(*id);
+            }
+        }
+        for id in forgotten {
+            if let Some(mut known) = self.known.remove(&id)
+                && let Some(cached) = known.cached.take()
+            {
+                self.cached -= 1;
+                cached.discard();
+            }
+        }
+        // So a description costs a constant share of a sweep.
+        self.next_sweep = self.descriptions + SWEEP_INTERVAL.max(existing);
     }
 
     /// The table's shape on the provider, from which digests are computed.

@@ -4,6 +4,7 @@ mod busy;
 mod committed;
 mod differing;
 mod distant;
+mod dropped_tables;
 mod failed_indexes;
 mod faults;
 mod freeze;
@@ -37,6 +38,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     busy::SCENARIOS,
     differing::SCENARIOS,
     size::SCENARIOS,
+    dropped_tables::SCENARIOS,
     keyless::SCENARIOS,
     committed::SCENARIOS,
     results::SCENARIOS,
