@@ -333,6 +333,16 @@ impl MemberView {
         })
     }
 
+    /// Whether a standby whose WAL ends at `end` may show commits that the group has lost. One from before a forced promotion
+    /// counts until it has reached the new timeline, also while no primary is heard.
+    pub fn may_have_lost_commits(&self, end: WalEnd) -> bool {
+        let Some(state) = &self.state else { return true };
+        let generation = state.epoch.generation;
+        let mut history = state.history.iter();
+        let first = history.find(|row| generation > 1 && row.epoch.generation == generation);
+        first.is_some_and(|first| end.timeline < first.timeline) || self.is_off_history(end)
+    }
+
     /// Whether this member should rejoin now. Under a confirmed primary it always should. Under a chosen one it does
     /// only if the confirmation needs it, because too few other standbys follow.
     pub(crate) fn is_needed(&self) -> bool {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_failover::sync_set::least_standbys;
 use pg_ha_failover::{PrimaryHealth, ServerRole};
-use pg_ha_model::group::{Entries, GroupState, Member, MemberKind};
+use pg_ha_model::group::{Entries, GroupState, Member, MemberKind, WalEnd};
 use pg_ha_model::{Conninfo, NodeId};
 use pg_ha_router_api::message::SOCKET_FILE;
 use pg_ha_router_api::status::GroupStatus;
@@ -364,6 +364,10 @@ impl Controller {
             .and_then(|local| Some((local, local.state()?)));
         let (Some((local, state)), Some(area)) = (known, shmem::area()) else {
             let mut group = without_group(&own);
+            // A member that awaits the group's state may be returning with commits that the group has lost.
+            for member in &mut group.topology.members {
+                member.noloadbalance |= self.view.local.is_some();
+            }
             if own.in_recovery && own.state != "streaming" {
                 let since = self.routers.orphaned_at.get_or_insert_with(Instant::now);
                 group.cut_off_ms = since.elapsed().as_millis() as u64;
@@ -407,6 +411,13 @@ impl Controller {
             let is_current = local.membership.left_behind.is_none();
             // Its members have rows that the group has lost, and are no majority of it however many they are.
             described.noloadbalance |= !is_current;
+            described.noloadbalance |= described.role == Role::Standby
+                && status.is_some_and(|status| {
+                    local.core.view().may_have_lost_commits(WalEnd {
+                        timeline: status.timeline(),
+                        lsn: status.lsn(),
+                    })
+                });
             described.reachable &= is_current || is_local;
             if state.is_reporting(member.id.node) {
                 described.takes_own_reads = is_local && !described.noloadbalance;

@@ -1,13 +1,15 @@
 //! Failure story: two members return that a forced promotion has left behind. Their read ports answer with the lost commits,
 //! or one that was removed takes itself back.
 
-use anyhow::Result;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
 
 use super::trio;
 use super::wire::{Wire, startup};
-use crate::harness::group;
 use crate::harness::node::Node;
 use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::harness::{group, http};
 use crate::runner::scenario::{Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -20,7 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const ROWS: &str = "SELECT string_agg(id::text, ',' ORDER BY id) FROM acknowledged";
 
 fn run(stage: &Stage) -> Result<()> {
-    let cluster = trio(stage, |plan| plan)?;
+    let cluster = trio(stage, |plan| plan.with("ha.http", "on"))?;
     let old = [cluster.node(1)?, cluster.node(2)?];
     let new = cluster.node(3)?;
     new.kill_server()?;
@@ -44,7 +46,14 @@ fn run(stage: &Stage) -> Result<()> {
 
     new.exec("SELECT ha.node_drop('n2')")?;
     new.rejects("SELECT ha.rejoin('n2')", &["42704"], &["not a member"])?;
-    new.exec("SELECT ha.rejoin('n1')")?;
+    std::thread::scope(|scope| {
+        let rejoin = scope.spawn(|| new.exec("SELECT ha.rejoin('n1')"));
+        let watched = watch_rejoin(old[0], &cluster.database);
+        rejoin
+            .join()
+            .map_err(|_| anyhow!("the call panicked"))?
+            .and(watched)
+    })?;
     old[0].eventually(ROWS, "2")?;
     new.exec(&format!("SELECT ha.standby_create('n2', '{}')", old[1].dsn()))?;
     old[1].eventually(ROWS, "2")?;
@@ -58,6 +67,29 @@ fn run(stage: &Stage) -> Result<()> {
     old[0].eventually("SELECT count(*) FROM ha.events WHERE kind = 'left'", "1")?;
     new.exec("INSERT INTO acknowledged VALUES (3)")?;
     await_read(old[0], &cluster.database, "2,3")
+}
+
+/// Until a member is rewound, neither its read port nor its health check leads to its lost commits.
+fn watch_rejoin(node: &Node, database: &str) -> Result<()> {
+    let pause = Duration::from_millis(5);
+    wait::poll("the member is rewound", TIMEOUT, pause, || {
+        let is_advertised = http::get(node, "/replica").is_ok_and(|response| response.status == 200);
+        let own = node.text(ROWS).unwrap_or_default();
+        let reader = Wire::connect(node.router_read_port(), "postgres", database, &[]);
+        let routed = reader.and_then(|mut reader| reader.run(ROWS)).unwrap_or_default();
+        Ok(if routed == "1" || is_advertised && own == "1" || own == "2" {
+            Probe::Ready((is_advertised, own, routed))
+        } else {
+            Probe::NotYet(own)
+        })
+    })
+    .and_then(|(is_advertised, own, routed)| {
+        ensure_rows!(
+            routed != "1" && own == "2",
+            "with the rows {own}, the read port gives {routed:?}, and /replica passes: {is_advertised}"
+        );
+        Ok(())
+    })
 }
 
 /// Waits until the read port gives the group's rows, or refuses.
