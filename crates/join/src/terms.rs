@@ -113,6 +113,8 @@ pub fn decide(
         Some(_) => Some(Term::KeepUnlogged(unlogged.clone())),
         None => None,
     });
+    // An upgrade needs them too, since its clients write them first in one group and then in the other.
+    terms.extend(is_first.then_some(Term::SendLargeObjects));
     if is_upgrade && wish.consistency.is_none() && (!inherits || is_undecided) {
         terms.push(Term::DeferLevel);
         return require_able(facts, terms);
@@ -131,7 +133,6 @@ pub fn decide(
     if is_undecided {
         return Err(no_choice_for(&unlogged));
     }
-    terms.extend(is_first.then_some(Term::SendLargeObjects));
     terms.push(Term::Level(level.clone()));
     require_able(facts, terms)
 }
@@ -258,7 +259,7 @@ mod tests {
         let first = source(Choices::default(), 0);
         assert_eq!(
             decide(&first, &queue, &Wish::default(), true),
-            Ok(vec![Term::DeferLevel])
+            Ok(vec![Term::SendLargeObjects, Term::DeferLevel])
         );
         assert!(decide(&first, &queue, &wish(Some("strict"), None), true).is_err());
         let deferring = Choices {

@@ -255,20 +255,20 @@ pub(super) fn rows(old: &Group, new: &Group) -> Result<Option<Problem>> {
     Ok(Check::Rows.problem_with("Rows differ in tables", &old.list(sql, &[&new.name])?, &advice))
 }
 
-pub(super) fn large_objects(old: &Group, new: &Group) -> Result<Option<Problem>> {
+pub(super) fn large_objects(from: &Group, to: &Group) -> Result<Option<Problem>> {
     // Replicated ones were compared with the rows, and may be changing.
     let local = "SELECT WHERE ha.join_request('{\"request\": \"inventory\"}') -> 'large_objects' <> '0'";
-    if !old.primary.exists(local, &[])? && !new.primary.exists(local, &[])? {
+    if !from.primary.exists(local, &[])? && !to.primary.exists(local, &[])? {
         return Ok(None);
     }
     // A copy may store zeros where the original has a hole.
     let sql = "SELECT concat((SELECT count(*) || ' ' || sum(oid::bigint) FROM pg_largeobject_metadata), ' ', \
                              sum(('x' || left(md5(oidsend(loid) || int4send(pageno) || page), 15))::bit(60)::bigint)) \
                  FROM pg_largeobject, rtrim(data, decode('00', 'hex')) page WHERE length(page) > 0";
-    Ok((old.list(sql, &[])? != new.list(sql, &[])?).then(|| {
+    Ok((from.list(sql, &[])? != to.list(sql, &[])?).then(|| {
         Check::Rows.problem(
             "The large objects differ".to_owned(),
-            "Run SELECT ha.replicate_large_objects() on the old primary. If it lists objects that differ, \
+            "Run SELECT ha.replicate_large_objects() on the primary that serves the clients. If it lists objects that differ, \
              remove the outdated copy of each with lo_unlink(), and run it again.",
         )
     }))

@@ -275,16 +275,20 @@ fn check_all(
         Ok(found)
     };
     problems.extend(in_all(check)?);
-    // The comparison can take hours, so it waits until nothing else is in the way. Going back must be quick.
-    if !options.back && !options.no_compare && options.failed(problems).is_empty() {
+    // The comparison can take hours, so it waits until nothing else is in the way.
+    if options.no_compare || !options.failed(problems).is_empty() {
+        return Ok(());
+    }
+    // Going back must be quick, and needs no comparison of what is replicated.
+    if !options.back {
         output::step("- compare the rows");
         problems.extend(in_all(|_, from, to, _| {
-            Ok(checks::rows(from, to)?
-                .into_iter()
-                .chain(checks::large_objects(from, to)?)
-                .collect())
+            Ok(Vec::from_iter(checks::rows(from, to)?))
         })?);
     }
+    problems.extend(in_all(|_, from, to, _| {
+        Ok(Vec::from_iter(checks::large_objects(from, to)?))
+    })?);
     Ok(())
 }
 

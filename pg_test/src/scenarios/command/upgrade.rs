@@ -237,11 +237,17 @@ fn versions(stage: &Stage) -> Result<()> {
         ("n1", Some("--back"), "m1", "n1"),
         ("m2", Some("--no-compare"), "n1", "m1"),
     ] {
+        let object = user.sql(&superuser(&user, from)?, "SELECT lo_from_bytea(0, 'file')")?;
         let began = now()?;
         user.run(
             through,
             &["upgrade", "--yes"].into_iter().chain(option).collect::<Vec<_>>(),
         )?;
+        let read = format!("SELECT encode(lo_get({object}), 'escape')");
+        ensure_rows!(
+            user.sql(&superuser(&user, to)?, &read)? == "file",
+            "a large object has stayed behind"
+        );
         load.await_progress(to)?;
         moves.push((to, began, now()?));
         await_route(&user, &["n1", "n2", "m1", "m2"], to)?;
@@ -510,6 +516,10 @@ fn manual(stage: &Stage) -> Result<()> {
         user.sql(&format!("{routed} dbname=postgres"), PORT)? == user.port("n1")?.to_string(),
         "another database has moved"
     );
+    // The old group lacks a large object that was declared local.
+    user.sql(&new, "SELECT lo_create(8)")?;
+    await_objection(&user, &["upgrade", "--back", "--yes"], "large objects differ")?;
+    user.sql(&new, "SELECT lo_unlink(8)")?;
     user.wait_for("n1", &["upgrade", "--back", "--yes"], "serves the clients")?;
     ensure!(user.sql(&either, ORDER)? == on(4, "n1")?);
     user.wait_for("m1", MOVE, "serves the clients")?;
