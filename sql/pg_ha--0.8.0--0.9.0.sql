@@ -45,6 +45,20 @@ BEGIN
 END
 $suspend$;
 
+-- Merge rules and resolvers -----------------------------------------------------------------------------------
+
+COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS
+    'sets how concurrent changes of a column are combined: last_update (the latest value wins), delta (differences '
+    'are summed, and an insert adds its value), max or min (the value only grows or only shrinks while the row '
+    'exists). In schema mode automatic the rule holds in all groups, which must be reachable; in mode manual, set it on '
+    'every node. The table gets the trigger "~ha_merge_columns". delta is equivalent to '
+    'ALTER TABLE ... ALTER COLUMN ... SET (LOG_OLD_VALUE = true)';
+
+-- Triggers that fire on applied changes -----------------------------------------------------------------------
+
+CREATE TABLE ha.replica_triggers (relation regclass, trigger_name name, PRIMARY KEY (relation, trigger_name));
+COMMENT ON TABLE ha.replica_triggers IS 'internal: the triggers and rules that are meant to fire on applied changes; an event trigger has the relation 0';
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -1257,6 +1257,12 @@ CREATE OR REPLACE FUNCTION ha.repair_table(relation regclass, source name, dry_r
  LANGUAGE c
 AS '$libdir/pg_ha', $function$repair_table_wrapper$function$;
 
+CREATE TABLE ha.replica_triggers (
+    relation regclass NOT NULL,
+    trigger_name name NOT NULL,
+    PRIMARY KEY (relation, trigger_name)
+);
+
 CREATE OR REPLACE FUNCTION ha.repset_check_table(set_id integer, relation regclass)
  RETURNS void
  LANGUAGE c

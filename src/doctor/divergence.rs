@@ -1,7 +1,9 @@
-//! Checks for causes of permanent differences between nodes: missing triggers, and changes that were not sent or not applied.
+//! Checks for causes of permanent differences between nodes: missing or doubled triggers, unknown keys, and changes that were not sent or not applied.
 
-use crate::logical::catalog::membership;
-use crate::logical::catalog::schema_mode;
+use pg_ha_join::checks::some_of;
+
+use crate::logical::catalog::{membership, schema_mode};
+use crate::logical::ddl::divergence::{self, KEY_ADVICE, KEY_HARM, TRIGGER_ADVICE, TRIGGER_HARM};
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
 use crate::pg::spi::read;
@@ -12,6 +14,37 @@ pub(super) fn checks() -> SqlResult<Vec<Check>> {
         checks.push(skipped_updates()?);
     }
     Ok(checks)
+}
+
+/// What joins and DDL refuse, and an earlier release or local DDL has let in.
+pub(super) fn in_schema() -> SqlResult<Vec<Check>> {
+    let mut triggers = Vec::new();
+    if divergence::minds_triggers() {
+        triggers.extend(
+            divergence::triggers()?
+                .into_iter()
+                .map(|trigger| trigger.description),
+        );
+    }
+    let mut keys = Vec::new();
+    if divergence::minds_keys() {
+        keys.extend(divergence::keys(None)?.into_iter().map(|key| key.description));
+    }
+    let findings = [
+        (
+            "triggers that fire on replicas",
+            triggers,
+            TRIGGER_HARM,
+            TRIGGER_ADVICE,
+        ),
+        ("keys with an unknown equality", keys, KEY_HARM, KEY_ADVICE),
+    ];
+    let findings = findings.into_iter().filter(|(_, names, ..)| !names.is_empty());
+    Ok(findings
+        .map(|(name, names, harm, advice)| {
+            Check::new(name, false, some_of(&names), "none", format!("{harm} {advice}"))
+        })
+        .collect())
 }
 
 /// The check for updates that were skipped. Only a table without a key skips an update whose row is missing. A later

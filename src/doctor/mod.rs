@@ -293,6 +293,7 @@ fn primary_checks(scope: Scope, tables: &mut TableChecks) -> SqlResult<Vec<Check
     checks.extend(decoding::checks());
     checks.extend(compare::checks()?);
     checks.extend(large_objects::check()?);
+    checks.extend(tables.run(|| run_and_unlock(divergence::in_schema))?);
     checks.extend(other_tools::checks(scope >= Scope::Connections)?);
     checks.extend(consistency::checks(scope >= Scope::Connections)?);
     checks.extend(shard::checks()?);

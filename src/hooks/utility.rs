@@ -53,6 +53,7 @@ const FEATURES: &[Feature] = &[
     ddl::shared_objects::before_utility,
     ddl::uncaptured::before_utility,
     ddl::unlogged::before_utility,
+    ddl::replica_triggers::before_utility,
     rewrite::concurrent::before_utility,
     ddl::rebuilds::replace_leftovers,
     ddl::capture::before_utility,

@@ -8,9 +8,10 @@ use pgrx::pg_sys::{self, Oid};
 
 use crate::guc;
 use crate::logical::catalog::conflict_rules::{self as rules, Column, Function, RuleSummary};
+use crate::logical::catalog::rule_change::{ConflictRule, RuleChange};
 use crate::logical::catalog::strict_checks;
-use crate::logical::dormancy;
 use crate::logical::repset::tables::{require_relation, unsuitable};
+use crate::logical::{ddl, dormancy};
 use crate::node::local::reject_in_recovery;
 use crate::node::peer::connection::Peer;
 use crate::node::prerequisites::Check;
@@ -19,10 +20,58 @@ use crate::pg::libpq::FirstValue;
 use crate::pg::relation::{self, Relation};
 use crate::pg::server;
 
-/// Sets the rule of a column.
+/// Sets the rule of a column; in schema mode `automatic`, in all groups.
 pub(crate) fn column_set_merge(relation: Oid, column: &str, name: &str) -> SqlResult<()> {
-    let relation = require_relation(relation)?;
-    let rule = MergeRule::from_name(name).ok_or_else(|| {
+    require_relation(relation)?;
+    let rule = merge_rule_named(name)?;
+    change_everywhere(relation, || merge_change(relation, column, rule))
+}
+
+/// A change that has passed its checks, and what to tell the caller once it is made.
+struct Checked {
+    change: RuleChange,
+    warning: Option<Report>,
+    notice: Option<Report>,
+}
+
+impl Checked {
+    fn new(relation: &Relation, rule: ConflictRule) -> Checked {
+        Checked {
+            change: RuleChange {
+                table: (relation.schema.clone(), relation.name.clone()),
+                rule,
+            },
+            warning: None,
+            notice: None,
+        }
+    }
+
+    /// Makes the change on this node.
+    fn store(self) -> SqlResult<()> {
+        self.change.store()?;
+        self.warning.into_iter().for_each(Report::warn);
+        self.notice.into_iter().for_each(Report::notice);
+        Ok(())
+    }
+}
+
+/// Makes a change in all groups that get this session's DDL.
+fn change_everywhere(table: Oid, check: impl Fn() -> SqlResult<Checked>) -> SqlResult<()> {
+    let checked = check()?;
+    if ddl::rules::begin_change()?.is_none() {
+        return checked.store();
+    }
+    let entry = ddl::privileged(|| {
+        // The lock may have waited for another group's DDL.
+        let checked = check()?;
+        let entry = ddl::rules::prepare_entry(table, checked.change.clone())?;
+        checked.store().map(|()| entry)
+    })?;
+    ddl::capture::log_without_rows(entry)
+}
+
+fn merge_rule_named(name: &str) -> SqlResult<MergeRule> {
+    MergeRule::from_name(name).ok_or_else(|| {
         Report::new(
             Code::ERRCODE_INVALID_PARAMETER_VALUE,
             format!("unrecognized merge rule \"{name}\""),
@@ -33,8 +82,7 @@ pub(crate) fn column_set_merge(relation: Oid, column: &str, name: &str) -> SqlRe
             "Use one of {}.",
             quoted_list(MergeRule::ALL.iter().map(|rule| rule.as_str()))
         ))
-    })?;
-    set(&relation, column, rule)
+    })
 }
 
 /// Applies `ALTER TABLE … ALTER COLUMN … SET (LOG_OLD_VALUE = …)`, after the rest of the statement has run.
@@ -55,10 +103,12 @@ pub(crate) fn log_old_values(relation: Oid, column: &str, on: bool) -> SqlResult
     } else {
         MergeRule::LastUpdate
     };
-    set(&relation, column, rule)
+    merge_change(relation.oid, column, rule)?.store()
 }
 
-fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
+/// Checks a column's new rule, and wakes multi-master for it.
+fn merge_change(relation: Oid, column: &str, rule: MergeRule) -> SqlResult<Checked> {
+    let relation = &require_relation(relation)?;
     reject_in_recovery("change a merge rule")?;
     if rule != MergeRule::LastUpdate {
         strict_checks::require_eventual(relation.oid, "merge a column of")?;
@@ -69,31 +119,18 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
     reject_partition(relation, "Rules")?;
     let table = relation.quoted();
     let found = require_column(relation, column)?;
-    let known = rules::merge_rules(relation.oid)?;
-    let had = known
-        .iter()
-        .find(|(name, _)| name == column)
-        .map(|(_, rule)| *rule);
     if rule != MergeRule::LastUpdate {
         check(relation, column, &found, rule)?;
         dormancy::wake()?;
     }
-    rules::lock(&table)?;
-    let trigger = rules::trigger(relation.oid)?;
-    let left = known.iter().filter(|(name, _)| name != column).count();
-    let changes = had.unwrap_or_default() != rule;
-    if changes {
-        rules::set_merge_rule(relation.oid, column, found.number, rule)?;
-    }
-    if rule == MergeRule::LastUpdate && left == 0 {
-        if trigger.is_some() {
-            rules::set_trigger(&table, None)?;
-        }
-    } else if trigger != Some(true) || changes {
-        rules::set_trigger(&table, Some(&rules::delta_columns(relation.oid)?))?;
-    }
+    let merge = ConflictRule::Merge {
+        column: column.to_owned(),
+        column_type: found.type_oid.to_u32(),
+        rule: rule.as_str().to_owned(),
+    };
+    let mut checked = Checked::new(relation, merge);
     if rule == MergeRule::Delta && matches!(found.type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID) {
-        Report::new(
+        let warning = Report::new(
             Code::ERRCODE_SUCCESSFUL_COMPLETION,
             format!("column \"{column}\" of table {table} may differ between nodes by rounding errors"),
         )
@@ -101,10 +138,10 @@ fn set(relation: &Relation, column: &str, rule: MergeRule) -> SqlResult<()> {
             "Sums of type {} depend on the order of addition, which differs between nodes.",
             found.type_name
         ))
-        .hint("Use type numeric if all nodes must have the same value.")
-        .warn();
+        .hint("Use type numeric if all nodes must have the same value.");
+        checked.warning = Some(warning);
     }
-    Ok(())
+    Ok(checked)
 }
 
 fn reject_partition(relation: &Relation, what: &str) -> SqlResult<()> {
@@ -282,12 +319,18 @@ const RESOLVABLE: [ConflictType; 4] = [
     ConflictType::DeleteOriginDiffers,
 ];
 
-/// Sets the resolver for one conflict type of a table.
+/// Sets the resolver for one conflict type of a table; in schema mode `automatic`, in all groups.
 pub(crate) fn table_set_conflict(
     relation: Oid,
     conflict_type: &str,
     resolver: Option<String>,
 ) -> SqlResult<()> {
+    change_everywhere(relation, || {
+        resolver_change(relation, conflict_type, resolver.as_deref())
+    })
+}
+
+fn resolver_change(relation: Oid, conflict_type: &str, resolver: Option<&str>) -> SqlResult<Checked> {
     let relation = require_relation(relation)?;
     let kind = conflict_type_named(conflict_type)?;
     reject_in_recovery("change a resolver")?;
@@ -295,17 +338,21 @@ pub(crate) fn table_set_conflict(
         return Err(error);
     }
     reject_partition(&relation, "Resolvers")?;
-    let Some(name) = resolver else {
-        return Ok(rules::set_resolver(relation.oid, kind.as_str(), None)?);
+    let (resolver, function) = match resolver.map(|name| (name, Resolver::from_name(name))) {
+        None => (None, None),
+        Some((_, Some(resolver))) => (Some(resolver), None),
+        Some((name, None)) => (Some(Resolver::Function), Some(function_named(name, &relation)?)),
     };
-    let (resolver, function) = match Resolver::from_name(&name) {
-        Some(resolver) => (resolver, None),
-        None => (Resolver::Function, Some(function_named(&name, &relation)?)),
+    let rule = ConflictRule::Resolver {
+        conflict_type: kind.as_str().to_owned(),
+        resolver: resolver.map(|resolver| resolver.as_str().to_owned()),
+        function: function.as_ref().map(|function| function.name.clone()),
     };
-    let oid = function.as_ref().map(|function| function.oid);
-    rules::set_resolver(relation.oid, kind.as_str(), Some((resolver.as_str(), oid)))?;
-    warn_of_divergence(&relation, kind, resolver, function.as_ref());
-    Ok(())
+    let mut checked = Checked::new(&relation, rule);
+    if let Some(resolver) = resolver {
+        note_divergence(&mut checked, &relation, kind, resolver, function.as_ref());
+    }
+    Ok(checked)
 }
 
 fn conflict_type_named(name: &str) -> SqlResult<ConflictType> {
@@ -387,8 +434,9 @@ fn function_named(name: &str, relation: &Relation) -> SqlResult<Function> {
     Ok(function)
 }
 
-/// Warns if the resolver does not guarantee that all nodes converge.
-fn warn_of_divergence(
+/// Adds a warning or a notice if the resolver does not guarantee that all nodes converge.
+fn note_divergence(
+    checked: &mut Checked,
     relation: &Relation,
     kind: ConflictType,
     resolver: Resolver,
@@ -406,33 +454,36 @@ fn warn_of_divergence(
     match resolver.converges(kind) {
         Some(true) => {}
         _ if resolver == Resolver::Error => {
-            Report::new(
+            let notice = Report::new(
                 Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!("changes to table {table} that cause conflict {} will be quarantined", kind.as_str()),
+                format!(
+                    "changes to table {table} that cause conflict {} will be quarantined",
+                    kind.as_str()
+                ),
             )
             .detail("The nodes differ until each such change is resolved.")
-            .hint("See ha.exceptions.")
-            .notice();
+            .hint("See ha.exceptions.");
+            checked.notice = Some(notice);
         }
-        Some(false) => warning
-            .detail("The nodes converge only if each row is written by a single node, so that there are no conflicts.")
-            .hint("The resolver last_update_wins always converges. See \"Resolvers\" in docs/guides/conflicts.md.")
-            .warn(),
-        None => match function {
-            Some(function) => warning
-                .detail(if function.volatile {
-                    "The function is VOLATILE, so two calls with the same rows may return different results."
-                } else {
-                    "The nodes converge if the function chooses the same row regardless of which one is \
-                     local."
-                })
-                .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
-                .warn(),
-            None => warning
-                .detail("The nodes converge if rows are only inserted and never changed.")
-                .hint("See \"Resolvers\" in docs/guides/conflicts.md.")
-                .notice(),
-        },
+        Some(false) => {
+            let warning = warning
+                .detail("The nodes converge only if each row is written by a single node, so that there are no conflicts.")
+                .hint("The resolver last_update_wins always converges. See \"Resolvers\" in docs/guides/conflicts.md.");
+            checked.warning = Some(warning);
+        }
+        None => {
+            let warning = warning.hint("See \"Resolvers\" in docs/guides/conflicts.md.");
+            let Some(function) = function else {
+                checked.notice =
+                    Some(warning.detail("The nodes converge if rows are only inserted and never changed."));
+                return;
+            };
+            checked.warning = Some(warning.detail(if function.volatile {
+                "The function is VOLATILE, so two calls with the same rows may return different results."
+            } else {
+                "The nodes converge if the function chooses the same row regardless of which one is local."
+            }));
+        }
     }
 }
 
@@ -499,12 +550,12 @@ pub(crate) fn adopt(theirs: &RemoteRules) -> SqlResult<()> {
     };
     for [schema, table, column, rule] in &theirs.columns {
         if let Some(oid) = oid_of(schema, table)? {
-            column_set_merge(oid, column, rule)?;
+            merge_change(oid, column, merge_rule_named(rule)?)?.store()?;
         }
     }
     for [schema, table, kind, resolver] in &theirs.resolvers {
         if let Some(oid) = oid_of(schema, table)? {
-            table_set_conflict(oid, kind, Some(resolver.clone()))?;
+            resolver_change(oid, kind, Some(resolver))?.store()?;
         }
     }
     Ok(())
@@ -574,7 +625,7 @@ pub(crate) fn warn_of_differences(theirs: &RemoteRules, remote_name: &str) -> Sq
 }
 
 const SAME_RULES_HINT: &str = "Set the same rules on all nodes with ha.column_set_merge(), ha.table_set_conflict() and \
- ha.conflict_resolution.";
+ ha.conflict_resolution. In schema mode automatic, one call of either function reaches all groups.";
 
 /// The `ha.doctor` check that a peer has the same rules.
 pub(crate) fn check_against(peer: &mut Peer, remote_name: &str, name: String) -> Check {

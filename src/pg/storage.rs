@@ -285,11 +285,8 @@ pub(crate) fn each_row_text(view: Oid, verify: bool, mut visit: impl FnMut(&CStr
     with_open(view, pg_sys::AccessShareLock, |open| {
         let record = open.base_record();
         open.scan(|row, _| {
-            // SAFETY: the datum is a record, and its text lives until the next row.
-            let text = unsafe {
-                let row = pg_sys::ExecFetchSlotHeapTupleDatum(row);
-                CStr::from_ptr(pg_sys::OidOutputFunctionCall(pg_sys::F_RECORD_OUT.into(), row))
-            };
+            // SAFETY: the slot holds a row, and the text is not used after the next one is read.
+            let text = unsafe { text_of(row) };
             if verify {
                 parse_record(text, record);
             }
@@ -299,9 +296,54 @@ pub(crate) fn each_row_text(view: Oid, verify: bool, mut visit: impl FnMut(&CStr
     });
 }
 
-/// Inserts rows that [`each_row_text`] gave for a view with the same columns. With `is_rewrite`, logical decoding does not
-/// see them.
-pub(crate) fn insert_texts<'a>(view: Oid, is_rewrite: bool, mut rows: impl Iterator<Item = &'a CStr>) {
+/// # Safety
+/// The slot holds a row. The text lives as long as the current memory context.
+unsafe fn text_of<'a>(row: *mut TupleTableSlot) -> &'a CStr {
+    // SAFETY: the datum is a record, whose output function returns a nul-terminated text.
+    unsafe {
+        let row = pg_sys::ExecFetchSlotHeapTupleDatum(row);
+        CStr::from_ptr(pg_sys::OidOutputFunctionCall(pg_sys::F_RECORD_OUT.into(), row))
+    }
+}
+
+/// Like [`each_row_text`] for a heap, from `block` on. Once `visit` has returned false, it stops at the end of that block.
+/// Advances `block`, and returns whether any is left.
+pub(crate) fn row_texts_from(view: Oid, block: &mut u32, visit: &mut dyn FnMut(&CStr) -> bool) -> bool {
+    with_open(view, pg_sys::AccessShareLock, |open| {
+        let blocks = server::blocks_of(view);
+        if *block >= blocks {
+            return false;
+        }
+        // SAFETY: the relation is an open heap, whose scan is not synchronized and has not begun. The snapshot, the slot
+        // and the scan are released below, or by the abort.
+        unsafe {
+            let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+            let slot = pg_sys::table_slot_create(open.0, null_mut());
+            let scan = pg_sys::table_beginscan_strat(open.0, snapshot, 0, null_mut(), true, false);
+            pg_sys::heap_setscanlimits(scan, *block, blocks - *block);
+            let (mut wants_more, mut has_more) = (true, false);
+            while pg_sys::table_scan_getnextslot(scan, FORWARD, slot) {
+                let of_row = pgrx::itemptr::item_pointer_get_both((*slot).tts_tid).0;
+                has_more = std::mem::replace(block, of_row) != of_row && !wants_more;
+                if has_more {
+                    break;
+                }
+                wants_more = memory::with_temporary(|| visit(text_of(slot)));
+                server::check_for_interrupts();
+            }
+            pg_sys::table_endscan(scan);
+            pg_sys::ExecDropSingleTupleTableSlot(slot);
+            pg_sys::UnregisterSnapshot(snapshot);
+            has_more
+        }
+    })
+}
+
+/// Inserts rows that [`each_row_text`] gave for a view with the same columns; a zero byte follows each. With `is_rewrite`,
+/// logical decoding does not see them.
+pub(crate) fn insert_texts(view: Oid, is_rewrite: bool, texts: &[u8]) {
+    let rows = texts.split_inclusive(|byte| *byte == 0);
+    let mut rows = rows.filter_map(|row| CStr::from_bytes_with_nul(row).ok());
     let options = if is_rewrite {
         pg_sys::TABLE_INSERT_NO_LOGICAL
     } else {

@@ -48,6 +48,7 @@ macro_rules! parse_nodes {
 parse_nodes! {
     AlterDatabaseSetStmt: T_AlterDatabaseSetStmt,
     AlterDatabaseStmt: T_AlterDatabaseStmt,
+    AlterEventTrigStmt: T_AlterEventTrigStmt,
     AlterExtensionStmt: T_AlterExtensionStmt,
     AlterOwnerStmt: T_AlterOwnerStmt,
     AlterRoleSetStmt: T_AlterRoleSetStmt,

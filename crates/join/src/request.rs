@@ -63,6 +63,8 @@ pub enum Request {
     LargeObjects { after: u32 },
     /// Returns the first [`LargeObjectChunk`] at or after an offset, or null.
     LargeObjectChunk { oid: u32, from: i64 },
+    /// Returns the [`ViewRows`] from a block on, for one of [`Inventory::copied_views`].
+    ViewRows { view: String, block: u32 },
     /// Returns the next few [`LargeObjectDigest`]s, in the order of their OIDs.
     LargeObjectDigests { after: u32 },
     /// Sends large objects through this replication set from now on, or no longer.
@@ -306,6 +308,15 @@ pub struct Limit {
     pub used: usize,
 }
 
+/// The rows in some blocks of a materialized view.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ViewRows {
+    /// Their texts, each with a zero byte after it, in hexadecimal.
+    pub rows: String,
+    /// None after the last block.
+    pub next_block: Option<u32>,
+}
+
 /// What a database holds besides the schema that pg_dump gives. Relations are quoted and qualified.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
@@ -321,6 +332,9 @@ pub struct Inventory {
     /// Every table that stores rows.
     pub tables: Vec<Table>,
     pub populated_views: Vec<String>,
+    /// Those of them whose rows the new node copies. `Release::PREVIOUS` names none.
+    #[serde(default)]
+    pub copied_views: Vec<String>,
     pub sets: Vec<Set>,
     pub set_tables: Vec<SetTable>,
     pub set_sequences: Vec<SetSequence>,

@@ -215,25 +215,27 @@ pub(crate) fn lock(table: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sets the resolver for a conflict type; None: use the setting for all tables.
+/// Sets the resolver for a conflict type; None: use the setting for all tables. It bypasses the view, whose trigger does not
+/// fire in an applier.
 pub(crate) fn set_resolver(
     relation: Oid,
     conflict_type: &str,
-    resolver: Option<(&str, Option<Oid>)>,
+    resolver: Option<(&str, Option<&(String, String)>)>,
 ) -> Result<(), Error> {
     execute(
-        "DELETE FROM ha.conflict_resolvers WHERE relation = $1::oid::regclass AND conflict_type = $2",
+        "DELETE FROM ha.resolver_catalog WHERE relation = $1::oid::regclass AND conflict_type = $2",
         &[relation.into(), conflict_type.into()],
     )?;
     if let Some((resolver, function)) = resolver {
         execute(
-            "INSERT INTO ha.conflict_resolvers (relation, conflict_type, resolver, function) \
-             VALUES ($1::oid::regclass, $2, $3, $4::oid::regprocedure)",
+            "INSERT INTO ha.resolver_catalog (relation, conflict_type, resolver, function_schema, function_name) \
+             VALUES ($1::oid::regclass, $2, $3, $4::text::name, $5::text::name)",
             &[
                 relation.into(),
                 conflict_type.into(),
                 resolver.into(),
-                function.into(),
+                function.map(|(schema, _)| schema.as_str()).into(),
+                function.map(|(_, name)| name.as_str()).into(),
             ],
         )?;
     }
@@ -242,7 +244,8 @@ pub(crate) fn set_resolver(
 
 /// A function that may be meant by a name.
 pub(crate) struct Function {
-    pub(crate) oid: Oid,
+    /// Its schema and name.
+    pub(crate) name: (String, String),
     /// With its schema and arguments.
     pub(crate) signature: String,
     pub(crate) returns: String,
@@ -263,8 +266,7 @@ pub(crate) const RESOLVER_ARGUMENTS: &str =
 /// The functions of this schema and name.
 pub(crate) fn functions(schema: &str, name: &str, for_table: Oid) -> Result<Vec<Function>, Error> {
     read(
-        "SELECT p.oid, pg_catalog.format('%I.%I(%s)', n.nspname, p.proname, \
-                                         pg_catalog.oidvectortypes(p.proargtypes)), \
+        "SELECT pg_catalog.format('%I.%I(%s)', n.nspname, p.proname, pg_catalog.oidvectortypes(p.proargtypes)), \
                 coalesce(pg_catalog.pg_get_function_result(p.oid), 'nothing'), p.prokind::text, p.proretset, \
                 p.provolatile = 'v', \
                 pg_catalog.oidvectortypes(p.proargtypes) = $3, \
@@ -273,7 +275,7 @@ pub(crate) fn functions(schema: &str, name: &str, for_table: Oid) -> Result<Vec<
            FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace, \
                 pg_catalog.pg_class c \
           WHERE n.nspname = $1::text::name AND p.proname = $2::text::name AND c.oid = $4 \
-          ORDER BY 7 DESC, 2",
+          ORDER BY 6 DESC, 1",
         &[
             schema.into(),
             name.into(),
@@ -281,16 +283,16 @@ pub(crate) fn functions(schema: &str, name: &str, for_table: Oid) -> Result<Vec<
             for_table.into(),
         ],
         |row| {
-            let kind: String = row.get(4)?;
+            let kind: String = row.get(3)?;
             Ok(Function {
-                oid: row.get(1)?,
-                signature: row.get(2)?,
-                returns: row.get(3)?,
+                name: (schema.to_owned(), name.to_owned()),
+                signature: row.get(1)?,
+                returns: row.get(2)?,
                 kind: kind.chars().next().unwrap_or(' '),
-                returns_set: row.get(5)?,
-                volatile: row.get(6)?,
-                fits: row.get(7)?,
-                callable: row.get(8)?,
+                returns_set: row.get(4)?,
+                volatile: row.get(5)?,
+                fits: row.get(6)?,
+                callable: row.get(7)?,
             })
         },
     )

@@ -147,6 +147,9 @@ pub(crate) struct Run {
     /// It is no statement but a change of consistency.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) consistency: Option<super::write_sets::Change>,
+    /// It is a change of a merge rule or a resolver. Its statement is only for a group that does not know this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) conflict_rule: Option<super::rule_change::RuleChange>,
     /// Without `sets`, it is no statement but a new rule. Otherwise the rule of the relation that its query has filled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) residency: Option<super::residency::Change>,

@@ -83,15 +83,20 @@ pub(crate) unsafe fn key_index(relation: Relation) -> Oid {
 
 /// The attribute numbers of the columns of [`key_index`]; none if the table does not exist. In a transaction.
 pub(crate) fn key_numbers(table: Oid) -> Vec<i16> {
-    key_columns(table).0
+    key_columns(table).1
 }
 
 /// The names of the same columns.
 pub(crate) fn key_names(table: Oid) -> Vec<String> {
-    key_columns(table).1
+    key_columns(table).2
 }
 
-fn key_columns(table: Oid) -> (Vec<i16>, Vec<String>) {
+/// The [`key_index`] of a table that need not be open. In a transaction.
+pub(crate) fn key_index_of(table: Oid) -> Oid {
+    key_columns(table).0
+}
+
+fn key_columns(table: Oid) -> (Oid, Vec<i16>, Vec<String>) {
     let lock = pg_sys::AccessShareLock as i32;
     // SAFETY: the relation is open between the two calls, and a key has only plain columns of its table.
     unsafe {
@@ -99,10 +104,11 @@ fn key_columns(table: Oid) -> (Vec<i16>, Vec<String>) {
         if relation.is_null() {
             return Default::default();
         }
-        let numbers = columns_of(key_index(relation));
+        let index = key_index(relation);
+        let numbers = columns_of(index);
         let names = names(relation, &numbers);
         pg_sys::relation_close(relation, lock);
-        (numbers, names)
+        (index, numbers, names)
     }
 }
 

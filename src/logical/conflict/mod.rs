@@ -11,3 +11,4 @@ pub(crate) mod row_versions;
 pub(crate) mod sync_versions;
 mod tombstone_table;
 pub(crate) mod tombstones;
+pub(crate) mod unknown_keys;

@@ -10,12 +10,11 @@ use std::ffi::CStr;
 use pg_ha_replication::conflict::key_text::normalize_numbers;
 use pgrx::{IntoDatum, pg_sys};
 
-use crate::pg::compat;
-use crate::pg::xact;
+use crate::pg::{compat, spi, xact};
 
 /// How equal values of a type can differ.
 enum Kind {
-    /// They cannot, as far as pg_ha knows the type.
+    /// They cannot, or pg_ha does not know the type; see [`KeyType::agrees_with`].
     Exact,
     /// In trailing zeros, or in the sign of zero.
     Numbers,
@@ -29,6 +28,35 @@ enum Kind {
     /// In their elements, which have this type.
     Array(pg_sys::Oid),
     Record,
+}
+
+/// What a B-tree operator class tells of its equality.
+struct OperatorClass {
+    is_built_in: bool,
+    input: pg_sys::Oid,
+    /// The name of its comparison function, if that is written in C.
+    comparison: String,
+    /// It declares that equal values have the same bytes.
+    has_equal_images: bool,
+}
+
+impl OperatorClass {
+    fn of(class: pg_sys::Oid) -> Result<Option<OperatorClass>, spi::Error> {
+        let sql = "SELECT o.oid < 16384, opcintype, coalesce(min(prosrc) FILTER (WHERE amprocnum = 1), ''), \
+                          coalesce(bool_or(amprocnum = 4 AND prosrc = 'btequalimage'), false) \
+                     FROM pg_opclass o \
+                     LEFT JOIN pg_amproc ON (amprocfamily, amproclefttype, amprocrighttype) = (opcfamily, opcintype, opcintype) \
+                     LEFT JOIN pg_proc p ON p.oid = amproc \
+                    WHERE o.oid = $1 GROUP BY 1, 2";
+        spi::read_one(sql, &[class.into()], |row| {
+            Ok(OperatorClass {
+                is_built_in: row.get(1)?,
+                input: row.get(2)?,
+                comparison: row.get(3)?,
+                has_equal_images: row.get(4)?,
+            })
+        })
+    }
 }
 
 /// A type, as an index compares it.
@@ -62,6 +90,55 @@ impl KeyType {
             Kind::Record => self.fields().iter().any(|(_, field)| field.has_variants()),
             Kind::Numbers | Kind::Interval | Kind::Text { .. } => true,
         }
+    }
+
+    /// Whether two values have one normal form exactly if they are equal for this B-tree operator class.
+    pub(super) fn agrees_with(self, class: pg_sys::Oid) -> Result<bool, spi::Error> {
+        let Some(class) = OperatorClass::of(class)? else {
+            return Ok(false);
+        };
+        // An index may compare one type of string as another.
+        if class.is_built_in && class.input == pg_sys::TEXTOID {
+            return Ok(true);
+        }
+        if class.input == pg_sys::BPCHAROID && self.oid != pg_sys::BPCHAROID {
+            return Ok(false);
+        }
+        if let Some((subtype, subtype_class)) = self.bounds()? {
+            let has_form = !subtype.has_variants() || matches!(self.kind(), Kind::Numbers);
+            return Ok(class.is_built_in && has_form && subtype.agrees_with(subtype_class)?);
+        }
+        let parts = match self.kind() {
+            Kind::Text {
+                ignores_case: true, ..
+            } => return Ok(matches!(&*class.comparison, "citext_cmp" | "citext_pattern_cmp")),
+            Kind::Numbers | Kind::Interval | Kind::Text { .. } => return Ok(class.is_built_in),
+            // The comparison of `tsquery` ignores weights and prefixes.
+            Kind::Exact if class.is_built_in => return Ok(self.oid != pg_sys::TSQUERYOID),
+            Kind::Exact => {
+                return Ok(class.has_equal_images || matches!(&*class.comparison, "ltree_cmp" | "hstore_cmp"));
+            }
+            Kind::Array(element) => vec![KeyType::new(element, self.typmod, self.collation)],
+            Kind::Record if class.comparison == "btrecordimagecmp" => return Ok(!self.has_variants()),
+            Kind::Record => self.fields().into_iter().map(|(_, field)| field).collect(),
+        };
+        for part in parts {
+            // SAFETY: a catalog lookup of a type that exists.
+            let default = unsafe { pg_sys::GetDefaultOpClass(part.oid, pg_sys::BTREE_AM_OID) };
+            if !part.agrees_with(default)? {
+                return Ok(false);
+            }
+        }
+        Ok(class.is_built_in)
+    }
+
+    /// The type of the bounds of a range or multirange, and the operator class that compares them.
+    fn bounds(self) -> Result<Option<(KeyType, pg_sys::Oid)>, spi::Error> {
+        let sql =
+            "SELECT rngsubtype, rngcollation, rngsubopc FROM pg_range WHERE $1 IN (rngtypid, rngmultitypid)";
+        spi::read_one(sql, &[self.oid.into()], |row| {
+            Ok((KeyType::new(row.get(1)?, -1, row.get(2)?), row.get(3)?))
+        })
     }
 
     /// The normal form of a value.

@@ -7,13 +7,14 @@ use super::require_automatic;
 use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::write_sets::{self, Change};
-use crate::logical::catalog::{choices, schema_mode, strict_checks};
+use crate::logical::catalog::{choices, conflict_remains, schema_mode, strict_checks};
+use crate::logical::ddl::divergence::Before;
 use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
 use crate::node::local::{require_origin, require_updated_primary};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{permissions, relation, server, session, spi};
+use crate::pg::{bgworker, permissions, relation, server, session, spi};
 
 const SYNCHRONOUS: &str = "synchronous";
 
@@ -64,7 +65,9 @@ pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
 /// Fails unless this group's database could be strict.
 pub(crate) fn require_possible() -> SqlResult<()> {
     strict_checks::require_group()?;
-    strict_checks::require_tables(tables_without_level()?)
+    let tables = tables_without_level()?;
+    strict_checks::require_tables(tables.clone())?;
+    conflict_remains::require_none_recorded(&tables)
 }
 
 fn tables_without_level() -> SqlResult<Vec<Oid>> {
@@ -165,8 +168,15 @@ fn change(
 ) -> SqlResult<()> {
     let mut entry = entries::new("SET CONSISTENCY", command, Action::Run(Box::default()))?;
     privileged(|| {
-        require_on_all_groups(write_set.is_some().then_some(&tables[..]))?;
+        let strict = write_set.is_some().then_some(&tables[..]);
+        require_on_all_groups(strict)?;
+        strict.map(conflict_remains::require_no_orphans).transpose()?;
         let needs_freeze = ddl::freeze_writers(&tables)?;
+        if strict.is_some() {
+            // The changes that were on their way may have conflicted.
+            bgworker::with_latest_snapshot(|| require_on_all_groups(strict))?;
+        }
+        let before = Before::note(&tables, true)?;
         let change = Change {
             table: table.and_then(server::relation_name),
             write_set,
@@ -179,7 +189,8 @@ fn change(
             consistency: Some(change.clone()),
             ..Run::default()
         }));
-        write_sets::apply(&change, entries::append(entry)?)
+        write_sets::apply(&change, entries::append(entry)?)?;
+        before.require_no_more(&[])
     })?;
     strict_checks::check_foreign_keys_at_commit(tables, false);
     Ok(())
@@ -190,6 +201,7 @@ fn require_on_all_groups(strict: Option<&[Oid]>) -> SqlResult<()> {
     if let Some(tables) = strict {
         strict_checks::require_group()?;
         strict_checks::require_tables(tables.to_vec())?;
+        conflict_remains::require_none_recorded(tables)?;
     }
     let request = Request::Consistency(strict.map(|tables| {
         tables

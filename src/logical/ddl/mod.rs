@@ -8,6 +8,7 @@ mod address;
 pub(crate) mod bookkeeping;
 pub(crate) mod context;
 mod copied_indexes;
+pub(crate) mod divergence;
 mod frame;
 pub(crate) mod links;
 mod names;
@@ -33,7 +34,8 @@ mod waits;
 pub(crate) use context::is_replaying;
 pub(crate) use origin::freeze::freeze_writers;
 pub(crate) use origin::{
-    capture, entries, expressions, extension, lock, rebuilds, rules, shared_objects, uncaptured, unlogged,
+    capture, entries, expressions, extension, lock, rebuilds, replica_triggers, rules, shared_objects,
+    uncaptured, unlogged,
 };
 use pgrx::PgSqlErrorCode as Code;
 pub(crate) use replay::{freezer, jobs, local_views, lost, skip, trial};

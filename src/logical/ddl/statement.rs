@@ -438,7 +438,7 @@ impl Facts {
             };
             let mut level = pg_sys::AlterTableGetLockLevel(alter.cmds) as u32;
             for command in members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>()) {
-                self.scope.needs_freeze |= !keeps_rows_valid(command.subtype);
+                self.scope.needs_freeze |= !keeps_rows_valid(command.subtype) || sets_merge_rule(command);
                 match command.subtype {
                     Command::AT_AddColumn | Command::AT_AddConstraint => self.defines(command.def.cast()),
                     Command::AT_DropColumn | Command::AT_DropConstraint | Command::AT_AlterColumnType => {
@@ -470,7 +470,10 @@ impl Facts {
             let mut commands = members(alter.cmds).map(|command| &*command.cast::<pg_sys::AlterTableCmd>());
             self.only_adds_columns = alter.objtype == Object::OBJECT_TABLE
                 && self.scope.needs_freeze
-                && commands.all(|command| keeps_rows_valid(command.subtype) || adds_plain_column(command));
+                && commands.all(|command| {
+                    keeps_rows_valid(command.subtype) && !sets_merge_rule(command)
+                        || adds_plain_column(command)
+                });
             self.table = Some(table);
             let validated = members(alter.cmds).map(|command| {
                 let command = &*command.cast::<pg_sys::AlterTableCmd>();
@@ -607,6 +610,19 @@ fn keeps_rows_valid(command: Command::Type) -> bool {
             | Command::AT_SetIdentity
             | Command::AT_DropIdentity
     )
+}
+
+/// Whether the command sets or resets `LOG_OLD_VALUE`. A write under the other rule would be missing from the sum.
+///
+/// # Safety
+/// `command` is from a parse tree.
+unsafe fn sets_merge_rule(command: &pg_sys::AlterTableCmd) -> bool {
+    // SAFETY: the definition of these commands is a list of options, whose names are nul-terminated.
+    matches!(command.subtype, Command::AT_SetOptions | Command::AT_ResetOptions)
+        && unsafe {
+            members(command.def.cast())
+                .any(|option| CStr::from_ptr((*option.cast::<pg_sys::DefElem>()).defname) == c"log_old_value")
+        }
 }
 
 /// Whether the table may have a replica identity after the command and not before, or the reverse.

@@ -1,6 +1,7 @@
 //! `ha.explain_join`: what a join would change in this database, and what the new group would not get.
 
 use pg_ha_join::checks::{self, Finding, some_of};
+use pg_ha_replication::dump_script::column_order;
 use pg_ha_replication::interleave::NO_STRIDE;
 use pgrx::PgSqlErrorCode as Code;
 
@@ -8,6 +9,7 @@ use super::step;
 use crate::guc;
 use crate::logical::catalog::dormancy::{self, State};
 use crate::logical::catalog::{choices, derived, extensions};
+use crate::logical::ddl::divergence::{self, KEY_ADVICE, KEY_HARM, TRIGGER_ADVICE, TRIGGER_HARM};
 use crate::logical::large_object::storage;
 use crate::logical::sequence::lone;
 use crate::node::local::local_node;
@@ -21,6 +23,9 @@ const FEW_VALUES: i128 = i32::MAX as i128;
 
 const UNLOGGED_ADVICE: &str = "Run ALTER TABLE ... SET LOGGED on it, detach it, or take its table out of the \
                                replication set with ha.repset_remove_table().";
+
+const ORDER_HARM: &str = "An inheriting table with a generated column would get another order of columns.";
+const ORDER_ADVICE: &str = "Drop its generated columns until the join has ended.";
 
 /// A row of the result.
 pub(crate) struct Consequence {
@@ -53,6 +58,43 @@ pub(crate) fn require_joinable() -> SqlResult<()> {
         State::Awake => Ok(()),
         _ => step::require_room(lone::stride(guc::sequence_stride())?),
     }
+}
+
+/// Refuses a schema on which a new group would give other results than this one, whatever the level.
+pub(crate) fn require_same_results() -> SqlResult<()> {
+    divergence::refuse_triggers(&divergence::triggers()?)?;
+    let tables = reordered_tables()?;
+    if tables.is_empty() {
+        return Ok(());
+    }
+    let message = "cannot replicate the order of a table's columns";
+    Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+        .detail(format!("This concerns {}. {ORDER_HARM}", some_of(&tables)))
+        .hint(ORDER_ADVICE))
+}
+
+fn reordered_tables() -> SqlResult<Vec<String>> {
+    Ok(spi::read(&column_order::lost_query(), &[], |row| row.get(1))?)
+}
+
+/// What [`require_same_results`] would refuse, and the keys that a join at the database's level would.
+fn differences() -> SqlResult<Vec<Consequence>> {
+    let mut found = Vec::new();
+    let mut blocks = |text: String, object| found.push(consequence("blocks", text, Some(object)));
+    for trigger in divergence::triggers()? {
+        let text = format!("Triggers or rules fire on replicas. {TRIGGER_HARM} {TRIGGER_ADVICE}");
+        blocks(text, trigger.description);
+    }
+    for table in reordered_tables()? {
+        blocks(format!("{ORDER_HARM} {ORDER_ADVICE}"), table);
+    }
+    if choices::get().is_some_and(|choices| choices.has_level) {
+        for key in divergence::keys(None)? {
+            let text = format!("Keys have an unknown equality. {KEY_HARM} {KEY_ADVICE}");
+            blocks(text, key.description);
+        }
+    }
+    Ok(found)
 }
 
 /// The unlogged partitions of tables that are replicated, or will be. Only DDL that was not captured can have made them.
@@ -101,6 +143,7 @@ fn obstacles() -> SqlResult<Vec<Consequence>> {
 /// The consequences, in the order of their effects' names.
 pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
     let mut found = obstacles()?;
+    found.extend(subxact::run_and_unlock(differences)?);
     if let Some(missing) = prerequisites::missing_for_multi_master() {
         let restart = format!("The members first restart, one at a time, with {missing}");
         found.push(consequence("changes", restart, None));
@@ -170,10 +213,7 @@ pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
                 "Large objects are copied once, unless you call ha.replicate_large_objects()",
             )
         } else {
-            (
-                "changes",
-                "Large objects are replicated and stored twice, except in a major upgrade",
-            )
+            ("changes", "Large objects are replicated and stored twice")
         };
         found.push(consequence(
             effect,

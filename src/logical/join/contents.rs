@@ -39,6 +39,7 @@ pub(crate) fn inventory() -> SqlResult<Inventory> {
         access: access()?,
         large_objects: storage::count_unreplicated()?.0.unsigned_abs(),
         locale: Some(locale()?),
+        copied_views: super::views::copied()?,
         ..query(include_str!("inventory.sql"))?
     };
     for tables in [
@@ -336,21 +337,24 @@ pub(super) fn copy_sets(source: &Inventory) -> SqlResult<()> {
 }
 
 /// Raises an error if there is no such relation.
-fn oid_of(relation: &str) -> SqlResult<pg_sys::Oid> {
+pub(super) fn oid_of(relation: &str) -> SqlResult<pg_sys::Oid> {
     let found = spi::read_one("SELECT $1::regclass::oid", &[relation.into()], |row| row.get(1))?;
     Ok(found.unwrap_or_default())
 }
 
-/// The relations that [`analyze`] is for, in the order of their creation, and whether each is a materialized view. pg_dump
-/// creates a view after those that it reads.
-pub(super) fn relations_to_analyze(populated_views: &[String]) -> SqlResult<Vec<(String, bool)>> {
+/// The relations that [`analyze`] is for, in the order of their creation, and whether each is a materialized view that
+/// must be refreshed. pg_dump creates a view after those that it reads.
+pub(super) fn relations_to_analyze(source: &Inventory) -> SqlResult<Vec<(String, bool)>> {
     Ok(spi::read(
-        "SELECT c.oid::regclass::text, c.relkind = 'm' FROM pg_class c \
-          WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence <> 't' \
+        "SELECT c.oid::regclass::text, c.relkind = 'm' AND c.oid <> ALL (ARRAY(SELECT to_regclass(name) FROM unnest($2) name)) \
+           FROM pg_class c WHERE c.oid >= 16384 AND c.relnamespace <> 'ha'::regnamespace AND c.relpersistence <> 't' \
             AND (c.relkind IN ('r', 'p') AND NOT c.relispartition \
                  OR c.relkind = 'm' AND c.oid IN (SELECT to_regclass(name) FROM unnest($1) name)) \
           ORDER BY 2, c.oid",
-        &[populated_views.to_vec().into()],
+        &[
+            source.populated_views.clone().into(),
+            source.copied_views.clone().into(),
+        ],
         |row| Ok((row.get(1)?, row.get(2)?)),
     )?)
 }

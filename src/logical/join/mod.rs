@@ -21,6 +21,7 @@ mod steps;
 pub(crate) mod switch_large_objects;
 mod terms;
 mod tokens;
+mod views;
 pub(crate) mod wait;
 mod watch;
 pub(crate) mod worker;

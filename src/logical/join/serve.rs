@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::member::{GroupConnection, invalid};
 use super::private_rows;
-use super::{contents, horizon, move_clients, retire, switch_large_objects, terms};
+use super::{contents, horizon, move_clients, retire, switch_large_objects, terms, views};
 use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::residency;
 use crate::logical::catalog::subscriptions::{self, Subscription};
@@ -64,6 +64,7 @@ pub(crate) fn join_request(request: Value) -> SqlResult<Value> {
             json(tokens::receive(Move::bare(write_set, token), local.node_id).map_err(Report::from))
         }
         Request::Sequences => json(contents::sequence_values()),
+        Request::ViewRows { view, block } => json(views::rows(&view, block)),
         Request::LargeObjects { after } => json(transfer::batch(after)),
         Request::LargeObjectChunk { oid, from } => json(transfer::chunk(oid, from)),
         Request::LargeObjectDigests { after } => json(switch_large_objects::digests(after)),

@@ -11,11 +11,11 @@ use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
 use super::worker::{Attempt, transaction};
-use super::{cancel, contents, ddl, horizon, terms, tokens};
+use super::{cancel, contents, ddl, horizon, terms, tokens, views};
 use crate::guc;
 use crate::logical::catalog::residency::Change;
 use crate::logical::catalog::sequences::SequenceValue;
-use crate::logical::catalog::{ddl_log, join_state, schema_mode, subscriptions};
+use crate::logical::catalog::{ddl_log, join_state, replica_triggers, schema_mode, subscriptions};
 use crate::logical::sequence;
 use crate::logical::subscription::alter;
 use crate::node::catalog;
@@ -166,6 +166,10 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
         }
         tokens::copy(source)?;
         terms::declare_local(&source.about.local_unlogged)?;
+        // The source has refused the join unless it has declared them all.
+        for trigger in replica_triggers::undeclared()? {
+            replica_triggers::declare(trigger.table, &trigger.name)?;
+        }
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;
         spi::execute(
             "INSERT INTO ha.parted_nodes (node_uid, node_id, node_name, group_name) \
@@ -249,7 +253,11 @@ pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
     // Materialized views may read them.
     attempt.commit(|| contents::copy_unlogged_tables(&source, &inventory))?;
     attempt.keep([source]);
-    let relations = transaction(|| contents::relations_to_analyze(&inventory.populated_views))?;
+    // A view that is refreshed here may read one that is copied.
+    for view in &inventory.copied_views {
+        copy_view(attempt, view)?;
+    }
+    let relations = transaction(|| contents::relations_to_analyze(&inventory))?;
     // A commit takes longer than a small table. A view is never refreshed twice.
     let runs = relations.chunk_by(|(_, is_view), (_, next_is_view)| !is_view && !next_is_view);
     for batch in runs.flat_map(|run| run.chunks(ANALYZED_TOGETHER)) {
@@ -260,12 +268,26 @@ pub(super) fn analyze(attempt: &Attempt) -> SqlResult<()> {
     attempt.finish(|| Ok(()))
 }
 
+/// Like [`analyze_or_warn`], but another attempt follows an error that may pass.
+fn copy_view(attempt: &Attempt, view: &str) -> SqlResult<()> {
+    let mut source = attempt.connect(attempt.source_name())?;
+    match transaction(|| views::copy(&mut source, contents::oid_of(view)?, view)) {
+        Ok(()) => attempt.keep([source]),
+        Err(error) if is_transient(&sqlstate_text(error.code())) => return Err(error),
+        Err(error) => warn_of("copy", view, &error),
+    }
+    Ok(())
+}
+
+fn warn_of(verb: &str, relation: &str, error: &Report) {
+    let message = format!("the join could not {verb} {relation}: {error}");
+    events::record("join", Severity::Warning, &message, json!({"relation": relation}));
+}
+
 /// A view that cannot be filled here says so when it is read, and need not hold up the join.
 fn analyze_or_warn(listed @ (relation, is_view): &(String, bool)) {
     if let Err(error) = transaction(|| contents::analyze(std::slice::from_ref(listed))) {
-        let verb = if *is_view { "refresh" } else { "analyze" };
-        let message = format!("the join could not {verb} {relation}: {error}");
-        events::record("join", Severity::Warning, &message, json!({"relation": relation}));
+        warn_of(if *is_view { "refresh" } else { "analyze" }, relation, &error);
     }
 }
 

@@ -12,7 +12,8 @@ use super::member::{GroupConnection, invalid};
 use super::switch_large_objects;
 use crate::logical::catalog::{choices, repset_tables, schema_mode, write_sets};
 use crate::logical::consistency::levels;
-use crate::logical::ddl::{lock, sets};
+use crate::logical::ddl::{divergence, lock, sets};
+use crate::logical::dormancy::explain;
 use crate::logical::large_object::{capture, chunks};
 use crate::logical::sequence;
 use crate::pg::error::{Report, SqlResult};
@@ -63,6 +64,7 @@ pub(super) fn stored() -> SqlResult<Wish> {
 pub(super) fn settle(source: &mut GroupConnection, joiner: &str, wish: &Wish) -> SqlResult<bool> {
     let terms = decide(source, wish)?;
     let defers_level = terms.contains(&Term::DeferLevel);
+    source.send(&Request::CheckTerms { terms: terms.clone() })?;
     for term in terms {
         let name = joiner.to_owned();
         source.ask_within::<()>(&Request::MeetTerm { name, term }, LONGEST_TERM)?;
@@ -94,11 +96,30 @@ pub(super) fn declare_local(names: &[String]) -> SqlResult<()> {
 
 /// The source's side of [`check`].
 pub(super) fn require_possible(terms: &[Term]) -> SqlResult<()> {
+    explain::require_same_results()?;
+    require_known_keys(terms)?;
     terms.iter().try_for_each(|term| match term {
         Term::Level(level) if level != write_sets::database_level() => levels::require_possible(),
         Term::MakeLogged(names) => in_order_of_keys(unlogged_among(names)?).map(drop),
         _ => Ok(()),
     })
+}
+
+/// Refuses the unknown keys of tables that both groups will write to at the level `eventual`.
+fn require_known_keys(terms: &[Term]) -> SqlResult<()> {
+    if terms.contains(&Term::DeferLevel) {
+        return Ok(());
+    }
+    let mut keys = divergence::keys(None)?;
+    if terms
+        .iter()
+        .any(|term| matches!(term, Term::Level(level) if level != EVENTUAL))
+    {
+        let sql = "SELECT relation::oid FROM ha.table_consistency WHERE write_set_id IS NULL";
+        let eventual: Vec<Oid> = spi::read(sql, &[], |row| row.get(1))?;
+        keys.retain(|key| eventual.contains(&key.table));
+    }
+    divergence::refuse_keys(&keys)
 }
 
 /// The source's side of [`settle`]. It does not keep the application waiting behind a lock; the new node tries again.

@@ -16,7 +16,7 @@ use crate::logical::ddl;
 use crate::node::local::reject_in_recovery;
 use crate::pg::error::{Report, SqlResult, quoted_list, replace_error, sentence};
 use crate::pg::relation::{self, ColumnKind, Relation};
-use crate::pg::systable;
+use crate::pg::{bgworker, session, systable};
 
 /// The arguments of `ha.repset_add_table`.
 pub(crate) struct NewSetTable {
@@ -208,7 +208,14 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     )
     .detail("They must fit in one 8 kB catalog row, so that logical decoding can read their past values.")
     .hint("Name fewer columns, or write a shorter filter.");
+    // A joining node takes its source's sets before it has the levels.
+    let before = (!bgworker::is_own()).then(|| ddl::divergence::Before::note(&[relation.oid], true));
+    let before = before.transpose()?;
     replace_error(too_long.code(), &too_long, || members::insert(set.id, &member))?;
+    if let Some(before) = before {
+        session::next_command();
+        before.require_no_more(&[])?;
+    }
     if synchronize {
         // Before the first change that is sent through the set.
         subscription_tables::emit_copy_request(relation.oid, &set.name)?;

@@ -227,6 +227,7 @@ fn change(
             .map(|part| private::is_new_with_rows(part.oid.into()))
             .collect();
         let subscribed = native::replicated_tables()?;
+        let schema = ddl::divergence::Before::note(tables, true)?;
         // A table that is restored into this group alone must not join a replication set.
         match groups {
             None if purpose != Purpose::Declare => change.store()?,
@@ -243,6 +244,7 @@ fn change(
         }
         if purpose != Purpose::Restore {
             native::require_no_more(&subscribed)?;
+            schema.require_no_more(&[])?;
         }
         warn_of_shared_referrers(tables)?;
         match groups.as_deref() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pg_ha_model::Release;
 use pg_ha_model::text::shell_word;
 use pg_ha_replication::dump_script::column_order;
 
@@ -46,10 +47,9 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
         extensions.extend(old.list("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql'", &[])?);
         let mut found = checks::report_left_behind(old)?;
         found.extend(checks::permission(session, old)?);
-        found.extend(obstacles_to_waking(old)?);
-        found.extend(lost_column_orders(old)?);
+        found.extend(obstacles_to_joining(old)?);
         found.extend(locked_out_owners(old)?);
-        found.extend(repeated_triggers(old)?);
+        found.extend(obstacles_on_previous_release(old)?);
         if let Some(rehearsal) = &rehearsal {
             found.extend(rehearsal.try_database(old)?);
         }
@@ -106,23 +106,33 @@ pub(super) fn run(session: &Session, old: &Group, options: &UpgradeOptions) -> R
     Ok(options.failed(&problems).is_empty())
 }
 
-fn obstacles_to_waking(old: &Group) -> Result<Option<Problem>> {
-    let sql = "SELECT concat_ws(': ', object, description) FROM ha.explain_join() WHERE effect = 'blocks'";
-    Ok(Check::Join.problem_with(
-        "The join could not wake multi-master",
-        &old.list(sql, &[])?,
-        "ha.explain_join() lists all.",
-    ))
+fn obstacles_to_joining(old: &Group) -> Result<Vec<Problem>> {
+    let sql = "SELECT string_agg(object, ', ') AS objects, description FROM ha.explain_join() \
+                WHERE effect = 'blocks' GROUP BY 2 ORDER BY 2";
+    let rows = old.primary.query(sql, &[])?;
+    let problems = rows.iter().map(|row| {
+        let what = format!("The join would be refused for {}", row.text("objects"));
+        Check::Join.problem(what, row.text("description"))
+    });
+    Ok(problems.collect())
+}
+
+/// A later release has these among the obstacles to joining.
+fn obstacles_on_previous_release(old: &Group) -> Result<Vec<Problem>> {
+    let sql = "SELECT extension_version FROM ha.status WHERE is_local";
+    if old.primary.value(sql, &[])?.as_deref().and_then(Release::of) != Some(Release::PREVIOUS) {
+        return Ok(Vec::new());
+    }
+    Ok(lost_column_orders(old)?
+        .into_iter()
+        .chain(repeated_triggers(old)?)
+        .collect())
 }
 
 fn lost_column_orders(old: &Group) -> Result<Option<Problem>> {
-    let sql = format!(
-        "SELECT format('%I.%I', nspname, relname) FROM ({}) tables WHERE actions IS NULL ORDER BY 1",
-        column_order::QUERY
-    );
     Ok(Check::Schema.problem_with(
         "These inheriting tables have a generated column, and would get another order of columns",
-        &old.list(&sql, &[])?,
+        &old.list(&column_order::lost_query(), &[])?,
         "Drop the generated columns until the join has ended. Or name the columns in each SELECT, INSERT and COPY, \
          and pass --force=schema.",
     ))

@@ -27,7 +27,8 @@ items (position, blocks, what, name) AS (
      UNION ALL
     SELECT 7, false, 'Changes of large objects after the join',
            objects || ' not replicated; run SELECT ha.replicate_large_objects(), best before the join'
-      FROM CAST(ha.join_request('{"request": "inventory"}') -> 'large_objects' AS bigint) objects WHERE objects > 0
+      FROM CAST(ha.join_request('{"request": "inventory"}') -> 'large_objects' AS bigint) objects
+     WHERE objects > 0 AND (EXISTS (SELECT FROM ha.subscriptions) OR (SELECT has_local_large_objects FROM ha.schema_state))
      UNION ALL
     SELECT 8, false, 'Publications', quote_ident(pubname) FROM pg_publication
      UNION ALL
@@ -41,7 +42,7 @@ items (position, blocks, what, name) AS (
      WHERE database = current_database() AND plugin <> 'pg_ha' AND NOT temporary
      UNION ALL
     SELECT 10, false, 'Outdated rows of materialized views, which the join refreshes', oid::regclass::text FROM pg_class
-     WHERE relkind = 'm' AND relispopulated
+     WHERE relkind = 'm' AND relispopulated AND ha.schema_mode() = 'manual'
      UNION ALL
     SELECT 10, false, 'Invalid indexes', oid::regclass::text FROM pg_index JOIN pg_class ON oid = indexrelid
      WHERE NOT indisvalid AND relkind = 'i'

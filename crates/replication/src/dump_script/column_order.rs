@@ -13,6 +13,11 @@ use super::statements::statements;
 /// Lists the provider's [`ReorderedTable`]s. No schema of a user may be on the search path.
 pub const QUERY: &str = include_str!("column_order.sql");
 
+/// The query for the names of the tables whose order cannot be kept.
+pub fn lost_query() -> String {
+    format!("SELECT format('%I.%I', nspname, relname) FROM ({QUERY}) tables WHERE actions IS NULL ORDER BY 1")
+}
+
 /// A row of [`QUERY`].
 #[derive(Debug)]
 pub struct ReorderedTable {

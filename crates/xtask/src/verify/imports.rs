@@ -46,7 +46,10 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("logical::schema_diff", &[BASE, &[CATALOG]]),
     (WAIT, &[BASE, &[CATALOG]]),
     (LINK, &[BASE, &[CATALOG]]),
-    ("logical::ddl", &[BASE, &[CATALOG, LINK, WAIT]]),
+    (
+        "logical::ddl",
+        &[BASE, &[CATALOG, LINK, WAIT, "logical::conflict::unknown_keys"]],
+    ),
     (
         DORMANCY,
         &[BASE, &[CATALOG, SEQUENCE, LARGE_OBJECT, "logical::ddl"]],
@@ -119,7 +122,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         ],
     ),
     (REPSET, &[BASE, &[CATALOG, "logical::ddl"]]),
-    (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET]]),
+    (RULES, &[BASE, &[CATALOG, DORMANCY, REPSET, "logical::ddl"]]),
     (
         SUBSCRIPTION,
         &[
@@ -301,7 +304,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
         "",
         "privileged refusal ON_EACH_NODE local_identity freeze_lost \
          context settings versions privileges observed address temporary targets statement \
-         waits protocol links frame transaction traits requirements roles sets private bookkeeping copied_indexes names",
+         waits protocol links frame transaction traits requirements roles sets private bookkeeping copied_indexes names divergence",
     ),
     (
         "replay::",
@@ -310,7 +313,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
     ("serving::", "commit_check freeze requests"),
     (
         "origin::",
-        "freeze trial lock entries rules unsupported uncaptured unlogged shared_objects extension expressions \
+        "freeze trial lock entries rules unsupported uncaptured unlogged replica_triggers shared_objects extension expressions \
          foreign rows effects reparse repeated locked deferred prepare rebuilds capture",
     ),
 ];

@@ -10,7 +10,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::{http, template};
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::membership::support::{call, join};
+use crate::scenarios::membership::support::{call, forget_level, join};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -99,6 +99,7 @@ fn workers(stage: &Stage) -> Result<()> {
     let cluster = first_node(stage)?;
     let (one, two) = (cluster.node(1)?, cluster.node(2)?);
     join(&cluster, 2, 1)?;
+    forget_level(one)?;
     one.exec(
         "CREATE TABLE guests (id int PRIMARY KEY, mail text);
          CREATE TRIGGER refuse BEFORE INSERT ON guests FOR EACH ROW EXECUTE FUNCTION refuse();

@@ -469,7 +469,7 @@ fn refusals(stage: &Stage) -> Result<()> {
     };
     one.exec("CREATE ROLE other; CREATE UNLOGGED TABLE scratch (); CREATE TABLE counter (id int PRIMARY KEY, n int NOT NULL)")?;
     cluster.sync_all()?;
-    two.exec("SELECT ha.column_set_merge('counter', 'n', 'delta')")?;
+    two.exec("SET LOCAL ha.replicate_ddl = off; SELECT ha.column_set_merge('counter', 'n', 'delta')")?;
     one.rejects(
         "SELECT ha.set_consistency('strong')",
         &["22023"],

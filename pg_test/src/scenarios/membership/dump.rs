@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use testkit::command::run;
 
-use super::support::{join, wait_ready};
+use super::support::{declare_replica_triggers, join, wait_ready};
 use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::install::private_copy::release_files;
 use crate::harness::node::Node;
@@ -170,6 +170,7 @@ fn equals_dump(stage: &Stage) -> Result<()> {
     let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn()));
     one.session()?.exec(include_str!("dump.sql"))?;
     one.exec(&format!("SELECT ha.cluster_create('n1', {})", dsn(one)))?;
+    declare_replica_triggers(one)?;
     // A restore into a new database would have neither.
     two.exec(
         "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC; GRANT CREATE ON SCHEMA public TO PUBLIC",

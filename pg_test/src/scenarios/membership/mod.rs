@@ -11,6 +11,7 @@ pub(crate) mod large_objects;
 pub(crate) mod load;
 pub(crate) mod old_snapshot;
 pub(crate) mod part;
+mod same_results;
 pub(crate) mod support;
 mod terms;
 pub(crate) mod waking;
@@ -32,4 +33,5 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     dump::SCENARIOS,
     databases::SCENARIOS,
     terms::SCENARIOS,
+    same_results::SCENARIOS,
 ];

@@ -41,6 +41,21 @@ pub(crate) fn join(cluster: &Cluster, new: usize, existing: usize) -> Result<()>
     wait_ready(node)
 }
 
+/// Declares the triggers and rules of a node that fire on replicas, as a superuser does for each, so that a join takes them.
+pub(crate) fn declare_replica_triggers(node: &Node) -> Result<()> {
+    node.exec(
+        "INSERT INTO ha.replica_triggers
+         SELECT tgrelid, tgname FROM pg_trigger WHERE tgenabled IN ('A', 'R')
+         UNION SELECT ev_class, rulename FROM pg_rewrite WHERE ev_enabled IN ('A', 'R')
+         UNION SELECT 0, evtname FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') ON CONFLICT DO NOTHING",
+    )
+}
+
+/// Lets the owners of tables enable triggers on replicas, as they may where groups were connected by hand.
+pub(crate) fn forget_level(node: &Node) -> Result<()> {
+    node.exec("UPDATE ha.schema_state SET has_level = false")
+}
+
 /// Makes node 1 a dormant node with this schema, and gives the others an empty database.
 pub(crate) fn dormant(stage: &Stage, plan: Plan, schema: &str) -> Result<Arc<Cluster>> {
     let cluster = stage.cluster(plan.with("ha.retry_max", "1s"))?;

@@ -9,7 +9,7 @@ use crate::harness::node::Node;
 use crate::harness::sql::{self, Session, literal};
 use crate::harness::template;
 use crate::runner::scenario::{Scenario, Stage};
-use crate::scenarios::membership::support::join;
+use crate::scenarios::membership::support::{declare_replica_triggers, forget_level, join};
 use crate::scenarios::oracle::migrations::generator::Generator;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -122,7 +122,10 @@ fn use_everything(stage: &Stage, cluster: &Cluster, statements: usize) -> Result
     call_everything(one, &mut first, OWNER, "early")?;
     call_everything(one, &mut with_shadows(one, MONITOR)?, MONITOR, "early")?;
     rehearse(one)?;
+    declare_replica_triggers(one)?;
     join(cluster, 2, 1)?;
+    forget_level(one)?;
+    forget_level(two)?;
     let restored = [
         "generated",
         "definer",
@@ -131,11 +134,7 @@ fn use_everything(stage: &Stage, cluster: &Cluster, statements: usize) -> Result
         "inner key",
         "domain check",
     ];
-    require_run(
-        two,
-        "pg_ha joiner",
-        &[&restored[..], &["materialized view", "statistics"]].concat(),
-    )?;
+    require_run(two, "pg_ha joiner", &[&restored[..], &["statistics"]].concat())?;
     require_run(two, "pg_ha copier", &["index", "predicate", "exclusion"])?;
     require_run(one, "walsender", &["partition key", "filtered index"])?;
     two.expect("SELECT * FROM ha.schema_diff()", "(no rows)")?;

@@ -15,7 +15,7 @@ use crate::harness::cluster::{Cluster, Plan};
 use crate::harness::node::Node;
 use crate::harness::sql::{self, literal};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::scenarios::membership::support::call;
+use crate::scenarios::membership::support::{call, declare_replica_triggers, forget_level};
 
 pub(super) const SUPERUSER: &str = "postgres";
 /// How a probe names a role without privileges.
@@ -138,9 +138,10 @@ pub(super) fn log_of(node: &Node, work: impl FnOnce() -> Result<()>) -> Result<S
 /// Joins a server that has the extension through node 1. Returns the error if the join has failed.
 pub(super) fn try_join(cluster: &Cluster, number: usize) -> Result<Option<String>> {
     let node = cluster.node(number)?;
+    declare_replica_triggers(cluster.node(1)?)?;
     node.exec(&call(cluster, number, 1)?)?;
     let query = "SELECT concat_ws(' ', state, step, last_error) FROM ha.status_join";
-    wait::poll(
+    let failure = wait::poll(
         "the join has ended",
         TIMEOUT * 3,
         Duration::from_millis(100),
@@ -152,7 +153,11 @@ pub(super) fn try_join(cluster: &Cluster, number: usize) -> Result<Option<String
                 _ => Probe::NotYet(status),
             })
         },
-    )
+    )?;
+    for member in 1..=number {
+        forget_level(cluster.node(member)?)?;
+    }
+    Ok(failure)
 }
 
 /// Repeats a call that waits for a moment until it returns true. Gives up soon on a subscription that keeps failing.

@@ -20,9 +20,11 @@ use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, Entry};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
 use crate::logical::ddl::copied_indexes;
+use crate::logical::ddl::divergence::Before;
 use crate::logical::ddl::frame::{Captured, Frame, Rows};
 use crate::logical::ddl::observed::{Access, Observed};
 use crate::logical::ddl::replay::rerun;
+use crate::logical::ddl::statement::Facts;
 use crate::logical::ddl::{
     ON_EACH_NODE, address, bookkeeping, context, privileged, refusal, sets, traits, transaction,
 };
@@ -130,6 +132,7 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
         },
         _ => Vec::new(),
     };
+    let before = automatic.then(|| note_schema(tag, facts)).transpose()?;
     if prepared.is_concurrent() {
         transaction::begin_concurrent()
     } else {
@@ -144,10 +147,16 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
     let (tree, began) = (statement.tree(), Instant::now());
     Ok(Some(move || {
         // SAFETY: the hook's caller keeps the tree until the hook returns.
-        unsafe { after(prepared, tree, &converted, began.elapsed()) }?;
+        unsafe { after(prepared, tree, &converted, before, began.elapsed()) }?;
         was_strict.inspect(|(table, former)| strict_checks::warn_if_left(*table, former));
         Ok(())
     }))
+}
+
+/// Notes what could make the groups differ, as far as a statement may change that.
+fn note_schema(tag: &str, facts: &Facts) -> SqlResult<Before> {
+    let tables = Vec::from_iter(facts.scope.tables.iter().map(|lock| lock.table));
+    privileged(|| Before::note(&tables, matches!(tag, "ALTER TABLE" | "ALTER EVENT TRIGGER")))
 }
 
 /// Logs a statement that has run for this long.
@@ -158,6 +167,7 @@ unsafe fn after(
     prepared: Prepared,
     tree: *mut pg_sys::Node,
     converted: &[String],
+    before: Option<Before>,
     took: Duration,
 ) -> SqlResult<()> {
     let frame = if prepared.is_concurrent() {
@@ -190,6 +200,12 @@ unsafe fn after(
         locked,
     } = prepared;
     session::next_command();
+    if let Some(before) = before {
+        // The tables of an extension are its own.
+        let created = frame.observed.relations.iter().filter(|_| !facts.runs_script);
+        let new_tables = Vec::from_iter(created.copied().chain(facts.made_logged));
+        privileged(|| before.require_no_more(&new_tables))?;
+    }
     if let Some(deferred) = &deferred {
         if !deferred.resume(&entry, frame.observed.relations.first().copied())? {
             return finish(frame.with_own(entry, None));

@@ -17,6 +17,7 @@ mod prepare;
 pub(crate) mod rebuilds;
 mod reparse;
 mod repeated;
+pub(crate) mod replica_triggers;
 mod rows;
 pub(crate) mod rules;
 pub(crate) mod shared_objects;

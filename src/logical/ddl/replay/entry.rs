@@ -1,7 +1,6 @@
 //! The replay of another node's DDL, in the applier's transaction.
 
 use std::cell::Cell;
-use std::ffi::CStr;
 use std::time::Duration;
 
 use pg_ha_replication::ddl::text;
@@ -87,6 +86,13 @@ pub(crate) fn replay(entry: &Entry, subscribed: bool) -> SqlResult<Option<State>
         let state = match &entry.action {
             Action::Run(run) if automatic && let Some((change, id)) = run.consistency.as_ref().zip(id) => {
                 write_sets::apply(change, id).map(|()| State::Applied)?
+            }
+            Action::Run(run) if let Some(change) = &run.conflict_rule => {
+                if automatic && context::replaying(|| change.store())? {
+                    State::Applied
+                } else {
+                    State::Skipped
+                }
             }
             Action::Run(run)
                 if automatic
@@ -359,9 +365,7 @@ pub(crate) fn receive_rows(message: &[u8]) {
     let Some(view) = REPLAYED.with(|replayed| replayed.awaited_view.get()) else {
         return;
     };
-    let rows = message.split_inclusive(|byte| *byte == 0);
-    let rows = rows.filter_map(|row| CStr::from_bytes_with_nul(row).ok());
-    let insert = || storage::insert_texts(view, rewritten_rows::are_arriving(), rows);
+    let insert = || storage::insert_texts(view, rewritten_rows::are_arriving(), message);
     context::replaying(|| bgworker::with_latest_snapshot(|| server::with_canonical(insert)));
 }
 

@@ -7,7 +7,7 @@ use pg_ha_replication::ddl::ballot::VoteRequest;
 use super::freeze::{self, POLL_WAIT};
 use crate::logical::catalog::ddl_locks::{self, ATTEMPT, FIRM};
 use crate::logical::catalog::ddl_log::{self, Dependency, END_MESSAGE};
-use crate::logical::catalog::{ddl_jobs, strict_checks};
+use crate::logical::catalog::{conflict_remains, ddl_jobs, strict_checks};
 use crate::logical::ddl::protocol::{Reply, Request, Requirement};
 use crate::logical::ddl::replay::jobs;
 use crate::logical::ddl::requirements::holds;
@@ -49,7 +49,9 @@ pub(crate) fn serve(request: Request) -> SqlResult<Reply> {
             let known = tables
                 .iter()
                 .filter_map(|(schema, name)| session::find_relation(schema, name));
-            strict_checks::require_tables(known.collect()).map(|()| Reply::Done)
+            let known = Vec::from_iter(known);
+            strict_checks::require_tables(known.clone())?;
+            conflict_remains::require_none_recorded(&known).map(|()| Reply::Done)
         }
         Request::End => Ok(repeat_end()),
         Request::Entries { after } => entries(after),

@@ -252,10 +252,10 @@ pub(super) fn lost_group(stage: &Stage) -> Result<()> {
 
 /// The first database gets a warning, and the join of the second one fails.
 fn join_at_second_attempt(upgrade: &Upgrade<'_>) -> Result<()> {
-    const WARNING: &str = "could not refresh public.only_here";
+    const WARNING: &str = "could not copy public.only_here";
     let hosts = upgrade.hosts;
-    let view =
-        "CREATE MATERIALIZED VIEW only_here AS SELECT 1 / (current_setting('ha.node_name') = 'n1')::int";
+    let view = "CREATE FUNCTION on_n1(n int) RETURNS int IMMUTABLE RETURN n / (current_setting('ha.node_name') = 'n1')::int; \
+         CREATE MATERIALIZED VIEW only_here AS SELECT 1 AS n; CREATE INDEX ON only_here (on_n1(n))";
     hosts.sql(1, "shop", view)?;
     hosts.sql(1, "wiki", UNQUALIFIED)?;
     let wanted = [

@@ -85,7 +85,7 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE base (a int); CREATE TABLE derived (g int GENERATED ALWAYS AS (a) STORED) INHERITS (base);
          ALTER TABLE base ADD b int",
-        "another order of columns: public.derived",
+        "refused for public.derived",
         "ALTER TABLE derived DROP g",
     ),
     (
@@ -96,7 +96,7 @@ const OBSTACLES: &[(&str, &str, &str)] = &[
     (
         "CREATE TRIGGER twice BEFORE UPDATE ON base FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
          ALTER TABLE base ENABLE ALWAYS TRIGGER twice",
-        "other group's changes: twice on public.base",
+        "refused for trigger twice on public.base",
         "DROP TRIGGER twice ON base",
     ),
     (
@@ -338,7 +338,6 @@ fn put_right(user: &Operator<'_>) -> Result<()> {
     for wanted in [
         "differs: policy shown on public.audit is defined as",
         "as keywords: column public.audit.system_user",
-        "could not refresh public.totals",
         "could not analyze public.numbers",
         "statement_timeout is '1h'",
         "clerk has the privileges of pg_monitor only in group \"m1\"",
@@ -354,7 +353,6 @@ fn put_right(user: &Operator<'_>) -> Result<()> {
     user.sql(&new, &policy("\"system_user\""))?;
     user.sql(&old, SET_PATHS)?;
     user.sql(&new, "ALTER ROLE clerk INHERIT")?;
-    let refresh = "SET ha.replicate_ddl = off; REFRESH MATERIALIZED VIEW totals; ANALYZE numbers; SELECT 1";
-    user.wait_for_value(&new, refresh, "1")?;
+    user.wait_for_value(&new, "ANALYZE numbers; SELECT 1", "1")?;
     await_ready(user, "n1", &[])
 }

@@ -12,7 +12,7 @@ use crate::harness::contents::{self, Contents, differing};
 use crate::harness::node::Node;
 use crate::harness::sql::literal;
 use crate::runner::scenario::Stage;
-use crate::scenarios::membership::support::TERMS;
+use crate::scenarios::membership::support::{TERMS, declare_replica_triggers};
 use crate::scenarios::oracle::pair::DATABASE;
 
 const LINK: &str = "CREATE ROLE ha_link LOGIN REPLICATION BYPASSRLS IN ROLE ha_replication, pg_read_all_data";
@@ -33,6 +33,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
     source.exec(&format!("CREATE EXTENSION pg_ha; {LINK}"))?;
     let dsn = |node: &Node| literal(&format!("{} user=ha_link", node.dsn()));
     source.exec(&format!("SELECT ha.cluster_create('n1', {})", dsn(source)))?;
+    declare_replica_triggers(source)?;
 
     joined
         .on("postgres")
@@ -61,7 +62,7 @@ pub(super) fn join(stage: &Stage) -> Result<()> {
         "the suite has left only {} objects",
         original.len()
     );
-    // A restore changes the text of a few definitions and refreshes materialized views. A join may do the same.
+    // A restore changes the text of a few definitions. A join may do the same.
     let differences: Vec<String> = differing(&found, &original)
         .intersection(&differing(&found, &wanted))
         .map(|name| {

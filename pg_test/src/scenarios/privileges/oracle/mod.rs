@@ -116,7 +116,6 @@ const MUST_RUN: &[(&str, &str, &str)] = &[
     ("rehearsal of an upgrade in place", "", "operator"),
     ("upgrade in place", "client backend", "index"),
     ("import", "client backend", "materialized view"),
-    ("join", "pg_ha joiner", "materialized view"),
     ("join", "pg_ha copier", "index"),
     ("conflicts", "pg_ha applier", "trigger"),
     ("conflicts", "pg_ha applier", "deferred trigger"),
