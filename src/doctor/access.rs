@@ -1,6 +1,6 @@
 //! Checks that every member's `pg_hba.conf` has the group's access rules.
 
-use pg_ha_config::access::rules;
+use pg_ha_config::access::{clear_text, file, rules};
 
 use crate::group::access;
 use crate::node::prerequisites::Check;
@@ -24,6 +24,26 @@ pub(super) fn of_member() -> Option<Check> {
     let hint = "If this persists, the event access_rules_failed has the cause. The server's user must be able to replace the \
                 file, and a tool that writes it must keep those lines. \"pg_ha allow --members\" puts them back.";
     Some(Check::new(NAME, own == stored, found, wanted, hint))
+}
+
+/// The finding if clients get past a line of this member's file by doing without TLS.
+pub(super) fn of_exceptions() -> Option<Check> {
+    let lines = file::all_rules(&access::read_file().ok()?);
+    let (line, exception) = clear_text::find_bypass(&lines)?;
+    Some(Check::new(
+        "access without TLS",
+        false,
+        format!(
+            "\"{}\" admits clients past \"{}\"",
+            exception.masked(),
+            line.masked()
+        ),
+        "no client that is refused with TLS and admitted without",
+        format!(
+            "Run \"pg_ha allow {} --no-tls\" on this member again, or put a hostnossl rule with the method reject before the first.",
+            exception.address
+        ),
+    ))
 }
 
 /// The primary's finding if its group cannot adopt the members' lines.

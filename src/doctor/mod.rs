@@ -179,6 +179,7 @@ fn server_checks(subscriptions: &[Subscription], is_witness: bool) -> SqlResult<
     checks.extend(container::checks());
     if status::nodes().iter().any(|row| row.is_local) {
         checks.extend(access::of_member());
+        checks.extend(access::of_exceptions());
         checks.extend(logins::of_clients());
         checks.extend(service::checks()?);
     }

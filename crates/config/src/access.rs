@@ -1,6 +1,7 @@
 //! Access rules: the lines of `pg_hba.conf` that belong to the group. Each member has them in its file, marked by a comment.
 
 pub mod admission;
+pub mod clear_text;
 pub mod file;
 mod network;
 mod rule;

@@ -1,9 +1,10 @@
 //! `pg_ha allow`: adds, lists and removes access rules, in every group.
 
-use pg_ha_config::access::quoted_name;
 use pg_ha_config::access::rules::{self, Selection};
+use pg_ha_config::access::{clear_text, quoted_name};
 use serde_json::{Value, json};
 
+use crate::cluster::access;
 use crate::cluster::access_rules::{self, Shared};
 use crate::cluster::session::Session;
 use crate::host::hba::{self, Network, Rule};
@@ -141,6 +142,10 @@ fn own_lines(session: &Session) -> Vec<Value> {
 fn add(session: &Session, options: &AllowOptions) -> Result<bool> {
     let cluster = access_rules::cluster(session)?;
     let selection = options.selection();
+    let file = options
+        .no_tls
+        .then(|| access::read(&session.connection, "hba_file"))
+        .transpose()?;
     let admit = |list: &mut Vec<Rule>| {
         for &network in &options.networks {
             if options.database.is_empty() && options.role.is_empty() {
@@ -148,8 +153,8 @@ fn add(session: &Session, options: &AllowOptions) -> Result<bool> {
             } else {
                 cluster.admit_clients(list, network, &selection);
             }
-            if options.no_tls {
-                rules::waive_tls(list, network, &selection).map_err(|rule| {
+            if let Some(file) = &file {
+                clear_text::waive_tls(list, file, network, &selection).map_err(|rule| {
                     Error::new("cannot admit clients without TLS, because they need a certificate")
                         .detail(format!("Their rule is: {rule}"))
                         .hint("Write a rule of your own with \"pg_ha config apply\".")
@@ -163,7 +168,7 @@ fn add(session: &Session, options: &AllowOptions) -> Result<bool> {
 
 /// Fails if it removes nothing from a network that stays admitted, since its user would believe otherwise.
 fn remove_from(list: &mut Vec<Rule>, network: Network, selection: &Selection) -> Result<()> {
-    if rules::remove(list, &network.to_string(), selection) > 0 {
+    if rules::withdraw(list, &network.to_string(), selection) > 0 {
         return Ok(());
     }
     match still_admitting(list, network, selection) {

@@ -65,6 +65,14 @@ fn names(field: &str, name: &str) -> bool {
     items(field).any(|item| name_of(item).as_deref() == Some(name))
 }
 
+/// Only the server knows what a group, a file or a pattern stands for.
+fn may_share_item(one: &str, other: &str) -> bool {
+    let is_open = |field| items(field).any(|item| item != "replication" && name_of(item).is_none());
+    is_open(one)
+        || is_open(other)
+        || items(one).any(|item| items(other).any(|it| name_of(it) == name_of(item)))
+}
+
 fn without_needless_quotes(field: &str) -> String {
     let mut list: Vec<String> = Vec::new();
     for item in items(field) {
@@ -238,6 +246,20 @@ impl Rule {
     /// Whether its address is known to have all of a network.
     pub fn spans(&self, network: Network) -> bool {
         self.address == "all" || self.network().is_some_and(|own| own.contains(network))
+    }
+
+    /// False if it is known that no connection matches both rules.
+    pub fn may_overlap(&self, other: &Rule) -> bool {
+        let kinds = [self.kind.as_str(), other.kind.as_str()];
+        !(kinds.contains(&"hostssl") && kinds.contains(&"hostnossl")) && self.may_share_clients(other)
+    }
+
+    /// The same, whether or not a connection has TLS.
+    pub(super) fn may_share_clients(&self, other: &Rule) -> bool {
+        let networks = self.network().zip(other.network());
+        networks.is_none_or(|(own, other)| own.contains(other) || other.contains(own))
+            && may_share_item(&self.databases, &other.databases)
+            && may_share_item(&self.roles, &other.roles)
     }
 
     /// The rule as monitoring users may see it.

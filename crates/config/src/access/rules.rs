@@ -41,7 +41,7 @@ fn admits_nodes(rule: &Rule) -> bool {
     rule.is_link() && !rule.rejects()
 }
 
-fn admits_clients(rule: &Rule) -> bool {
+pub(super) fn admits_clients(rule: &Rule) -> bool {
     !rule.is_link() && !rule.rejects() && !rule.is_exception()
 }
 
@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     /// The rules that the members' own network has for the replicated databases, copied for another network. A method that
-    /// checks nothing does not spread.
+    /// checks nothing does not spread, and a role that is rejected there is rejected here too.
     pub fn rules_for(&self, rules: &[Rule], network: Network) -> Vec<Rule> {
         let rank = |rule: &&Rule| {
             (
@@ -131,7 +131,17 @@ impl Cluster {
             link.is_some_and(|link| link.address == rule.address)
                 && (rule.is_link() || rule.rejects() || is_replicated && !rule.is_exception())
         };
-        let mut copies = Vec::from_iter(rules.iter().filter(is_model).cloned());
+        let last_model = rules.iter().rposition(|rule| is_model(&rule) && !rule.rejects());
+        let is_wider_reject = |rule: &Rule| {
+            let spans_home = link.and_then(Rule::network).is_some_and(|home| rule.spans(home));
+            rule.rejects() && spans_home && !rule.spans(network)
+        };
+        let mut copies = Vec::new();
+        for (index, rule) in rules.iter().enumerate() {
+            if is_model(&rule) || Some(index) < last_model && is_wider_reject(rule) {
+                copies.push(rule.clone());
+            }
+        }
         for copy in &mut copies {
             if let Some(link) =
                 link.filter(|_| copy.admits_either_way() && copy.is_for_loopback() && !network.is_loopback())
@@ -189,9 +199,21 @@ impl Cluster {
     }
 
     /// Admits a network's clients, to these databases or as these roles, with the method of the members' own network.
+    /// A role that is rejected there stays so, unless the selection names it.
     pub fn admit_clients(&self, rules: &mut Vec<Rule>, network: Network, selection: &Selection) {
         let plain = self.client_rule(&network.to_string());
         let models = self.rules_for(rules, network);
+        let is_named = |rule: &Rule| {
+            selection
+                .roles
+                .as_ref()
+                .is_some_and(|named| without_items(&rule.roles, named).is_some_and(|rest| rest.is_empty()))
+        };
+        for earlier in models.iter().take_while(|rule| !admits_clients(rule)) {
+            if earlier.rejects() && earlier.roles != "all" && !is_named(earlier) {
+                add(rules, earlier.clone());
+            }
+        }
         let model = models
             .into_iter()
             .find(admits_clients)
@@ -203,27 +225,6 @@ impl Cluster {
         };
         add(rules, rule);
     }
-}
-
-/// Lets the clients whom a network's selected rules admit with TLS do without it. The error is a rule that cannot.
-pub fn waive_tls(rules: &mut Vec<Rule>, network: Network, selection: &Selection) -> Result<(), String> {
-    let is_selected = |rule: &&Rule| {
-        admits_clients(rule)
-            && rule.network() == Some(network)
-            && selection
-                .databases
-                .as_ref()
-                .is_none_or(|it| *it == rule.databases)
-            && selection.roles.as_ref().is_none_or(|it| *it == rule.roles)
-    };
-    for mut rule in Vec::from_iter(rules.iter().filter(is_selected).cloned()) {
-        if rule.needs_certificate() {
-            return Err(rule.masked().to_string());
-        }
-        "hostnossl".clone_into(&mut rule.kind);
-        add(rules, rule);
-    }
-    Ok(())
 }
 
 /// Makes the nodes' rules require TLS, and if asked those of other hosts' clients. One that rejects goes on rejecting without
@@ -311,8 +312,28 @@ pub fn remove(rules: &mut Vec<Rule>, address: &str, selection: &Selection) -> us
     count
 }
 
+/// [`remove`] for a user who takes a right away: a `reject` stays while a later rule could admit its clients.
+pub fn withdraw(rules: &mut Vec<Rule>, address: &str, selection: &Selection) -> usize {
+    let mut count = 0;
+    let mut kept: Vec<Rule> = Vec::new();
+    for rule in std::mem::take(rules).into_iter().rev() {
+        let is_needed = rule.rejects()
+            && kept
+                .iter()
+                .any(|later| !later.rejects() && later.may_overlap(&rule));
+        let mut rest = vec![rule];
+        if !is_needed {
+            count += remove(&mut rest, address, selection);
+        }
+        kept.splice(..0, rest);
+    }
+    *rules = kept;
+    count
+}
+
 #[cfg(test)]
 mod tests {
+    use super::super::clear_text::waive_tls;
     use super::super::file::all_rules;
     use super::*;
 
@@ -341,7 +362,7 @@ mod tests {
     #[test]
     fn other_hosts_need_tls_unless_they_are_an_exception() {
         let mut rules = founded();
-        waive_tls(&mut rules, network("10.1.0.0/16"), &Selection::default()).unwrap();
+        waive_tls(&mut rules, "", network("10.1.0.0/16"), &Selection::default()).unwrap();
         add_database(&mut rules, "a b");
         let wanted = all_rules(
             "hostssl shop,\"a b\",replication ha_link 127.0.0.0/8 scram-sha-256
@@ -369,7 +390,7 @@ mod tests {
         );
         let new = network("10.2.0.0/16");
         cluster("10.1.0.1").admit(&mut rules, new);
-        assert!(waive_tls(&mut rules, new, &Selection::default()).is_err());
+        assert!(waive_tls(&mut rules, "", new, &Selection::default()).is_err());
         rules.retain(|rule| rule.network() == Some(new));
         let wanted = "hostssl shop,replication ha_link 10.2.0.0/16 scram-sha-256 clientcert=verify-full
                       host all bob 10.2.0.0/16 reject
@@ -390,6 +411,42 @@ mod tests {
             rules[4..],
             all_rules("hostssl shop all 10.3.0.1/32 scram-sha-256")
         );
+    }
+
+    #[test]
+    fn a_rejected_role_is_not_admitted_with_a_new_network() {
+        let mut rules = founded();
+        add(&mut rules, all_rules("host all bob 10.0.0.0/8 reject").remove(0));
+        let wiki = Selection {
+            databases: Some("wiki".to_owned()),
+            ..Selection::default()
+        };
+        let bob = Selection {
+            roles: Some("bob".to_owned()),
+            ..Selection::default()
+        };
+        let cluster = cluster("10.1.0.1");
+        cluster.admit(&mut rules, network("10.2.0.0/16"));
+        cluster.admit(&mut rules, network("192.0.2.1"));
+        cluster.admit_clients(&mut rules, network("192.0.2.2"), &wiki);
+        cluster.admit_clients(&mut rules, network("192.0.2.3"), &bob);
+        rules.retain(Rule::rejects);
+        let wanted = "host all bob 192.0.2.2/32 reject\nhost all bob 192.0.2.1/32 reject\nhost all bob 10.0.0.0/8 reject";
+        assert_eq!(rules, all_rules(wanted));
+    }
+
+    #[test]
+    fn a_withdrawal_admits_nobody() {
+        let own = "host all bob 10.2.0.0/16 reject\nhostssl shop all 10.2.0.0/16 md5\n";
+        let wider = "hostssl shop all 10.0.0.0/8 md5";
+        let mut rules = all_rules(&format!("{own}{wider}"));
+        assert_eq!(withdraw(&mut rules, "10.2.0.0/16", &Selection::default()), 1);
+        assert_eq!(
+            rules,
+            all_rules(&format!("host all bob 10.2.0.0/16 reject\n{wider}"))
+        );
+        let mut rules = all_rules(own);
+        assert_eq!(withdraw(&mut rules, "10.2.0.0/16", &Selection::default()), 2);
     }
 
     #[test]
