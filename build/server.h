@@ -41,6 +41,7 @@
 #include "postmaster/fork_process.h"
 #include "postmaster/interrupt.h"
 #include "replication/message.h"
+#include "replication/reorderbuffer.h"
 #include "replication/syncrep.h"
 #include "rewrite/rewriteSupport.h"
 #include "storage/bufmgr.h"

@@ -10,7 +10,7 @@ use crate::hooks::{
 };
 use crate::logical::catalog::write_sets;
 use crate::logical::clock;
-use crate::logical::output::holdback;
+use crate::logical::output::{holdback, own_messages};
 use crate::node::tls;
 use crate::pg::error::{self, Report};
 use crate::pg::{bgworker, root_certificate, server, slot, wal};
@@ -72,6 +72,7 @@ extern "C-unwind" fn _PG_init() {
     permissions::register();
     fence::register();
     holdback::register();
+    own_messages::register();
     slot::horizon::register();
     login::register();
     session::register();

@@ -8,6 +8,7 @@ pub(crate) mod fetch_row;
 pub(crate) mod holdback;
 mod origin_filter;
 pub(crate) mod origin_progress;
+pub(crate) mod own_messages;
 mod plugin;
 pub(crate) mod polling;
 pub(crate) mod publication;

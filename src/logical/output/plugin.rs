@@ -12,6 +12,7 @@ mod two_phase;
 
 use core::ffi::CStr;
 use std::collections::{HashMap, HashSet};
+use std::sync::OnceLock;
 
 use pgrx::pg_sys;
 use pgrx::prelude::*;
@@ -33,6 +34,9 @@ use crate::pg::{bgworker, compat, permissions, pinned_settings};
 use preimage::PendingPreImages;
 use tuple::write_row;
 
+/// The address of the callback by which a context is known to have this plugin.
+static STARTUP: OnceLock<usize> = OnceLock::new();
+
 /// The state of a decoding context: the session, and what this file caches for it.
 struct Plugin {
     session: Session,
@@ -47,7 +51,7 @@ struct Plugin {
     skipped_transactions: Skipped,
     /// Changes skipped since the last progress update.
     skipped: u32,
-    /// The stream goes to a role that a handshake would give the nodes' passwords.
+    /// The stream goes to a subscriber, to which a handshake would give the nodes' passwords.
     serves_node: bool,
 }
 
@@ -57,6 +61,7 @@ pub unsafe extern "C-unwind" fn _PG_output_plugin_init(callbacks: *mut pg_sys::O
     // SAFETY: the server passes a zeroed structure to fill.
     let callbacks = unsafe { &mut *callbacks };
     callbacks.startup_cb = Some(startup);
+    STARTUP.get_or_init(|| callbacks.startup_cb.map_or(0, |it| it as usize));
     callbacks.begin_cb = Some(begin);
     callbacks.change_cb = Some(change);
     callbacks.truncate_cb = Some(truncate);
@@ -65,6 +70,16 @@ pub unsafe extern "C-unwind" fn _PG_output_plugin_init(callbacks: *mut pg_sys::O
     callbacks.filter_by_origin_cb = Some(filter_by_origin);
     streaming::register(callbacks);
     two_phase::register(callbacks);
+}
+
+/// Whether this is the plugin of a decoding context.
+///
+/// # Safety
+/// `ctx` is a live context with a plugin.
+pub(super) unsafe fn serves(ctx: *mut pg_sys::LogicalDecodingContext) -> bool {
+    // SAFETY: the caller's promise.
+    let callback = unsafe { (*ctx).callbacks.startup_cb };
+    callback.is_some_and(|it| STARTUP.get() == Some(&(it as usize)))
 }
 
 /// # Safety
@@ -89,7 +104,8 @@ unsafe extern "C-unwind" fn startup(
             super::copy_guard::note_slot();
             return;
         }
-        let serves_node = crate::pg::slot::streams_persistent() && is_role_of_nodes();
+        require_role_of_nodes();
+        let serves_node = crate::pg::slot::streams_persistent();
         let pairs = option_pairs((*ctx).output_plugin_options);
         let session = match Session::start(&pairs, client_encoding_differs()) {
             Ok(session) => session,
@@ -135,13 +151,29 @@ unsafe extern "C-unwind" fn startup(
     }
 }
 
-/// Whether the role of this walsender, which is in no transaction, is a member of `ha_replication`.
+/// A stream has the passwords in DDL, which the attribute `REPLICATION` alone does not show.
+fn require_role_of_nodes() {
+    if !is_role_of_nodes() {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for output plugin \"pg_ha\"",
+        )
+        .detail("Only members of role \"ha_replication\" may read its changes.")
+        .hint("Use another plugin, such as pgoutput. Grant that role only to the role of the nodes.")
+        .raise();
+    }
+}
+
+/// Whether the current role is a member of `ha_replication`. A walsender is in no transaction, and a function is in one.
 fn is_role_of_nodes() -> bool {
+    // SAFETY: reads this process's own state.
+    let is_member = || permissions::inherits(unsafe { pg_sys::GetUserId() }, c"ha_replication");
+    if bgworker::is_in_transaction() {
+        return is_member();
+    }
     // SAFETY: a variable of this process. The context is the decoding context's, which outlives the transaction.
     let context = unsafe { pg_sys::CurrentMemoryContext };
-    // SAFETY: reads this process's own state.
-    let is_member =
-        bgworker::in_transaction(|| permissions::inherits(unsafe { pg_sys::GetUserId() }, c"ha_replication"));
+    let is_member = bgworker::in_transaction(is_member);
     // SAFETY: as above.
     unsafe { pg_sys::CurrentMemoryContext = context };
     is_member.unwrap_or(false)
@@ -509,7 +541,7 @@ fn origin_of_message(prefix: &CStr, content: &[u8]) -> u16 {
 ///
 /// # Safety
 /// `reader` is positioned on a decoded record for as long as the result is used.
-unsafe fn message_at<'a>(reader: *mut pg_sys::XLogReaderState) -> Option<(&'a CStr, &'a [u8])> {
+pub(super) unsafe fn message_at<'a>(reader: *mut pg_sys::XLogReaderState) -> Option<(&'a CStr, &'a [u8])> {
     // SAFETY: the caller's promise; behind its head a message has its prefix, which ends with a zero byte, then its content.
     unsafe {
         let record = (*reader).record;
@@ -552,7 +584,7 @@ pub(super) unsafe fn applied_origin_position(reader: *mut pg_sys::XLogReaderStat
 /// RM_XACT_ID of rmgrlist.h: its position in the list is part of the WAL format.
 const RM_XACT_ID: u32 = 1;
 /// RM_LOGICALMSG_ID of rmgrlist.h, the resource manager of logical messages.
-const RM_LOGICALMSG_ID: u32 = 21;
+pub(super) const RM_LOGICALMSG_ID: u32 = 21;
 
 /// xl_logical_message, as far as its prefix.
 #[repr(C)]
