@@ -28,13 +28,12 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages are cut to this length, since they become part of group entries.
 const MAX_MESSAGE_BYTES: usize = 700;
 
-/// The settings that name files which a restored server needs.
-const FILE_SETTINGS: [&str; 8] = [
+/// The settings that name files which a restored server needs. With the TLS key, a reader of backups could pose as this server.
+const FILE_SETTINGS: [&str; 7] = [
     "config_file",
     "hba_file",
     "ident_file",
     "ssl_cert_file",
-    "ssl_key_file",
     "ssl_ca_file",
     "ssl_crl_file",
     "ssl_dh_params_file",

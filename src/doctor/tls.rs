@@ -8,6 +8,7 @@ use pg_ha_tls::{Certificate, DAY};
 use crate::guc;
 use crate::node::catalog::Node;
 use crate::node::prerequisites::Check;
+use crate::node::release;
 use crate::node::tls::{self, InUse};
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
@@ -80,8 +81,17 @@ fn certificate(used: &InUse, root: Option<&Certificate>) -> Check {
         ),
         _ if is_own && !tls::files().is_usable() => check(
             false,
-            format!("the key in \"{file}\" is damaged, or readable by others"),
+            format!(
+                "the key in \"{}\" is damaged, or readable by others",
+                tls::files().key_file().display()
+            ),
             hint,
+        ),
+        _ if is_own && tls::files().is_key_exposed() && release::is_group_updated() => check(
+            false,
+            format!("\"{file}\" has the key too, which each backup copies"),
+            "pg_ha moves it within a minute, and the server log says why that fails. It cannot while ssl_key_file is on \
+             the server's command line.",
         ),
         _ if is_own && root.is_none() => check(
             false,

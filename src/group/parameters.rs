@@ -160,6 +160,14 @@ fn local_names(text: &str) -> BTreeSet<String> {
     parameter::listed_names(&list.unwrap_or_default()).collect()
 }
 
+/// Each member has its own path for the TLS key that pg_ha keeps.
+fn has_value(text: &str, name: &str, value: Option<&str>) -> bool {
+    let present = auto_conf::value(text, name);
+    let is_managed_key = |value: Option<&str>| value.is_some_and(pg_ha_tls::is_managed_key);
+    present.as_deref() == value
+        || name == "ssl_key_file" && is_managed_key(value) && is_managed_key(present.as_deref())
+}
+
 /// Where this member's `postgresql.auto.conf` differs from the group: in its local parameters, and in the others.
 fn differences() -> (Changes, Changes) {
     let mut changes: Changes = written().into_iter().map(|name| (name, None)).collect();
@@ -171,7 +179,7 @@ fn differences() -> (Changes, Changes) {
     }
     let text = auto_conf_text();
     let local = local_names(&text);
-    changes.retain(|name, value| auto_conf::value(&text, name) != *value);
+    changes.retain(|name, value| !has_value(&text, name, value.as_deref()));
     changes.into_iter().partition(|(name, _)| local.contains(name))
 }
 

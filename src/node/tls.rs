@@ -1,5 +1,7 @@
 //! This server's certificates: installing the cluster's authority, renewing, and describing them.
 
+pub(crate) mod key;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use super::events::{self, Severity};
 use super::state_dir;
 use crate::guc;
 use crate::pg::error::{Report, SqlResult, sentence};
-use crate::pg::{self, encoding, server};
+use crate::pg::{self, config, encoding, parameter, server};
 
 const LOCK: &str = "tls.lock";
 /// The file of the state directory with the postmaster's start time and the certificate that it has loaded.
@@ -22,10 +24,7 @@ const END: &str = "-----END CERTIFICATE-----";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn files() -> Files {
-    Files {
-        data_directory: server::data_directory(),
-        state_directory: state_dir::directory(),
-    }
+    Files::find(server::data_directory(), state_dir::directory())
 }
 
 /// The Unix time in seconds.
@@ -80,8 +79,26 @@ pub(crate) fn install(names: &[String], authority: Option<&str>) -> SqlResult<()
         },
     };
     files().store(&authority).map_err(file_error)?;
+    if super::release::catalog_release() > Some(pg_ha_model::Release::PREVIOUS) {
+        key::prepare_move()?;
+    }
     let renewed = files().renew(&authority, &with_configured_names(names), now(), false);
-    renewed.map(drop).map_err(file_error)
+    renewed.map_err(file_error)?;
+    name_key().map(drop)
+}
+
+/// Makes `ssl_key_file` name this server's key. Returns whether a reload is needed, which also brings the next attempt.
+pub(crate) fn name_key() -> SqlResult<bool> {
+    let Some(value) = key::due_setting().filter(|_| !config::comes_from_command_line(c"ssl_key_file")) else {
+        return Ok(false);
+    };
+    // The files may have the value already, or the owner's next one. A reload does not help if it has failed on them.
+    let configured = config::read_files().values.remove(key::SETTING);
+    if configured != server::setting(key::SETTING) {
+        return Ok(false);
+    }
+    parameter::with_auto_conf_lock(|| key::write_setting(&value)).transpose()?;
+    Ok(true)
 }
 
 /// Renews this server's certificate if that is due, or `at_once`. Returns whether it did, and a reload is needed.
@@ -103,15 +120,39 @@ pub(crate) fn renew(names: &[String], at_once: bool, lock_timeout: Duration) -> 
     Ok(true)
 }
 
-/// Replaces a certificate with which the postmaster could not start. Without the authority that error follows.
+/// Gives a postmaster that starts a certificate and a key with which it can. A copy of a data directory has no key.
 pub(crate) fn repair_at_start() {
-    let files = files();
-    if let Some(authority) = files.authority().ok().flatten().filter(|_| !files.is_usable()) {
-        match files.renew(&authority, &guc::tls_names(), now(), true) {
-            Ok(_) => pgrx::log!("pg_ha: replaced this server's certificate, which was not usable"),
-            Err(error) => file_error(error).log(),
-        }
+    repair_files().unwrap_or_else(Report::log);
+    let Some(value) = key::due_setting() else { return };
+    if config::comes_from_command_line(c"ssl_key_file") {
+        return server::override_setting(key::SETTING, &value);
     }
+    match key::write_setting(&value) {
+        Ok(()) => config::reread_at_start(),
+        Err(error) => error.log(),
+    }
+}
+
+fn repair_files() -> SqlResult<()> {
+    let mut files = files();
+    if files.is_usable() {
+        return Ok(());
+    }
+    let is_needed = key::is_managed() && configured_file(key::SETTING).is_some();
+    if let Some(authority) = files.authority().ok().flatten() {
+        if is_needed && server::setting(key::SETTING).as_deref() != Some(pg_ha_tls::SERVER_FILE) {
+            files = files.with_key_apart().map_err(file_error)?;
+        }
+        files
+            .renew(&authority, &guc::tls_names(), now(), true)
+            .map_err(file_error)?;
+        pgrx::log!("pg_ha: replaced this server's certificate, which was not usable");
+    } else if is_needed && !files.repair(&guc::tls_names(), now()).map_err(file_error)? {
+        pgrx::log!(
+            "pg_ha: this server has neither its TLS key nor the authority; it has made a certificate that no client can verify"
+        );
+    }
+    Ok(())
 }
 
 /// For `ha.tls_renew()`.

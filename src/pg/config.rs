@@ -216,6 +216,18 @@ pub(crate) fn comes_from_command_line(name: &CStr) -> bool {
     unsafe { find(name).as_ref() }.is_some_and(|setting| setting.source == GucSource::PGC_S_ARGV)
 }
 
+/// The configuration file from which a setting has its value.
+pub(crate) fn source_file(name: &CStr) -> Option<std::path::PathBuf> {
+    // SAFETY: null or a record that lives as long as the process. Its file's name is null or zero-terminated.
+    let file = unsafe {
+        let setting = find(name)
+            .as_ref()
+            .filter(|setting| setting.source == GucSource::PGC_S_FILE)?;
+        CStr::from_ptr(setting.sourcefile.as_ref()?)
+    };
+    Some(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(file.to_bytes()).into())
+}
+
 /// Reads the configuration files again, in a postmaster that is starting.
 pub(crate) fn reread_at_start() {
     // SAFETY: what the postmaster itself did a moment ago. No child exists yet.

@@ -10,7 +10,9 @@ mod files;
 
 pub use authority::{Authority, is_valid_name};
 pub use certificate::Certificate;
-pub use files::{Files, ROOT_FILE, Renewal, SERVER_FILE};
+pub use files::{
+    Files, KEY_NAME, ROOT_FILE, Renewal, SERVER_FILE, is_managed_key, key_directories, key_directory_of,
+};
 
 /// The seconds of a day.
 pub const DAY: i64 = 86_400;

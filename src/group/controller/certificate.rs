@@ -9,7 +9,8 @@ use pg_ha_model::Conninfo;
 use super::View;
 use super::log_throttle::log_once;
 use crate::group::restart;
-use crate::node::tls;
+use crate::node::{release, tls};
+use crate::pg::error::SqlResult;
 use crate::pg::{self, bgworker, server, ssl};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -20,6 +21,10 @@ const FILE_SETTINGS: [&str; 4] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file"
 pub(super) struct RenewalTask {
     /// When the certificate was last checked, and after how many reloads: one may have changed `ha.tls_names`.
     checked: Option<(Instant, u64)>,
+    /// The group lets its members keep their keys outside the data directory.
+    may_move: bool,
+    /// The index of the group's log at the last step.
+    applied: Option<u64>,
     /// When the user's files were last checked, after how many reloads, and what they were like then.
     watched: Option<(Instant, u64, Vec<Stamp>)>,
 }
@@ -28,14 +33,19 @@ impl RenewalTask {
     pub(super) fn step(&mut self, view: &View) {
         let reloads = bgworker::reloads();
         self.watch(reloads);
-        if self
-            .checked
-            .is_some_and(|(at, seen)| at.elapsed() < INTERVAL && seen == reloads)
+        let applied = view.local.as_ref().map(|local| local.core.consensus().applied());
+        let has_applied = std::mem::replace(&mut self.applied, applied) != applied;
+        let is_news = has_applied && !self.may_move && release::is_group_updated();
+        if !is_news
+            && self
+                .checked
+                .is_some_and(|(at, seen)| at.elapsed() < INTERVAL && seen == reloads)
         {
             return;
         }
         self.checked = Some((Instant::now(), reloads));
-        match tls::renew(&own_hosts(view).unwrap_or_default(), false, Duration::ZERO) {
+        self.may_move = release::is_group_updated();
+        match renew(view, self.may_move) {
             Ok(true) => restart::reload(),
             Ok(false) => {}
             Err(error) => log_once(format!("could not renew this server's certificate: {error}")),
@@ -73,6 +83,15 @@ impl RenewalTask {
     }
 }
 
+/// Returns whether a reload is needed.
+fn renew(view: &View, may_move: bool) -> SqlResult<bool> {
+    if may_move && tls::files().authority().is_ok_and(|found| found.is_some()) {
+        tls::key::prepare_move()?;
+    }
+    let is_renewed = tls::renew(&own_hosts(view).unwrap_or_default(), false, Duration::ZERO)?;
+    Ok(tls::name_key()? || is_renewed)
+}
+
 /// What differs when a file was written or replaced. Zero for one that is missing.
 #[derive(Default, PartialEq, Eq)]
 struct Stamp {
@@ -89,7 +108,7 @@ fn stamps() -> Vec<Stamp> {
         changed_at: found.ctime() * 1_000_000 + found.ctime_nsec() / 1000,
     };
     files
-        .filter(|file| *file != tls::files().server_file())
+        .filter(|file| *file != tls::files().server_file() && !file.ends_with(pg_ha_tls::KEY_NAME))
         .map(|file| file.metadata().map(stamp).unwrap_or_default())
         .collect()
 }

@@ -7,6 +7,7 @@ use fs_err as fs;
 use nix::unistd::{AccessFlags, access};
 use pg_ha_model::include::{Include, MAX_DEPTH};
 use pg_ha_model::{auto_conf, raw_text};
+use pg_ha_tls::SERVER_FILE;
 
 use crate::config_files::{DISABLED, SAVED};
 use crate::error::Result;
@@ -60,19 +61,37 @@ fn is_usable_socket_directory(directory: &str) -> bool {
     directory.is_empty() || directory.starts_with('@') || access(directory, AccessFlags::W_OK).is_ok()
 }
 
+/// Whether this host has the file that a setting names. A relative path may have led out of the original's data directory.
+fn is_here(data: &Path, name: &str) -> bool {
+    server::configured(data, name).is_some_and(|path| access(&data.join(path), AccessFlags::R_OK).is_ok())
+}
+
+/// Whether the server would have the owner's certificate, but not its key.
+fn lacks_own_key(data: &Path) -> bool {
+    let has = |name| data.join(SAVED).join(name).exists() || is_here(data, name);
+    server::configured(data, "ssl").as_deref() == Some("on")
+        && server::configured(data, "ssl_cert_file").as_deref() != Some(SERVER_FILE)
+        && has("ssl_cert_file")
+        && !has("ssl_key_file")
+}
+
 /// Takes the backup's copies of the TLS files that this host lacks. Returns their settings with the new values.
 fn restore_tls_files(data: &Path, progress: &Progress) -> Result<Vec<(&'static str, String)>> {
     let mut changed = Vec::new();
     for settings in TLS_FILES {
+        if settings.contains(&"ssl_key_file") && lacks_own_key(data) {
+            let file = server::configured(data, "ssl_key_file").unwrap_or_default();
+            progress.step(&format!(
+                "warning: this host lacks the TLS key \"{file}\"; the server gets a certificate that no client can verify"
+            ));
+            // The library makes the files when the server starts.
+            changed.extend(settings.iter().map(|name| (*name, SERVER_FILE.to_owned())));
+            continue;
+        }
         let saved = settings
             .iter()
             .filter(|name| data.join(SAVED).join(name).exists());
-        // A relative path may have led out of the original's data directory.
-        let is_here = |name: &&&str| {
-            server::configured(data, name)
-                .is_some_and(|path| access(&data.join(path), AccessFlags::R_OK).is_ok())
-        };
-        if saved.clone().all(|name| is_here(&name)) {
+        if saved.clone().all(|name| is_here(data, name)) {
             continue;
         }
         for name in saved.collect::<Vec<_>>() {

@@ -1,5 +1,6 @@
 //! What the set-up commands and `pg_ha tls` share: a server's TLS settings, and the way of the authority's key.
 
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pg_ha_tls::{Authority, SERVER_FILE};
@@ -9,7 +10,8 @@ use super::superuser;
 use crate::host::machine;
 use crate::terminal::error::{Context, Result};
 
-/// The settings with which a server uses its certificate, in the order in which to set them.
+/// The settings with which a server uses its certificate, in the order in which to set them. A server whose key has
+/// a directory of its own needs that file's path as the second.
 pub(crate) const SETTINGS: [(&str, &str); 3] = [
     ("ssl_cert_file", SERVER_FILE),
     ("ssl_key_file", SERVER_FILE),
@@ -47,6 +49,31 @@ pub(crate) fn kind(connection: &Connection) -> Result<CertificateKind> {
         Some("t") => CertificateKind::Managed,
         Some(_) => CertificateKind::Custom,
     })
+}
+
+/// Whether a member keeps its key in its data directory, as it does until the catalog of `Release::PREVIOUS` is updated.
+pub(crate) fn has_key_in_data(connection: &Connection) -> Result<bool> {
+    let sql = "SELECT WHERE encode(pg_read_binary_file($1, 0, 65536, true), 'escape') LIKE '%PRIVATE KEY%'";
+    connection.exists(sql, &[&SERVER_FILE])
+}
+
+/// [`SETTINGS`] for a running member that has been given its certificate, with the place of its key.
+pub(crate) fn settings_of(connection: &Connection) -> Result<[(&'static str, String); 3]> {
+    let sql = "SELECT current_setting('data_directory') AS data, authority_file FROM ha.status_tls WHERE kind = 'root'";
+    let mut key = SERVER_FILE.to_owned();
+    for row in connection.query(sql, &[])?.iter() {
+        let state = Path::new(row.text("authority_file")).with_file_name("");
+        for directory in pg_ha_tls::key_directories(Path::new(row.text("data")), &state)
+            .iter()
+            .rev()
+        {
+            let file = directory.join(pg_ha_tls::KEY_NAME).display().to_string();
+            if connection.exists("SELECT FROM pg_stat_file($1, true) WHERE size > 0", &[&file])? {
+                key = file;
+            }
+        }
+    }
+    Ok(SETTINGS.map(|(name, value)| (name, if name == "ssl_key_file" { &key } else { value }.to_owned())))
 }
 
 /// A superuser's connection to the same server that nobody can read or sit in the middle of. None if this one stays on

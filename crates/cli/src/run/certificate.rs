@@ -41,6 +41,7 @@ pub(super) fn forget(volume: &Volume) -> Result<()> {
     ];
     volume.remove_settings(&names)?;
     settings::remove_from_auto_conf(&volume.data, names.into_iter())?;
+    volume::remove_tree(&pg_ha_tls::key_directory_of(&volume.data))?;
     volume::remove_tree(&volume.data.join("pg_ha_tls"))
 }
 
@@ -54,8 +55,9 @@ pub(super) fn remove_undeclared(member: &Member, volume: &Volume) -> Result<()> 
     let declared: Vec<&str> = declared.collect();
     let recorded = volume.record.get(DECLARED).unwrap_or_default();
     let written = std::fs::read_to_string(volume.data.join(settings::FILE)).unwrap_or_default();
-    let is_managed =
-        |name: &str| pg_ha_model::auto_conf::value(&written, name).as_deref() == Some(SERVER_FILE);
+    let is_managed = |name: &str| {
+        pg_ha_model::auto_conf::value(&written, name).is_some_and(|file| pg_ha_tls::is_managed_key(&file))
+    };
     let dropped = recorded
         .split_whitespace()
         .filter(|name| !declared.contains(name) && !is_managed(name));
@@ -84,10 +86,7 @@ pub(super) fn remove_undeclared(member: &Member, volume: &Volume) -> Result<()> 
 }
 
 fn files(volume: &Volume) -> Files {
-    Files {
-        data_directory: volume.data.clone(),
-        state_directory: volume.state.clone(),
-    }
+    Files::find(volume.data.clone(), volume.state.clone())
 }
 
 /// Replaces pg_ha's certificate by one with these names only. A renewal would keep the former ones.

@@ -1,4 +1,4 @@
-//! The member's volume: the data directory, the state directory, and `DIR.run` with the files of `pg_ha run` itself.
+//! The member's volume: the data directory, the state directory, the TLS key's directory, and `DIR.run` with the files of `pg_ha run` itself.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -127,7 +127,13 @@ impl Volume {
             _lock: lock,
         };
         // Kubernetes opens all files to the pod's group at each mount. PostgreSQL and libpq reject that.
-        for (path, depth) in [(&volume.data, 2), (&volume.state, 3), (&password::file(), 0)] {
+        let key = pg_ha_tls::key_directory_of(&volume.data);
+        for (path, depth) in [
+            (&volume.data, 2),
+            (&volume.state, 3),
+            (&key, 1),
+            (&password::file(), 0),
+        ] {
             make_private(path, depth).context(|| format!("could not make \"{}\" private", path.display()))?;
         }
         // A new container gives the old process ids to other processes, which PostgreSQL would take for a server.
@@ -297,7 +303,7 @@ impl Volume {
 /// Finishes a change of the data directory that was interrupted, and fails if it has foreign files.
 fn finish_changes(member: &Member, data: &Path, run_directory: &Path) -> Result<()> {
     if fs::read_to_string(run_directory.join(UNFINISHED)).is_ok_and(|step| step == DISCARDING) {
-        for suffix in ["", ".ha", ".tablespaces"] {
+        for suffix in ["", ".ha", ".tls", ".tablespaces"] {
             remove_tree(&directory::with_suffix(data, suffix))?;
         }
     }

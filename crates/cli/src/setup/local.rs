@@ -31,6 +31,8 @@ pub(crate) struct ClusterDefaults {
     pub(crate) port: Option<u16>,
     pub(super) authority: Option<Rc<Authority>>,
     pub(crate) certificate: CertificateKind,
+    /// Its members still have their TLS keys in their data directories, as `Release::PREVIOUS` needs it.
+    pub(super) has_keys_in_data: bool,
 }
 
 /// The plan for the local server.
@@ -53,6 +55,8 @@ pub(crate) struct Local<'a> {
     inherited: Settings,
     /// Issues the server's certificate, unless the cluster has no authority.
     authority: Option<Rc<Authority>>,
+    /// See [`ClusterDefaults::has_keys_in_data`].
+    has_key_in_data: bool,
     /// For the first member of a sharded group: the least `max_connections`.
     citus: Option<u32>,
 }
@@ -99,6 +103,7 @@ impl<'a> Local<'a> {
             command_line: Settings::default(),
             inherited,
             authority: None,
+            has_key_in_data: cluster.is_some_and(|cluster| cluster.has_keys_in_data),
             citus: None,
             locks: None,
             is_failover_only: false,
@@ -332,10 +337,7 @@ impl<'a> Local<'a> {
     }
 
     pub(crate) fn tls_files(&self) -> Files {
-        Files {
-            data_directory: self.destination.path.clone(),
-            state_directory: self.destination.state.clone(),
-        }
+        Files::find(self.destination.path.clone(), self.destination.state.clone())
     }
 
     /// Whether the server will have `ssl` on.
@@ -373,22 +375,27 @@ impl<'a> Local<'a> {
         Ok(())
     }
 
-    /// Stores the authority, and runs `then`. If that fails, a state directory that was made for it goes again.
+    /// Stores the authority, and runs `then`. If that fails, the directories that were made for it go again.
     fn with_authority(&self, then: impl FnOnce() -> Result<()>) -> Result<()> {
         let Some(authority) = &self.authority else {
             return then();
         };
-        let is_new = !self.destination.state.exists();
+        let mut new = vec![
+            self.destination.state.clone(),
+            pg_ha_tls::key_directory_of(&self.destination.path),
+        ];
+        new.retain(|directory| !directory.exists());
         let stored = self.tls_files().store(authority);
         let stored = stored.context(|| "could not store the certificate authority".to_owned());
         stored.and_then(|()| then()).inspect_err(|_| {
-            if is_new {
-                let _best_effort = std::fs::remove_dir_all(&self.destination.state);
+            for directory in &new {
+                let _best_effort = std::fs::remove_dir_all(directory);
             }
         })
     }
 
-    fn issue_certificate(&self, data_directory: &Path) -> Result<()> {
+    /// Also makes the `settings` name the key's file, if they use pg_ha's certificate.
+    fn issue_certificate(&self, data_directory: &Path, settings: &mut Settings) -> Result<()> {
         let Some(authority) = &self.authority else {
             return Ok(());
         };
@@ -396,16 +403,19 @@ impl<'a> Local<'a> {
         let names = std::iter::once(self.host.as_str()).chain(further.split(','));
         let mut names: Vec<String> = names.map(|name| name.trim().to_owned()).collect();
         names.extend(machine::names_of(&self.host, machine::host_name().as_deref()));
-        let files = Files {
-            data_directory: data_directory.to_owned(),
-            ..self.tls_files()
-        };
+        let failed = || "could not write the server's certificate".to_owned();
+        let mut files = self.tls_files();
+        if !self.has_key_in_data {
+            files = files.with_key_apart().context(failed)?;
+        }
+        data_directory.clone_into(&mut files.data_directory);
+        if files.key_directory.is_some() && settings.get("ssl_key_file") == Some(pg_ha_tls::SERVER_FILE) {
+            settings.set("ssl_key_file", &files.key_file().to_string_lossy());
+        }
         // A copy has the certificate of its source, whose names a renewal would keep.
         let _missing = std::fs::remove_file(files.server_file());
         let issued = files.renew(authority, &names, certificates::now(), true);
-        issued
-            .map(drop)
-            .context(|| "could not write the server's certificate".to_owned())
+        issued.map(drop).context(failed)
     }
 
     pub(crate) fn initdb(&self, staging: &Path) -> Result<()> {
@@ -505,8 +515,8 @@ impl<'a> Local<'a> {
 
     /// Writes the settings and `pg_hba.conf`. Settings that the server rejects are taken back.
     fn configure(&self, server: &Server, edit_hba: impl FnOnce(&str) -> String) -> Result<()> {
-        let settings = self.settings(server)?;
-        self.issue_certificate(&server.data_directory)?;
+        let mut settings = self.settings(server)?;
+        self.issue_certificate(&server.data_directory, &mut settings)?;
         let file = server.configuration_file();
         let own = file.with_file_name(settings::FILE);
         let before = std::fs::read(&own).unwrap_or_default();

@@ -35,6 +35,7 @@ pub(crate) struct Source {
     pub(super) authority: Option<Rc<Authority>>,
     /// The primary's certificate. It may be the user's although the cluster has an authority.
     pub(crate) certificate: CertificateKind,
+    has_keys_in_data: bool,
     /// The saved passwords for the address that the user named.
     saved: Vec<password::Entry>,
 }
@@ -93,6 +94,7 @@ impl Source {
             hba: access::read(connection, "hba_file")?,
             authority,
             certificate: certificates::kind(connection)?,
+            has_keys_in_data: certificates::has_key_in_data(connection)?,
             saved,
             session,
         })
@@ -108,6 +110,7 @@ impl Source {
             port: self.node.port().parse().ok(),
             authority: self.authority.clone(),
             certificate: self.certificate,
+            has_keys_in_data: self.has_keys_in_data,
         }
     }
 

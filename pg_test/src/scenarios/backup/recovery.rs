@@ -329,6 +329,7 @@ fn debian(stage: &Stage) -> Result<()> {
         let said = host.run(&format!(
             "{preparation}; pg_ha restore -D $DATA --from {repository}"
         ))?;
+        host.run("test ! -e $DATA/restored_ssl_key_file")?;
         let (_, init) = said
             .split_once("group: ")
             .context("the restore names no next step")?;

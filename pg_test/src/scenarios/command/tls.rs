@@ -133,14 +133,11 @@ fn by_default(stage: &Stage) -> Result<()> {
     ensure!(install("'{a b}'").is_err_and(|error| format!("{error:#}").contains("invalid name")));
 
     // A witness renews a certificate near its end, and a standby replaces a foreign one.
-    make_certificate(
-        stage,
-        &user,
-        "w/pg_ha_tls/server.pem",
-        20,
-        "-CA w.ha/authority.pem",
-    )?;
-    make_certificate(stage, &user, "n2/pg_ha_tls/server.pem", 1, "")?;
+    for (name, days, signer) in [("w", 20, "-CA w.ha/authority.pem"), ("n2", 1, "")] {
+        make_certificate(stage, &user, &format!("{name}.tls/pg_ha.key"), days, signer)?;
+        let certificate = fs::read(user.home.join("made.crt"))?;
+        fs::write(user.home.join(name).join("pg_ha_tls/server.pem"), certificate)?;
+    }
     for (name, reason) in [("w", "a third of its time"), ("n2", "another authority")] {
         let there = superuser(&user, name)?;
         user.sql(&there, "SELECT pg_reload_conf()")?;

@@ -299,10 +299,10 @@ fn install(member: &MemberConnection, authority: Option<&Authority>) -> Result<(
         }
         let sql = "SELECT ha.tls_install(string_to_array($1, ','), $2)";
         connection.execute(sql, &[&names.join(","), &authority.map(Authority::to_pem)])?;
-        for (name, value) in certificates::SETTINGS {
+        for (name, value) in certificates::settings_of(connection)? {
             if connection.exists("SELECT WHERE current_setting($1) <> $2", &[&name, &value])? {
                 connection.execute(
-                    &format!("ALTER SYSTEM SET {name} = {}", quote_literal(value)),
+                    &format!("ALTER SYSTEM SET {name} = {}", quote_literal(&value)),
                     &[],
                 )?;
             }

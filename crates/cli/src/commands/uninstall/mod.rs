@@ -195,6 +195,7 @@ fn leave(database: &Connection) -> Result<()> {
 fn certificate_advice(primary: &Connection) -> Result<Option<String>> {
     Ok((certificates::kind(primary)? == CertificateKind::Managed).then(|| {
         "The servers keep their certificates, which expire in 30 to 90 days. Replace them before that if clients verify them. \
+         Keep the file that ssl_key_file names: it is outside the data directory, and the server needs it to start. \
          The standbys encrypt their connections, but no longer verify the primary."
             .to_owned()
     }))

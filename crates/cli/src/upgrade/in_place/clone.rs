@@ -69,10 +69,7 @@ pub(super) fn run(journal: &Journal, side: Side, member: &Member, source: &Conne
 /// Lets `pg_basebackup` log in as a member with this data directory would.
 fn log_in(command: &mut std::process::Command, member: &Member, data: &Path) -> Result<()> {
     let mut link = connection::parse(&member.dsn)?;
-    let files = Files {
-        data_directory: data.to_owned(),
-        state_directory: PathBuf::new(),
-    };
+    let files = Files::find(data.to_owned(), PathBuf::new());
     let verifies = link.get("sslmode").is_some_and(|mode| mode.starts_with("verify"));
     if verifies && link.get("sslrootcert").is_none() && files.root_file().exists() {
         link = connection::with(&link, &[("sslrootcert", &files.root_file().to_string_lossy())])?;

@@ -156,10 +156,8 @@ fn adapt_to_version(workspace: &Workspace, layout: &Layout) -> Result<()> {
 /// Leaves only the certificate authority in the new state directory and, on the primary, the group's parameters,
 /// passwords, access rules and lineage. A group that is founded takes its entries from that file.
 pub(super) fn reset_state(journal: &Journal) -> Result<()> {
-    let [old, new] = [Side::Old, Side::New].map(|side| Files {
-        data_directory: journal.layout.data(side),
-        state_directory: journal.layout.state(side),
-    });
+    let [old, new] =
+        [Side::Old, Side::New].map(|side| Files::find(journal.layout.data(side), journal.layout.state(side)));
     files::list(&new.state_directory)?
         .iter()
         .try_for_each(|entry| files::remove(entry))?;

@@ -296,6 +296,11 @@ impl Layout {
         if let Some(cluster) = place.cluster() {
             files::remove(&cluster.configuration_directory())?;
         }
+        // Two servers with the same place share the key's directory.
+        if self.old.data != self.new.data {
+            files::remove(&pg_ha_tls::key_directory_of(&place.data))?;
+        }
+        files::remove(&pg_ha_tls::key_directory_of(&data))?;
         files::remove(&side.kept(&place.state))?;
         files::remove(&data)
     }

@@ -243,7 +243,7 @@ pub(super) fn goes_on(stage: &Stage) -> Result<()> {
             let left = hosts.run(number, POSTGRES, "cd /srv; echo *; ls space | cut -c 1-5")?;
             let wal = if number == 3 { "" } else { " wal_17" };
             ensure!(
-                left == format!("shop shop.ha shop.log space{wal}\nPG_17"),
+                left == format!("shop shop.ha shop.log shop.tls space{wal}\nPG_17"),
                 "db{number} has {left}"
             );
         }

@@ -1,8 +1,8 @@
 //! Failure story: a password or a key gets into a backup, the WAL, a dump, a change stream, a log, a command's output, a
 //! page or a process list.
 //!
-//! A secret's only homes are the state directories and the user's own password files. A member's key also lies in its data
-//! directory, and so in base backups.
+//! A secret's only homes are the state directories and the user's own password files. A member's key has a directory of
+//! its own.
 
 mod procedures;
 mod processes;

@@ -192,7 +192,7 @@ impl<'a> Watch<'a> {
         for file in search::files_in(&self.directory) {
             let name = match file.file_name().and_then(|name| name.to_str()) {
                 Some("authority.pem") => AUTHORITY,
-                Some("server.pem") => MEMBER_KEY,
+                Some("pg_ha.key") => MEMBER_KEY,
                 _ => continue,
             };
             self.add_secret(name, &private_part(&fs::read_to_string(&file)?)?)?;
@@ -214,6 +214,10 @@ impl<'a> Watch<'a> {
             let changes = sql(&format!(
                 "SELECT encode(data, 'escape') FROM pg_logical_slot_get_binary_changes('{plugin}', NULL, NULL{options})"
             ))?;
+            ensure_rows!(
+                !changes.contains("prefix: pg_ha."),
+                "{plugin} has got a message of pg_ha"
+            );
             self.keep(plugin, &changes)?;
         }
         Ok(())
@@ -235,9 +239,7 @@ impl<'a> Watch<'a> {
         files.retain(|file| !is_home_of_secrets(file) && self.is_unsearched(file));
         for sighting in self.secrets.borrow().search(&files)? {
             let file = sighting.file.strip_prefix(&self.directory)?.to_string_lossy();
-            let is_base_backup = file.starts_with("unpacked/") && file.contains("/base/");
-            let is_key_file = file.ends_with("pg_ha_tls/server.pem") || is_base_backup;
-            if sighting.secret == MEMBER_KEY && is_key_file {
+            if sighting.secret == MEMBER_KEY && file.ends_with(".tls/pg_ha.key") {
                 continue;
             }
             let finding = format!("after {step}, {file}: {}", sighting.excerpt);
