@@ -6,11 +6,12 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use crate::group::{fence, recovery_settings, rejoin, restart, settings, start_fence};
 use crate::guc;
 use crate::hooks::{
-    executor, function_call, object_access, permissions, planner, redact_log, shmem, utility, xact,
+    authentication, executor, function_call, object_access, permissions, planner, redact_log, shmem, utility,
+    xact,
 };
 use crate::logical::catalog::write_sets;
 use crate::logical::clock;
-use crate::logical::output::{holdback, own_messages};
+use crate::logical::output::own_messages;
 use crate::node::tls;
 use crate::pg::error::{self, Report};
 use crate::pg::{bgworker, root_certificate, server, slot, wal};
@@ -71,7 +72,7 @@ extern "C-unwind" fn _PG_init() {
     executor::register();
     permissions::register();
     fence::register();
-    holdback::register();
+    authentication::register();
     own_messages::register();
     slot::horizon::register();
     login::register();
@@ -84,6 +85,8 @@ extern "C-unwind" fn _PG_init() {
     } else {
         // No standby connects in this mode, so commits must not wait for one.
         server::override_setting("synchronous_standby_names", "");
+        // Nor does a client on the network. The key's directory may not be in its place.
+        server::override_setting("ssl", "off");
     }
     server::reserve_setting_prefix();
 }

@@ -74,6 +74,20 @@ pub extern "C-unwind" fn pg_ha_analyze_main(argument: pg_sys::Datum) {
 
 #[pg_guard]
 #[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_access_main(argument: pg_sys::Datum) {
+    initialize();
+    crate::router::login::sessions::run(argument.value() as i64);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_superusers_main(_argument: pg_sys::Datum) {
+    initialize();
+    crate::group::superusers::follow();
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_needs_main(_argument: pg_sys::Datum) {
     initialize();
     crate::doctor::as_primary::run();

@@ -23,6 +23,7 @@ mod force_promote;
 
 mod impairment;
 mod join;
+mod late_rules;
 mod listeners;
 mod log_throttle;
 mod maintenance;
@@ -47,6 +48,7 @@ mod stalled_processes;
 mod standalone_routers;
 mod status;
 mod streams;
+mod superusers;
 mod sync_standby_names;
 mod transport;
 pub(super) mod voter;
@@ -120,10 +122,13 @@ impl View {
 
     /// Whether a member sent a packet within the last lease. A shutdown would wait for a standby that has gone silent.
     fn is_responsive(&self, node: NodeId) -> bool {
-        let lease = self.state().map_or(2000, |state| state.settings.lease_duration.0);
         self.peer_status
             .get(&node)
-            .is_some_and(|peer| peer.at.elapsed() < Duration::from_millis(lease))
+            .is_some_and(|peer| peer.at.elapsed() < self.lease())
+    }
+
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.state().map_or(2000, |state| state.settings.lease_duration.0))
     }
 }
 
@@ -170,6 +175,7 @@ struct Controller {
     restart: planned_restart::RestartTask,
     role: role_change::RoleWatch,
     renewal: certificate::RenewalTask,
+    superusers: superusers::SuperuserTask,
     upkeep: super::upkeep::Upkeep,
     /// This member's last proposal for each entry.
     proposed_entries: BTreeMap<String, (Command, Instant)>,
@@ -241,6 +247,7 @@ impl Controller {
             restart: planned_restart::RestartTask::default(),
             role: role_change::RoleWatch::load(),
             renewal: certificate::RenewalTask::default(),
+            superusers: superusers::SuperuserTask::default(),
             upkeep: super::upkeep::Upkeep::default(),
             proposed_entries: BTreeMap::new(),
         }

@@ -1,5 +1,6 @@
 //! The hooks and callbacks that pg_ha installs in the server. Each calls the features in a fixed order.
 
+pub(crate) mod authentication;
 pub(crate) mod executor;
 pub(crate) mod function_call;
 mod idle_triggers;

@@ -79,6 +79,7 @@ unsafe extern "C-unwind" fn startup() {
             crate::pg::access_changes::initialize();
             // Before any session can commit.
             membership::fence_at_start(&(*area).fence);
+            (*area).awaits_superusers = crate::group::superusers::may_be_outdated().into();
             crate::shmem::fence::initialize(&(*area).fence);
             group::databases::publish_at_start();
             (*area).scrub.publish(&group::scrub::load());

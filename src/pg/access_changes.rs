@@ -31,6 +31,11 @@ pub(crate) fn path() -> Option<String> {
     WORD.path()
 }
 
+/// A number that differs after each such commit.
+pub(crate) fn count() -> u64 {
+    WORD.get().map_or(0, |word| word.load(SeqCst))
+}
+
 /// Counts this transaction as a change until [`end`].
 pub(crate) fn begin() {
     if let Some(word) = WORD.get()

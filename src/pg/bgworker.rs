@@ -268,6 +268,18 @@ pub(crate) fn connect(database: u32) {
             0,
         );
     }
+    prepare_session();
+}
+
+/// Connects a short-lived worker that needs only what all databases share. Every server has this one, also a witness.
+pub(crate) fn connect_to_template() {
+    let flags = pg_sys::BGWORKER_BYPASS_ALLOWCONN;
+    // SAFETY: once per worker, after its signals are set up.
+    unsafe { pg_sys::BackgroundWorkerInitializeConnection(c"template1".as_ptr(), std::ptr::null(), flags) };
+    prepare_session();
+}
+
+fn prepare_session() {
     super::message_encoding::install();
     super::pinned_settings::pin_worker();
     scope::begin_worker();

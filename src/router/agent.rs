@@ -3,7 +3,7 @@
 
 use std::io;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_replication::consistency::lease::LEASE_DURATION;
@@ -168,8 +168,8 @@ impl Agent {
             if !is_wanted() {
                 return link.send(&ToRouter::Stop);
             }
-            if configured != Some(bgworker::reloads()) {
-                configured = Some(bgworker::reloads());
+            let version = (bgworker::reloads(), self.area.late_rules.load(Relaxed));
+            if configured.replace(version) != Some(version) {
                 login::reload();
                 let config = config::current();
                 (has_http, are_records_stale, status_due) = (config.http.is_some(), true, Instant::now());

@@ -1,6 +1,7 @@
 //! The router's configuration, from the settings of this process.
 
 use std::ffi::CStr;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_router_api::config::{Config, TlsConfig};
 
@@ -24,6 +25,7 @@ pub(super) fn current() -> Config {
         reload: server::reloaded_at()
             .cast_unsigned()
             .wrapping_add(bgworker::reloads()),
+        late_rules: crate::shmem::area().map_or(0, |area| area.late_rules.load(Relaxed)),
         listen_addresses: guc::split_list(&text("listen_addresses")),
         authentication_timeout_ms: u64::from(number("authentication_timeout")) * 1000,
         max_connections: number("max_connections"),

@@ -6,6 +6,7 @@
 
 mod catalog;
 mod hba;
+pub(crate) mod sessions;
 
 use std::ffi::{CStr, CString};
 use std::sync::atomic::AtomicU64;
@@ -19,6 +20,8 @@ use pg_ha_router_api::login::{
 use self::catalog::{Role, RowTooLarge};
 use self::hba::Rule;
 pub(crate) use self::hba::register;
+use crate::group::superusers;
+use crate::pg::error::SqlResult;
 use crate::pg::{self, access_changes, bgworker, server};
 
 /// For how many microseconds the router may use a verdict again. No commit tells of a change of the machine's addresses,
@@ -73,6 +76,29 @@ pub(crate) fn decide(question: &LoginQuestion) -> LoginVerdict {
             ))
         })
         .unwrap_or_else(|refusal| verdict(Method::Reject(refusal)))
+}
+
+/// The checks of superusers for a client of the server's own port, unless that comes through the Unix socket.
+///
+/// # Safety
+/// In the hook that follows an authentication, with its port.
+pub(crate) unsafe fn check_superuser(port: *mut pgrx::pg_sys::Port, is_authenticated: bool) -> SqlResult<()> {
+    // SAFETY: the caller's promise.
+    let name = || unsafe { hba::network_role(port) };
+    superusers::check_login(|| name().map(|name| name.to_string_lossy().into_owned()))?;
+    let Some(name) = (is_authenticated && superusers::is_delayed())
+        .then(name)
+        .flatten()
+    else {
+        return Ok(());
+    };
+    // SAFETY: the server authenticates in a transaction.
+    match unsafe { catalog::role(&name) } {
+        Ok(Some(role)) if role.is_superuser => {
+            superusers::check_delayed_login(&name.to_string_lossy(), &role.password)
+        }
+        _ => Ok(()),
+    }
 }
 
 fn verdict(method: Method) -> LoginVerdict {
@@ -150,6 +176,14 @@ unsafe fn examine(question: &LoginQuestion, reusable_until: Option<i64>) -> Resu
             .get_or_insert(refusal("28000", format!("role \"{user_text}\" does not exist")));
         return Ok(verdict);
     };
+    if role.is_superuser
+        && superusers::is_delayed()
+        && let Err(report) = superusers::check_delayed_login(&user_text, &role.password)
+    {
+        verdict
+            .refusal
+            .get_or_insert(refusal("28000", report.message().to_owned()));
+    }
     verdict.secret = Secret(role.password.clone());
     verdict.role_id = role.oid.to_u32();
     // SAFETY: these read the catalogs, for which there is a transaction.

@@ -68,6 +68,12 @@ pub(crate) struct Area {
     pub(crate) is_disk_full: AtomicBool,
     /// At its last check, this server lacked something that a primary needs.
     pub(crate) would_lack: AtomicBool,
+    /// Changes when the router must end the clients that late access rules reject. Written by the controller.
+    pub(crate) late_rules: AtomicU64,
+    /// This witness has not got its group's superusers since its start. Cleared by the controller.
+    pub(crate) awaits_superusers: AtomicBool,
+    /// How often the witness's worker has succeeded in applying them. Written by that worker.
+    pub(crate) superusers_followed: AtomicU32,
     /// 1 if the startup process was a detached standby's at its last reload. Written by that process alone.
     pub(crate) startup_detached: AtomicU32,
     /// The end of a stale member's WAL, at which its startup process is to release its locks. Written by the controller.

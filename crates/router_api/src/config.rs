@@ -61,6 +61,8 @@ pub struct HttpConfig {
 pub struct Config {
     /// Changes with each reload of the server's configuration, when certificates must be read again.
     pub reload: u64,
+    /// Changes when access rules have reached this member late. The clients that could not log in now must go then.
+    pub late_rules: u64,
     /// `ha.router`.
     pub mode: PoolMode,
     /// The server's `listen_addresses`.

@@ -9,6 +9,7 @@ use pg_ha_durable as durable;
 use pg_ha_model::raw_text;
 
 use super::View;
+use super::late_rules::LateRules;
 use crate::group::{access, restart};
 use crate::node::events::{self, Severity};
 use crate::pg::hba;
@@ -33,11 +34,13 @@ pub(super) struct AccessTask {
     failure: Option<String>,
     /// The checksum of the file's marked lines, for the other members.
     pub(super) checksum: Option<u32>,
+    late: LateRules,
 }
 
 impl AccessTask {
     /// A member that `takes_over` writes the rules at once, and also against a tool.
     pub(super) fn step(&mut self, view: &View, takes_over: bool) {
+        self.late.step(view, self.checksum);
         // A new member replays the log from its beginning, whose rules are older than its file.
         let state = view.local.as_ref().and_then(|local| {
             let state = local.state()?;
@@ -47,6 +50,7 @@ impl AccessTask {
         if entry != self.entry.as_deref() {
             *self = AccessTask {
                 entry: entry.map(str::to_owned),
+                late: std::mem::take(&mut self.late),
                 ..AccessTask::default()
             };
         }
@@ -64,7 +68,7 @@ impl AccessTask {
         };
         let text = text.map_err(|error| format!("it could not be read: {error}"));
         let failure = text
-            .and_then(|text| self.reconcile(text, &wanted, takes_over))
+            .and_then(|text| self.reconcile(view, text, &wanted, takes_over))
             .err();
         if let Some(why) = failure.as_ref().filter(|_| failure != self.failure) {
             let message = format!("pg_hba.conf does not have the group's access rules, because {why}");
@@ -74,7 +78,13 @@ impl AccessTask {
     }
 
     /// The error is a clause for a message.
-    fn reconcile(&mut self, text: String, wanted: &[Rule], takes_over: bool) -> Result<(), String> {
+    fn reconcile(
+        &mut self,
+        view: &View,
+        text: String,
+        wanted: &[Rule],
+        takes_over: bool,
+    ) -> Result<(), String> {
         let edits = file::edits(&text, wanted);
         if edits.is_empty() {
             self.is_settled = true;
@@ -95,6 +105,9 @@ impl AccessTask {
         if !replace_file(&text, &new).map_err(|error| format!("it could not be written: {error}"))? {
             self.checked = None;
             return Ok(());
+        }
+        if !self.is_settled {
+            self.late.note_change(view);
         }
         restart::reload();
         self.checksum = Some(rules::checksum(wanted));

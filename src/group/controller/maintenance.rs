@@ -126,6 +126,7 @@ impl Controller {
         self.maintain_stop();
         self.role.step(&self.view);
         self.renewal.step(&self.view);
+        self.superusers.step(&self.view);
         if let Some(command) = self.view.rules().and_then(|rules| self.upkeep.step(rules)) {
             self.with_core(|core| core.propose(command));
         }

@@ -26,14 +26,6 @@ use crate::pg::{latch, now, server, slot};
 use crate::shmem;
 use crate::shmem::holdback::{self, Released};
 
-type AuthenticationHook = Option<unsafe extern "C-unwind" fn(*mut pg_sys::Port, c_int)>;
-
-unsafe extern "C" {
-    #[link_name = "ClientAuthentication_hook"]
-    static mut AUTHENTICATION_HOOK: AuthenticationHook;
-}
-
-static PREVIOUS_HOOK: OnceLock<AuthenticationHook> = OnceLock::new();
 static SERVERS_METHODS: OnceLock<CommMethods> = OnceLock::new();
 static OWN_METHODS: OnceLock<CommMethods> = OnceLock::new();
 /// The last released position; earlier positions need no check.
@@ -65,25 +57,10 @@ const HEADER: usize = 9;
 const DATA: u8 = b'w';
 const KEEPALIVE: u8 = b'k';
 
-/// Called once, in `_PG_init`.
-pub(crate) fn register() {
-    // SAFETY: in _PG_init, in a process with one thread; the function is of a library that is never unloaded.
+/// Installs the communication methods if this process, which has just authenticated, is a logical walsender.
+pub(crate) fn install() {
+    // SAFETY: the table of functions is a constant of the server; its copy lives as long as the process.
     unsafe {
-        if PREVIOUS_HOOK.set(AUTHENTICATION_HOOK).is_ok() {
-            AUTHENTICATION_HOOK = Some(on_authentication);
-        }
-    }
-}
-
-/// Installs the communication methods when a logical walsender authenticates.
-#[pg_guard]
-unsafe extern "C-unwind" fn on_authentication(port: *mut pg_sys::Port, status: c_int) {
-    // SAFETY: the previous hook gets what this one got. The table of functions is a constant of the server; its copy
-    // lives as long as the process.
-    unsafe {
-        if let Some(Some(previous)) = PREVIOUS_HOOK.get() {
-            pg_sys::ffi::pg_guard_ffi_boundary(|| previous(port, status));
-        }
         if pg_sys::am_db_walsender && SERVERS_METHODS.get().is_none() {
             let below = SERVERS_METHODS.get_or_init(|| compression::wrap(*METHODS));
             METHODS = OWN_METHODS.get_or_init(|| CommMethods {

@@ -5,15 +5,18 @@ use std::time::{Duration, Instant};
 use pgrx::pg_sys::Oid;
 
 use super::{POLL_INTERVAL, announce_sequences, leftover_slots};
-use crate::group::access;
+use crate::group::{access, superusers};
 use crate::logical::catalog::{pending_cleanup, row_versions};
 use crate::node::release;
-use crate::pg::bgworker;
 use crate::pg::error::{LastLogged, SqlResult};
-use crate::shmem::{databases, tombstone_hints, watermarks};
+use crate::pg::{access_changes, bgworker};
+use crate::shmem::{self, databases, fence, tombstone_hints, watermarks};
 
 /// Time between two attempts at the pending cleanup on other nodes, and at leftover slots here.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Shortest time between two looks at the superusers, unless a role has changed.
+const SUPERUSERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shortest time between two starts of the unpark worker.
 const UNPARK_START_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,6 +43,8 @@ pub(super) struct Chores {
     adoption_next: Option<Instant>,
     /// None once the group knows that its catalog is updated.
     publication_next: Option<Instant>,
+    /// When the superusers were last published, and the count of changes to roles at that time.
+    last_superusers: Option<(Instant, u64)>,
     last_cleanup: Option<Instant>,
     last_unpark_start: Option<Instant>,
     last_announcement: Option<Instant>,
@@ -51,10 +56,33 @@ impl Chores {
         Self {
             adoption_next: Some(Instant::now()),
             publication_next: (!databases::is_further()).then(Instant::now),
+            last_superusers: None,
             last_cleanup: None,
             last_unpark_start: None,
             last_announcement: None,
             purge_next: Instant::now() + PURGE_INTERVAL,
+        }
+    }
+
+    /// Tells the other members of the superusers' logins, if that is due.
+    fn publish_superusers(&mut self, last_logged: &mut LastLogged) {
+        // A primary that has been replaced may have roles that its successor has changed.
+        if shmem::area().is_some_and(|area| fence::closed(&area.fence).is_some()) {
+            return;
+        }
+        let changes = access_changes::count();
+        if self
+            .last_superusers
+            .is_some_and(|(at, seen)| seen == changes && at.elapsed() < SUPERUSERS_INTERVAL)
+        {
+            return;
+        }
+        self.last_superusers = Some((Instant::now(), changes));
+        if let Err(error) = superusers::publish() {
+            last_logged.log(
+                "pg_ha could not tell the other members of the superusers' logins",
+                error,
+            );
         }
     }
 
@@ -113,6 +141,9 @@ impl Chores {
                 Ok(false) => {}
                 Err(error) => last_logged.log("pg_ha could not tell the group of its updated catalog", error),
             }
+        }
+        if has_read_catalogs && !databases::is_further() {
+            self.publish_superusers(last_logged);
         }
         if self.purge_next <= Instant::now() {
             let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))

@@ -30,6 +30,15 @@ typedef struct
 extern void pg_ha_find_rule(int family, const uint8 *address, const char *user, const char *database, bool tls,
 							PgHaRule *rule);
 
+extern const char *pg_ha_network_role(Port *port);
+
+/* The role that a client of this process has asked for. NULL on the Unix socket. */
+const char *
+pg_ha_network_role(Port *port)
+{
+	return port->raddr.addr.ss_family == AF_UNIX ? NULL : port->user_name;
+}
+
 /* The address has 4 bytes for AF_INET and 16 for AF_INET6. Must be called in a transaction. */
 void
 pg_ha_find_rule(int family, const uint8 *address, const char *user, const char *database, bool tls, PgHaRule *rule)

@@ -4,7 +4,7 @@
 //! dangle. So every child of the postmaster moves the rules to a context that stays. They take a few kilobytes.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, CString, c_char, c_int};
 use std::net::IpAddr;
 use std::ptr::null;
 use std::sync::atomic::AtomicU8;
@@ -43,6 +43,7 @@ unsafe extern "C-unwind" {
         tls: bool,
         rule: *mut Rule,
     );
+    fn pg_ha_network_role(port: *mut pg_sys::Port) -> *const c_char;
     fn load_hba() -> bool;
     fn load_ident() -> bool;
     fn check_usermap(
@@ -59,6 +60,16 @@ unsafe extern "C-unwind" {
 pub(crate) fn register() {
     // SAFETY: the handler is a function of a library that is never unloaded.
     unsafe { libc::pthread_atfork(None, None, Some(keep_rules)) };
+}
+
+/// The role as which a client logs in, unless it comes through the Unix socket.
+///
+/// # Safety
+/// `port` is that of this process, whose startup packet has been read.
+pub(super) unsafe fn network_role(port: *mut pg_sys::Port) -> Option<CString> {
+    // SAFETY: the caller's promise; the name is null or zero-terminated.
+    let name = unsafe { CStr::from_ptr(pg_ha_network_role(port).as_ref()?) };
+    Some(name.to_owned())
 }
 
 /// Runs in each new child process.

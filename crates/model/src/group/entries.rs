@@ -53,6 +53,12 @@ impl Entries {
         format!("member.{node}.{option}")
     }
 
+    /// Whether a key is that of this option, for any member.
+    pub fn is_member_key(key: &str, option: &str) -> bool {
+        let rest = key.strip_prefix("member.").and_then(|rest| rest.split_once('.'));
+        rest.is_some_and(|(_, name)| name == option)
+    }
+
     /// The value of an entry.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.values.get(key).map(String::as_str)

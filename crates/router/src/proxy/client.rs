@@ -152,6 +152,7 @@ impl Client {
             Eviction::Backend { pool, .. } | Eviction::Lapsed(pool) => {
                 (*pool == self.pool.id).then_some(ClientEvent::Recheck)
             }
+            Eviction::AllLapsed => Some(ClientEvent::Recheck),
         }
     }
 

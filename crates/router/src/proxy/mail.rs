@@ -57,6 +57,8 @@ pub(super) enum Eviction {
     Backend { pool: PoolId, last_user: u64 },
     /// The clients of this pool that could not log in again.
     Lapsed(PoolId),
+    /// The clients of all pools that could not log in again.
+    AllLapsed,
 }
 
 /// A message to an event loop.

@@ -19,7 +19,7 @@ use pg_ha_routing::{proxy_header, session};
 use super::backlog::Backlogs;
 use super::cancel::CancelKeys;
 use super::clear_password::ClearPasswords;
-use super::mail::{ClientEvent, MAILBOX, Mail};
+use super::mail::{ClientEvent, Eviction, MAILBOX, Mail};
 use super::peer::Address;
 use super::pool::{PoolLogin, PoolState};
 use crate::host::{Host, lock};
@@ -38,6 +38,8 @@ struct Tls {
 
 pub(super) struct Shared {
     pub(super) host: Arc<Host>,
+    /// The value of [`Config::late_rules`] for which the clients were last rechecked.
+    late_rules: AtomicU64,
     pub(super) backlogs: Backlogs,
     pub(super) cancel_keys: CancelKeys,
     pub(super) passwords: ClearPasswords,
@@ -67,6 +69,7 @@ impl Shared {
         }
         Ok(Shared {
             host,
+            late_rules: AtomicU64::new(0),
             backlogs: Backlogs::default(),
             cancel_keys: CancelKeys::default(),
             passwords: ClearPasswords::default(),
@@ -204,7 +207,11 @@ impl Shared {
 
     /// Applies the host's present settings and topology.
     pub(super) fn refresh(&self) {
-        self.reload(&self.host.config());
+        let config = self.host.config();
+        self.reload(&config);
+        if self.late_rules.swap(config.late_rules, Relaxed) != config.late_rules {
+            self.broadcast(|| Mail::Evict(Eviction::AllLapsed));
+        }
         let is_rerouted = self.with_state(|state| {
             // Read under the lock, so that the later of two callers applies the later topology.
             let (config, topology) = (self.host.config(), self.host.topology());

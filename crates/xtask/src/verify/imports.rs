@@ -104,7 +104,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
         &[
             BASE,
             &[CATALOG, CLOCK, CONFLICT, "group::databases", "router::monitor"],
-            &["group::access", "migration"],
+            &["group::access", "group::superusers", "migration"],
         ],
     ),
     ("logical::compare", &[BASE, &[CATALOG, CONFLICT, APPLY]]),
