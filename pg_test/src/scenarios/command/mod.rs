@@ -50,6 +50,7 @@ mod tls;
 mod unfinished;
 mod uninstall;
 mod upgrade;
+mod withdrawal;
 
 use crate::runner::scenario::Scenario;
 
@@ -79,6 +80,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     impostor::SCENARIOS,
     link_password::SCENARIOS,
     tls::SCENARIOS,
+    withdrawal::SCENARIOS,
     setup::SCENARIOS,
     night::SCENARIOS,
     stored_findings::SCENARIOS,
