@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use pg_ha_backup_policy::config::{Config, SAVED_CONFIGURATION};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
 use pg_ha_backup_policy::registry::coordinator::{self, Facts};
-use pg_ha_backup_policy::registry::{Job, Mark, Record, State, Task, newest_good, unusable};
+use pg_ha_backup_policy::registry::{Job, Mark, Record, State, Task, known_since, newest_good, unusable};
 use pg_ha_backup_policy::succession::{RETURN_MARK, UPGRADE_MARK};
 use pg_ha_model::{Lsn, Millis};
 use serde_json::json;
@@ -263,10 +263,12 @@ fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
             wal_start: registry.queue.wal_start,
             retention: config.retention,
             unusable,
+            known_since: known_since(&records),
         },
         Task::Expire => Action::Expire {
             retention: config.retention,
             unusable,
+            known_since: known_since(&records),
             newest_good: Some(newest_good(&records, &registry.audit(job.repo))),
             is_urgent: records.last().is_some_and(|record| record.state == State::Failed)
                 || bgworker::read(archive::last_error).is_ok_and(|error| error.is_some()),

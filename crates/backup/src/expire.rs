@@ -60,6 +60,7 @@ pub(crate) fn run(
     retention: i64,
     failed: &[String],
     newest_good: Option<i64>,
+    known_since: i64,
     is_urgent: bool,
 ) -> Result<Option<i64>> {
     let (backups, history) = (&store.list()?, &member.history);
@@ -67,7 +68,7 @@ pub(crate) fn run(
     let cutoff = process::now().saturating_sub(retention);
     let cutoff = keep_from()?.map_or(cutoff, |point| point.min(cutoff));
     let listed = store.archived()?;
-    let mut unusable = [failed, &survey::damaged(store, backups)?].concat();
+    let mut unusable = [failed, &survey::untrusted(store, backups, known_since)?].concat();
     let is_later = |backup: &&Backup| newest_good.is_some_and(|good| backup.finished_at > good);
     unusable.extend(backups.iter().filter(is_later).map(|backup| backup.label.clone()));
     // Given all backups, a driver may look inside only some.

@@ -133,11 +133,16 @@ fn perform(request: &Request) -> Result<Outcome> {
             wal_start,
             retention,
             unusable,
+            known_since,
         } => {
             require_own()?;
             let backups = &store.list()?;
             timeline::require_current(&*store, backups, history)?;
-            let unusable = &[unusable.clone(), survey::damaged(&*store, backups)?].concat();
+            let unusable = &[
+                unusable.clone(),
+                survey::untrusted(&*store, backups, *known_since)?,
+            ]
+            .concat();
             let order = Order {
                 member,
                 parent: Inventory {
@@ -161,10 +166,19 @@ fn perform(request: &Request) -> Result<Outcome> {
             retention,
             unusable,
             newest_good,
+            known_since,
             is_urgent,
         } => {
             require_own()?;
-            let trimmed_to = expire::run(&*store, member, *retention, unusable, *newest_good, *is_urgent)?;
+            let trimmed_to = expire::run(
+                &*store,
+                member,
+                *retention,
+                unusable,
+                *newest_good,
+                *known_since,
+                *is_urgent,
+            )?;
             let kept = store.list()?;
             Ok(Outcome::Expired {
                 oldest: trimmed_to.or(kept.iter().map(|backup| backup.finished_at).min()),

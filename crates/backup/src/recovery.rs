@@ -254,7 +254,7 @@ impl Recovery<'_> {
         Ok(backup)
     }
 
-    /// The backup with this label, or all that are whole.
+    /// The backup with this label, or all that are whole and sound.
     fn candidates(&self, label: Option<&str>) -> Result<Vec<Backup>> {
         let mut backups = self.store.restorable()?;
         if let Some(label) = label {
@@ -276,7 +276,14 @@ impl Recovery<'_> {
                 }
             }
         }
-        Ok(backups)
+        let (unsound, sound): (Vec<_>, Vec<_>) =
+            backups.into_iter().partition(|it| self.store.is_unsound(it));
+        if let Some(label) = label.filter(|_| sound.is_empty()) {
+            self.progress
+                .step(&format!("warning: backup {label} {}", survey::UNSOUND));
+            return Ok(unsound);
+        }
+        Ok(sound)
     }
 
     fn unpack(&self, backup: &Backup) -> Result<()> {

@@ -96,6 +96,12 @@ pub(crate) trait Store {
         Ok(Vec::new())
     }
 
+    /// Whether a backup is incremental, and may come from a server whose [WAL summaries](pg_ha_backup_policy::incremental)
+    /// bring deleted rows back.
+    fn is_unsound(&self, _backup: &Backup) -> bool {
+        false
+    }
+
     /// The finished backups.
     fn list(&self) -> Result<Vec<Backup>>;
 

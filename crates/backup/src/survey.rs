@@ -16,6 +16,10 @@ use crate::files::Temporary;
 use crate::store::Store;
 use crate::timeline;
 
+/// What is wrong with a backup that [`Store::is_unsound`].
+pub(crate) const UNSOUND: &str =
+    "is incremental, and its server may have had the fault that restores deleted rows";
+
 /// The part of the archive that must be there.
 pub(crate) struct Archive<'a> {
     pub(crate) history: &'a History,
@@ -38,6 +42,20 @@ pub(crate) fn damaged(store: &dyn Store, backups: &[Backup]) -> Result<Vec<Strin
         .filter(is_damaged)
         .map(|backup| backup.label.clone())
         .collect())
+}
+
+/// The labels of the listed backups that neither replace another nor serve as a parent: the [`damaged`], the unsound, and
+/// those from before [`known_since`](pg_ha_backup_policy::registry::known_since).
+pub(crate) fn untrusted(store: &dyn Store, backups: &[Backup], known_since: i64) -> Result<Vec<String>> {
+    let is_doubtful = |backup: &&Backup| backup.finished_at < known_since || store.is_unsound(backup);
+    let mut labels = damaged(store, backups)?;
+    labels.extend(
+        backups
+            .iter()
+            .filter(is_doubtful)
+            .map(|backup| backup.label.clone()),
+    );
+    Ok(labels)
 }
 
 pub(crate) fn run(store: &dyn Store, backups: &[Backup], archive: Option<&Archive<'_>>) -> Result<Survey> {
@@ -176,7 +194,7 @@ pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
             backup: backup.clone(),
             is_intact,
             reaches_end: archive.as_ref().map(|_| error.is_none() && !backup.has_wal),
-            error,
+            error: error.or_else(|| store.is_unsound(backup).then(|| format!("it {UNSOUND}"))),
         }
     };
     Ok(Contents {

@@ -74,6 +74,9 @@ pub enum Action {
         wal_start: u64,
         retention: i64,
         unusable: Vec<String>,
+        /// See [`known_since`](crate::registry::known_since).
+        #[serde(default)]
+        known_since: i64,
     },
     /// Removes what the retention no longer needs.
     Expire {
@@ -82,6 +85,9 @@ pub enum Action {
         /// No backup that ends later replaces another.
         #[serde(default)]
         newest_good: Option<i64>,
+        /// Nor does one that ends before [this](crate::registry::known_since).
+        #[serde(default)]
+        known_since: i64,
         /// The repository may be full. What lies between the oldest needed backup and its full backup then goes too.
         #[serde(default)]
         is_urgent: bool,

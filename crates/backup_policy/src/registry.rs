@@ -286,14 +286,23 @@ pub fn unusable(records: &[Record]) -> Vec<String> {
         .collect()
 }
 
+/// The end of the earliest backup among one repository's records. One that ends before was taken by another group, or before
+/// backups were turned off, and may have failed its verification.
+#[must_use]
+pub fn known_since(records: &[Record]) -> i64 {
+    let ends = records.iter().map(|record| record.finished_at);
+    ends.min().unwrap_or(i64::MAX)
+}
+
 /// The record to drop when there are too many. `records` are in the order of their ids. Each repository's oldest, newest
-/// and last verified good backup stay, since the status is derived from them.
+/// and last verified good backup stay, since the status is derived from them. So does its first record, for [`known_since`].
 #[must_use]
 pub fn least_useful(records: &[Record]) -> Option<i64> {
     let is_needed = |record: &Record| {
         let good = || (records.iter()).filter(|other| other.repo == record.repo && other.is_good());
         let verified = good().max_by_key(|other| other.verified);
-        [good().next(), good().next_back(), verified].contains(&Some(record))
+        let first = records.iter().find(|other| other.repo == record.repo);
+        [first, good().next(), good().next_back(), verified].contains(&Some(record))
     };
     let older = records.get(..records.len().saturating_sub(10))?;
     let mut candidates = older.iter().filter(|record| !is_needed(record));

@@ -175,6 +175,10 @@ impl Store for Directory {
         Ok(damaged.map(|backup| backup.label.clone()).collect())
     }
 
+    fn is_unsound(&self, backup: &Backup) -> bool {
+        base::is_unsound(self, backup)
+    }
+
     fn list(&self) -> Result<Vec<Backup>> {
         self.marker()?;
         base::list(self)

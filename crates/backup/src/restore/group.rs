@@ -173,7 +173,8 @@ impl Site {
         if !is_thorough {
             return Ok(None);
         }
-        let backups = store.restorable()?;
+        let mut backups = store.restorable()?;
+        backups.retain(|backup| !store.is_unsound(backup));
         let history = timeline::history(&*store, &backups, Some(timeline), None)?;
         let newest = plan::choose(&backups, &history, Target::End).map_err(timeline::no_backup)?;
         let archive = Archive {

@@ -108,6 +108,13 @@ fn follow_restore(config: &Config, queue: &mut Queue, facts: &Facts) {
     queue.jobs.retain(|job| job.task != Task::Verify);
     queue.verify_scheduled_at.take_if(|_| was_verifying);
     queue.jobs.iter_mut().for_each(restart);
+    // The target may precede the time at which backups were turned on. The archive has the restored history from its fork.
+    let fork = facts
+        .history
+        .past
+        .iter()
+        .rfind(|(past, _)| *past < facts.restored);
+    queue.wal_start = fork.map_or(queue.wal_start, |(_, lsn)| queue.wal_start.min(*lsn));
     if queue.request_backup(&job_order(config, &facts.audits)).is_some() {
         queue.restored = Some(facts.restored);
     }

@@ -172,5 +172,7 @@ pub(super) mod tests {
         records[3].state = State::Completed;
         records[2].repo = 2;
         assert_eq!(least_useful(&records), Some(4));
+        records[0].state = State::Expired;
+        assert_eq!(least_useful(&records), Some(4));
     }
 }

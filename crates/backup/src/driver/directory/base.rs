@@ -70,6 +70,11 @@ pub(super) fn is_damaged(directory: &Directory, backup: &Backup) -> bool {
     Some(files::size(&path).saturating_sub(files::size(&path.join(DESCRIPTION)))) < backup.bytes
 }
 
+/// See [`Store::is_unsound`](crate::store::Store::is_unsound).
+pub(super) fn is_unsound(directory: &Directory, backup: &Backup) -> bool {
+    backup.parent.is_some() && description(directory, &backup.label).is_ok_and(|it| !it.has_sound_summaries)
+}
+
 fn is_label(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
 }

@@ -358,6 +358,16 @@ fn an_expiry_leaves_the_records_of_other_repositories() {
 }
 
 #[test]
+fn a_backup_can_follow_a_restore_to_before_the_archive_was_configured() {
+    let mut group = Group::new(None);
+    group.queue.wal_start = 0x900;
+    group.facts.history = History::parse(9, "1 0/500");
+    group.facts.restored = 9;
+    group.run(1);
+    assert_eq!(group.queue.wal_start, 0x500);
+}
+
+#[test]
 fn a_restore_of_the_group_is_followed_by_one_backup() {
     let mut group = Group::new(None);
     group.records.push(record(1));
