@@ -8,9 +8,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
 
+use nix::errno::Errno;
 use nix::sys::signal::{self, SigHandler, Signal};
 use nix::sys::wait::{self, WaitStatus};
-use nix::unistd::{self, ForkResult, Pid, User};
+use nix::unistd::{self, AccessFlags, ForkResult, Pid, User};
 use serde::{Deserialize, Serialize};
 
 use super::root::{Request, Root};
@@ -18,6 +19,22 @@ use crate::host::machine;
 use crate::terminal::error::{Context, Error, Result};
 
 pub(crate) const DEFAULT_USER: &str = "postgres";
+
+/// The variables that name a place of the calling user's own. One that the new user cannot reach is unset, so that the default
+/// applies. Those that choose or verify a server are not among them.
+const OWN_PLACES: [&str; 11] = [
+    "TMPDIR",
+    "TMP",
+    "TEMP",
+    "TEMPDIR",
+    "XDG_RUNTIME_DIR",
+    "XDG_CACHE_HOME",
+    "XDG_CONFIG_HOME",
+    "XDG_DATA_HOME",
+    "XDG_STATE_HOME",
+    "SSH_AUTH_SOCK",
+    "PGPASSFILE",
+];
 
 /// In the child, the way to its parent.
 static PARENT: OnceLock<UnixStream> = OnceLock::new();
@@ -110,8 +127,24 @@ fn become_user(user: &User) -> Result<()> {
         std::env::set_var("HOME", &user.dir);
         std::env::set_var("USER", &user.name);
         std::env::set_var("LOGNAME", &user.name);
+        for name in OWN_PLACES.into_iter().filter(|name| is_out_of_reach(name)) {
+            std::env::remove_var(name);
+        }
     }
     Ok(())
+}
+
+/// Whether a variable names a directory that this user cannot write to, or a file that it cannot read.
+fn is_out_of_reach(variable: &str) -> bool {
+    let Some(path) = std::env::var_os(variable).map(std::path::PathBuf::from) else {
+        return false;
+    };
+    let rights = if path.is_dir() {
+        AccessFlags::W_OK | AccessFlags::X_OK
+    } else {
+        AccessFlags::R_OK
+    };
+    unistd::access(&path, rights) == Err(Errno::EACCES)
 }
 
 /// Answers until the child has ended. Returns its exit status.
