@@ -24,7 +24,7 @@ pub(crate) fn are_sound() -> bool {
     incremental::is_sound(server::running_version()) || injection::is_held!("sound_summaries")
 }
 
-fn are_written() -> bool {
+pub(super) fn are_written() -> bool {
     server::setting("summarize_wal").is_some_and(|value| value == "on")
 }
 

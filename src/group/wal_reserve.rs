@@ -3,7 +3,6 @@
 //! Only a running server archives. So one whose disk has filled for its archiver must be able to start again.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -15,13 +14,14 @@ use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 use serde_json::json;
 
+use super::{summaries, wal_space};
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::Report;
 use crate::pg::slot::holders;
 use crate::pg::thread::Job;
 use crate::pg::wal::files::archiver;
-use crate::pg::{disk, server, wal};
+use crate::pg::{compat, disk, server, wal};
 use crate::shmem;
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -36,9 +36,8 @@ fn wal_directory() -> PathBuf {
 
 /// In the state directory if that is on the same disk, since `pg_rewind` copies what is in `pg_wal`.
 fn path() -> PathBuf {
-    let device = |path: &PathBuf| fs::metadata(path).map(|found| found.dev()).ok();
     let (state, wal) = (state_dir::directory(), wal_directory());
-    if device(&state) == device(&wal) {
+    if disk::device(&state) == disk::device(&wal) {
         state
     } else {
         wal
@@ -134,7 +133,7 @@ impl Keeper {
         } else if is_refusing() && is_primary && is_due(&mut self.tried_at, RETRY_INTERVAL) {
             make_room(status.end.lsn, reserve.shortfall(file));
         } else if !is_primary && reserve.is_low() && is_due(&mut self.tried_at, RETRY_INTERVAL) {
-            remove_archived(status.checkpoint);
+            remove_archived(status.checkpoint, status.end.lsn);
         }
     }
 }
@@ -153,21 +152,25 @@ fn make_room(end: Lsn, shortfall: u64) {
     if oldest.is_some_and(is_removable) {
         wal::request_checkpoint();
     }
-    // The server makes a spare segment anew when it finds none. It may be about to open the next two.
-    let spare = statuses.into_keys().rev();
-    let spare =
-        spare.filter(|file| matches!(file, WalFile::Segment { number, .. } if *number > end.0 / size + 2));
-    for file in spare.take(shortfall.div_ceil(size) as usize) {
-        let _recycled_meanwhile = fs::remove_file(archiver::wal_path(file));
+    // The server makes a spare segment anew when it finds none. It opens one only under the lock.
+    let segments = statuses.into_keys().rev().filter_map(|file| match file {
+        WalFile::Segment { number, .. } if number > end.0 / size + 2 => Some((file, number)),
+        _ => None,
+    });
+    for (file, number) in segments.take(shortfall.div_ceil(size) as usize) {
+        let path = archiver::wal_path(file);
+        let _tried_again = wal::unless_writing(|last| (number > last + 2).then(|| fs::remove_file(&path)));
     }
 }
 
 /// Does on a standby what its next restartpoint would. That needs a new checkpoint record, which a full disk cannot take.
-fn remove_archived(redo: Lsn) {
-    let needed = holders::all()
-        .iter()
-        .map(|slot| slot.restart)
-        .fold(redo, Lsn::min);
+fn remove_archived(redo: Lsn, end: Lsn) {
+    let kept = Lsn(end
+        .0
+        .saturating_sub(wal_space::size_setting("wal_keep_size").unwrap_or(0)));
+    let summarized = summaries::are_written().then(compat::wal::summarizer_position);
+    let slots = holders::all().into_iter().map(|slot| slot.restart);
+    let needed = slots.chain(summarized).fold(redo.min(kept), Lsn::min);
     let first_needed = needed.0 / wal::segment_size();
     for (file, status) in archiver::files().unwrap_or_default() {
         let is_old = matches!(file, WalFile::Segment { number, .. } if number < first_needed);

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use pg_ha_failover::wal_space::Space;
@@ -30,6 +30,11 @@ pub(crate) fn space(path: &Path) -> io::Result<Space> {
         free: bytes(found.f_bavail),
         total: bytes(found.f_blocks),
     })
+}
+
+/// The device of the file system that a path is on, through symbolic links.
+pub(crate) fn device(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|found| found.dev())
 }
 
 /// Replaces a file by one that takes up so many bytes of the disk, or leaves it as it is.

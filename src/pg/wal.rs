@@ -129,6 +129,23 @@ fn inserted() -> Lsn {
     Lsn(unsafe { pg_sys::GetXLogInsertRecPtr() })
 }
 
+/// Runs `work` while a primary writes no WAL, unless it is doing so now. `work` gets the number of the last segment that is in
+/// use, and must not raise.
+pub(crate) fn unless_writing<R>(work: impl FnOnce(u64) -> R) -> Option<R> {
+    /// WALWriteLock of storage/lwlocknames.h, in all supported versions.
+    const WAL_WRITE_LOCK: usize = 8;
+    // SAFETY: the array of individual locks is in shared memory and has this element. The lock is released here, or by
+    // the exit of the process.
+    unsafe {
+        let lock = &raw mut (*pg_sys::MainLWLockArray.add(WAL_WRITE_LOCK)).lock;
+        pg_sys::LWLockConditionalAcquire(lock, pg_sys::LWLockMode::LW_EXCLUSIVE).then(|| {
+            let result = work(inserted().0 / segment_size());
+            pg_sys::LWLockRelease(lock);
+            result
+        })
+    }
+}
+
 /// Where the last record of a primary's WAL ends. [`inserted`] is where the next one begins: behind the head of a page, where
 /// that one comes first on it, and there is nothing to flush there.
 pub(crate) fn end_of_records() -> u64 {
