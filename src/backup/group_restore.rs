@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use pg_ha_backup_policy::group_restore::{AWAITED_ENTRY, OWNER_ENTRY, Position, Standing, Step};
+use pg_ha_backup_policy::group_restore::{AWAITED_ENTRY, Holdings, OWNER_ENTRY, Position, Standing, Step};
 use pg_ha_backup_policy::registry::Mark;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::registry::Registry;
+use crate::group::rejoin::places;
+use crate::group::slot_sync::physical::is_internal;
 use crate::node::entries;
+use crate::pg::compat::slot;
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::spi;
 use crate::shmem;
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, QUORUM_TIMEOUT, Request, unreadable};
 
@@ -25,11 +29,16 @@ pub(crate) fn take(step: Option<Value>) -> SqlResult<Value> {
             .hint("Use \"pg_ha restore --group\" of the server's release.")
     })?;
     let mut mark = None;
+    let mut holdings = Holdings::default();
     let has_succeeded = match step {
         None => true,
         Some(Step::Mark) => {
             mark = await_mark()?;
             mark.is_some()
+        }
+        Some(Step::Survey) => {
+            holdings = survey()?;
+            true
         }
         Some(Step::Inherit(owner)) => entries::set(OWNER_ENTRY, Some(&owner)).map(|()| true)?,
         Some(Step::Await(options)) => {
@@ -41,9 +50,20 @@ pub(crate) fn take(step: Option<Value>) -> SqlResult<Value> {
     Ok(json!(Standing {
         has_succeeded,
         mark,
+        holdings,
         repository: Registry::load().config.map(|config| config.repository),
         ..serde_json::from_value(standing).map_err(unreadable)?
     }))
+}
+
+fn survey() -> SqlResult<Holdings> {
+    let sql = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary";
+    let mut slots = spi::read(sql, &[], |row| row.get::<String>(1))?;
+    slots.retain(|name| !is_internal(name) && !slot::is_reserved(name.as_bytes()));
+    Ok(Holdings {
+        places: places::all(),
+        slots,
+    })
 }
 
 /// None if no primary has answered.

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use pg_ha_backup_policy::config::{BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
+use pg_ha_backup_policy::config::{self, BINDIR_VARIABLE, Driver, PROGRAM, Repository, STATE_VARIABLE};
 use pg_ha_backup_policy::group_restore::OWNER_ENTRY;
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, OwnWal, Request};
 use pg_ha_model::uid;
@@ -39,11 +39,17 @@ const FILE_SETTINGS: [&str; 7] = [
     "ssl_dh_params_file",
 ];
 
-/// Publishes the directories that `archive_command` refers to. Called in a postmaster that starts.
+/// Publishes the directories that `archive_command` refers to, and confines a restore's isolated server. Called in a postmaster
+/// that starts.
 pub(crate) fn publish_environment() {
     let program = server::own_program();
     subprocess::set_environment(BINDIR_VARIABLE, program.parent().unwrap_or(&program));
     subprocess::set_environment(STATE_VARIABLE, &state_dir::directory());
+    // Only the isolated server of a restore is started with this variable.
+    if let Some(directory) = std::env::var_os(config::TABLESPACES_VARIABLE) {
+        subprocess::set_environment(config::CONFINED_VARIABLE, directory.as_ref());
+        wal::tablespace_redo::relocate(directory.into());
+    }
 }
 
 /// The connection string of the local node, and the uid of the node that created its group.

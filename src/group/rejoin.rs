@@ -12,6 +12,7 @@ mod diverged_wal;
 pub(crate) mod journal;
 pub(crate) mod obstacles;
 pub(super) mod pgdata;
+pub(crate) mod places;
 pub(crate) mod report;
 pub(crate) mod restored_copy;
 mod rewind;
@@ -188,13 +189,19 @@ fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> 
     }
 }
 
-/// Takes a new base backup. The old data are not touched until it is complete.
+/// Takes a new base backup. The old data are not touched until it is complete, unless a restore has abandoned them.
 fn reclone(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> {
     match basebackup::take_backup(supervisor, &rejoin.source.name, &rejoin.source.dsn) {
         Ok(output) => {
             diverged_wal::save(diverged_wal::fork_from(&CLONE.path()));
             report_reclone(&rejoin.source.name, &output);
             advance(rejoin, RejoinStep::Removing)?;
+            Ok(true)
+        }
+        // The old data are of no use to the group, and may go first, as those of an interrupted rewind do.
+        Err(error) if error.is_out_of_space() && restored_copy::has_abandoned_data() => {
+            CLONE.discard().map_err(io_error("remove", &CLONE.path()))?;
+            advance(rejoin, RejoinStep::Rewinding)?;
             Ok(true)
         }
         Err(error) => retry_or_give_up(supervisor, rejoin, "a base backup", &error),

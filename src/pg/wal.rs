@@ -4,6 +4,7 @@
 mod feedback;
 pub(crate) mod files;
 pub(crate) mod records;
+pub(crate) mod tablespace_redo;
 pub(crate) mod torn_record;
 
 use std::cell::Cell;

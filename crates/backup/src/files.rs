@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use fs_err as fs;
+use pg_ha_backup_policy::group_restore;
+use pg_ha_backup_policy::room::Sizes;
 use pg_ha_durable as durable;
 
 use crate::error::{Context, Error, Result};
@@ -144,6 +146,38 @@ pub(crate) fn size(path: &Path) -> u64 {
         }
         found => found.map_or(0, |found| found.len()),
     }
+}
+
+/// The sizes of a data directory's subdirectories, and of each of its tablespaces, by their paths within it.
+pub(crate) fn sizes(data: &Path) -> Sizes {
+    let below = |directory: &str| names(&data.join(directory)).unwrap_or_default().into_iter();
+    let apart = ["pg_tblspc", group_restore::DIRECTORY];
+    let directories = below("").filter(|name| is_of_postgres(name) && !apart.contains(&name.as_str()));
+    let mut sizes = Sizes::from_iter(directories.map(|name| (name.clone(), size(&data.join(name)))));
+    for tablespace in below("pg_tblspc").map(|oid| format!("pg_tblspc/{oid}")) {
+        // A location may have the data from before an earlier restore, too.
+        let versions = below(&tablespace).filter(|name| name.starts_with("PG_"));
+        let bytes = versions
+            .map(|name| size(&data.join(&tablespace).join(name)))
+            .sum();
+        sizes.insert(tablespace, bytes);
+    }
+    sizes
+}
+
+/// The size of a server's tables and indexes.
+pub(crate) fn data_size(data: &Path) -> u64 {
+    let is_data = |name: &String| matches!(&**name, "base" | "global") || name.starts_with("pg_tblspc/");
+    sizes(data)
+        .iter()
+        .filter(|(name, _)| is_data(name))
+        .map(|(_, bytes)| bytes)
+        .sum()
+}
+
+/// Whether a server writes into a directory of this name in its data directory. `pg_log` is only a custom.
+pub(crate) fn is_of_postgres(name: &str) -> bool {
+    matches!(name, "base" | "global") || name.starts_with("pg_") && name != "pg_log"
 }
 
 /// A private directory that is removed with this value.

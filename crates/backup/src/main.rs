@@ -17,6 +17,7 @@ mod process;
 mod progress;
 mod recovery;
 mod restore;
+mod room;
 mod store;
 mod survey;
 mod timeline;

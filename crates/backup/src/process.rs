@@ -1,5 +1,6 @@
 //! Child processes, PostgreSQL's programs, and the signals that end this program.
 
+use std::ffi::OsStr;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -9,12 +10,13 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{self, Signal};
-use nix::unistd::Pid;
+use nix::unistd::{AccessFlags, Pid, access};
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
 use pg_ha_backup_policy::time;
 use pg_ha_watchdog::Watchdog;
 
 use crate::error::{Context, Error, Result};
+use crate::room;
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -23,11 +25,12 @@ pub(crate) fn catch_signals() -> Result<()> {
     Ok(ctrlc::set_handler(|| INTERRUPTED.store(true, Ordering::Relaxed))?)
 }
 
+/// Fails after a signal, or if a watched volume has no [room](room::check) left.
 pub(crate) fn check_interrupt() -> Result<()> {
     if INTERRUPTED.load(Ordering::Relaxed) {
         Err(Error::new("interrupted by a signal"))
     } else {
-        Ok(())
+        room::check()
     }
 }
 
@@ -53,9 +56,18 @@ pub(crate) fn bindir() -> PathBuf {
     named.or_else(own).unwrap_or_default()
 }
 
+/// A program that runs in the current directory, unless this user cannot enter that. It may be root's home.
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    if !std::env::current_dir().is_ok_and(|current| access(&current, AccessFlags::X_OK).is_ok()) {
+        command.current_dir("/");
+    }
+    command
+}
+
 /// A program of PostgreSQL's, with messages in English, since some are parsed.
 pub(crate) fn postgres(program: &str) -> Command {
-    let mut command = Command::new(bindir().join(program));
+    let mut command = command(bindir().join(program));
     command.env("LC_ALL", "C");
     command
 }
@@ -151,7 +163,7 @@ impl Guard {
                 return Ok(status);
             }
             thread::sleep(
-                (started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(50)),
+                (started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(10)),
             );
         }
     }

@@ -8,7 +8,7 @@ pub(crate) mod successor;
 
 use std::cell::RefCell;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use fs_err as fs;
 use pg_ha_backup_policy::config::{self, Repository};
@@ -31,7 +31,7 @@ use crate::files::{self, Temporary};
 use crate::progress::Progress;
 use crate::store::{Destination, Store};
 use crate::timeline::{self, no_backup};
-use crate::{config_files, process, survey};
+use crate::{config_files, process, room, survey};
 
 /// If a driver cannot name its newest segment, a recovery looks this many segments past its end for a gap.
 const LOOKAHEAD: u64 = 8;
@@ -48,13 +48,11 @@ pub(crate) struct Recovery<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) destination: &'a Destination,
     pub(crate) log: &'a Path,
-    /// A verification, which may write nowhere but in its destination.
+    /// A verification, which runs DDL on its result.
     pub(crate) is_trial: bool,
     /// Sharded data are recovered to a restore point of their cluster, and to no other target.
     pub(crate) stops_at_points: bool,
     pub(crate) progress: &'a Progress,
-    /// The tablespaces that the WAL creates at their original locations, which were unused.
-    pub(crate) replayed_tablespaces: RefCell<Vec<(u32, PathBuf)>>,
     /// Set if the result is to go on as the group.
     pub(crate) successor: Option<&'a Successor>,
 }
@@ -142,11 +140,10 @@ impl Recovery<'_> {
             self.require_later_wal(&source)?;
         }
         let backup = self.provide(&source, target)?;
-        if !needs_point() {
-            match self.replay(&source, backup, target, self.stops_at_points)? {
-                Some(recovered) => return Ok(recovered),
-                None => self.remove_replayed_tablespaces()?,
-            }
+        if !needs_point()
+            && let Some(recovered) = self.replay(&source, backup, target, self.stops_at_points)?
+        {
+            return Ok(recovered);
         }
         let wanted = match goal {
             Goal::Target(Target::End) => Wanted::Last,
@@ -293,6 +290,8 @@ impl Recovery<'_> {
             .step(&format!("restoring backup {label} of {finished}"));
         files::empty(data)?;
         files::empty(tablespaces)?;
+        room::claim(data, 0)?;
+        room::claim(tablespaces, 0)?;
         self.store.extract(backup, self.destination, self.progress)?;
         fs::set_permissions(data, std::fs::Permissions::from_mode(0o700))?;
         process::require_major_version(fs::read_to_string(data.join("PG_VERSION"))?.trim().parse()?)?;
@@ -305,14 +304,31 @@ impl Recovery<'_> {
             .lines()
             .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()));
         let own = [fs::canonicalize(data).ok(), fs::canonicalize(tablespaces).ok()];
+        let is_own = |path: &Path| own.iter().flatten().any(|own| path.starts_with(own));
         for oid in files::names(&data.join("pg_tblspc"))?.into_iter().chain(mapped) {
             let location = fs::canonicalize(data.join("pg_tblspc").join(&oid));
-            if !location.is_ok_and(|location| own.iter().flatten().any(|own| location.starts_with(own))) {
+            if !location.is_ok_and(|location| is_own(&location)) {
                 let message = format!(
                     "tablespace {oid} was not restored below \"{}\"",
                     tablespaces.display()
                 );
                 return Err(Error::new(message));
+            }
+        }
+        // A tool may restore the link to the volume on which the original has its WAL.
+        let wal = data.join("pg_wal");
+        if wal.is_symlink() && !fs::canonicalize(&wal).is_ok_and(|target| is_own(&target)) {
+            files::remove(&wal)?;
+            files::create_private(&wal)?;
+        }
+        for name in files::names(data)?
+            .iter()
+            .filter(|name| files::is_of_postgres(name))
+        {
+            let target = fs::canonicalize(data.join(name));
+            if let Some(target) = target.ok().filter(|target| target.is_dir() && !is_own(target)) {
+                let message = format!("\"{name}\" was restored as a link to \"{}\"", target.display());
+                return Err(Error::new(message).hint("Make the backup tool restore it as a directory."));
             }
         }
         for name in [
@@ -326,19 +342,6 @@ impl Recovery<'_> {
             files::remove(&data.join(name))?;
         }
         config_files::install(data)
-    }
-
-    /// Removes what the replay has written outside the destination. It would make the next restore fail.
-    pub(crate) fn remove_replayed_tablespaces(&self) -> Result<()> {
-        for (oid, location) in self.replayed_tablespaces.take() {
-            let link = fs::read_link(self.destination.data.join(format!("pg_tblspc/{oid}")));
-            if link.is_ok_and(|link| link == location) {
-                let names = files::names(&location)?;
-                let mut own = names.iter().filter(|name| name.starts_with("PG_"));
-                own.try_for_each(|name| files::remove(&location.join(name)))?;
-            }
-        }
-        Ok(())
     }
 
     /// The position of a restore point. Reads the WAL after the newest backup first, and then further back.
@@ -387,7 +390,8 @@ impl Recovery<'_> {
         mut target: Target,
         avoids_labels: bool,
     ) -> Result<Option<Recovered>> {
-        let (data, history) = (&self.destination.data, source.history.clone());
+        let Destination { data, tablespaces } = self.destination;
+        let history = source.history.clone();
         source.unpacked.take();
         // The WAL may make the data sharded, and a trial runs DDL on them.
         if self.is_trial && server::has_citus(&server::libraries(data)) {
@@ -404,8 +408,6 @@ impl Recovery<'_> {
             start_lsn: backup.start_lsn,
             search: Search::new(target, backup.stop_lsn, size),
             stop_before: None,
-            tablespaces: Vec::new(),
-            is_trial: self.is_trial,
             avoids_labels,
             has_label: false,
             is_history_complete: newest.is_some_and(|newest| newest.timeline >= history.timeline),
@@ -441,12 +443,11 @@ impl Recovery<'_> {
                 (None, Target::End) => {}
             }
             journal.save(private.path())?;
-            let started = Server::start(data, self.log, &control, &settings, || {
+            let started = Server::start(data, Some(tablespaces), self.log, &control, &settings, || {
                 let describe = || Journal::load(private.path()).map(|journal| journal.describe(newest));
                 self.progress.update(|| describe().unwrap_or_default());
             });
             journal = Journal::load(private.path())?;
-            self.replayed_tablespaces.replace(journal.tablespaces.clone());
             process::check_interrupt()?;
             if journal.has_label {
                 return Ok(None);

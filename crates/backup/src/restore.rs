@@ -10,12 +10,11 @@ mod sharded;
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::{AmbiguousOffset, TimeZone};
-use pg_ha_backup_policy::config::Driver;
+use pg_ha_backup_policy::config::{Driver, NO_WORKERS};
 use pg_ha_backup_policy::plan::Target;
 use pg_ha_backup_policy::time::{self, SECOND, Written};
 use pg_ha_model::text::shell_word;
@@ -29,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::recovery::server::{self, Server};
 use crate::recovery::{Goal, Recovery};
-use crate::{choice, config_files, driver, files, locate, process};
+use crate::{choice, config_files, driver, files, locate, process, room};
 
 const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 
@@ -166,11 +165,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         is_trial: false,
         stops_at_points: !options.this_group_only,
         progress: &progress,
-        replayed_tablespaces: Default::default(),
         successor: founder.as_ref().map(|founder| &founder.successor),
     };
-    let restored = recover(&recovery, &goal, options, &data, founder.as_ref()).map_err(|mut error| {
-        let _best_effort = recovery.remove_replayed_tablespaces();
+    let restored = recover(&recovery, &goal, options, &data, founder.as_ref());
+    let shortage = room::release().err();
+    let restored = restored.map_err(|mut error| {
+        if let Some(shortage) = shortage {
+            return shortage;
+        }
         if let Some(other) = others.first() {
             let advice = format!("If this repository is damaged, pass --repo {other}.");
             error.hint = Some(
@@ -364,7 +366,7 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
         ..
     } = restored;
     let pg_ctl = || {
-        let mut command = Command::new(process::bindir().join("pg_ctl"));
+        let mut command = process::command(process::bindir().join("pg_ctl"));
         command.args(["start", "--wait", "--silent", "--timeout=3600", "--pgdata"]);
         command.arg(data).arg("--log").arg(log);
         command
@@ -392,7 +394,12 @@ fn start(data: &Path, log: &Path, restored: &Restored, cluster: Option<&debian::
     };
     println!("Its superuser is \"{superuser}\", and {files}.");
     println!(
-        "Group settings such as sync_strict, and parameters set after the base backup, are not restored."
+        "Replication slots, group settings such as sync_strict, and parameters set after the base backup are not restored."
+    );
+    println!(
+        "It runs no background workers, since jobs such as pg_cron's may reach the original. They start with \"pg_ha init\", \
+         or with ALTER SYSTEM RESET {} and a restart.",
+        NO_WORKERS.0
     );
     if let Some(copy) = sharded {
         println!("{}", copy.advice(data).join("\n"));

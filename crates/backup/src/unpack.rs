@@ -54,7 +54,6 @@ pub(crate) fn run(options: Options) -> Result<String> {
         is_trial: false,
         stops_at_points: false,
         progress: &Progress::new(false),
-        replayed_tablespaces: Default::default(),
         successor: None,
     };
     recovery.unpack_newest().inspect_err(|_| {

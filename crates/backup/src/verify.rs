@@ -8,11 +8,11 @@ use pg_ha_backup_policy::restore_point::SHARDED_FILE;
 
 use crate::error::{Context, Error, Result};
 use crate::files::{self, Temporary};
-use crate::progress::{Progress, megabytes};
+use crate::progress::Progress;
 use crate::recovery::server::Server;
 use crate::recovery::{Goal, Recovery};
-use crate::store::Destination;
-use crate::{driver, process};
+use crate::store::{Destination, Store};
+use crate::{driver, process, room};
 
 /// Without a target it replays to the backup's end.
 pub(crate) fn run(
@@ -29,29 +29,44 @@ pub(crate) fn run(
     }
     // The restore says what is wrong with a backup that cannot be read.
     let extra = store.scratch_bytes(label).unwrap_or(0);
-    let scratch = match prepare(scratch, Path::new(&request.member.data_directory), extra) {
-        Ok(scratch) => scratch,
-        Err(Error { message, .. }) => {
-            return Ok(Outcome::Prevented(format!(
-                "{message}; check ha.backup_verify_directory"
-            )));
-        }
+    let size = files::data_size(Path::new(&request.member.data_directory));
+    let prevented =
+        |error: Error| Outcome::Prevented(format!("{}; check ha.backup_verify_directory", error.message));
+    let _removed_afterwards = match files::remove(scratch).and_then(|()| Temporary::at(scratch.to_owned())) {
+        Ok(directory) => directory,
+        Err(error) => return Ok(prevented(error)),
     };
+    let checked = room::claim(scratch, size + size / 4 + extra)
+        .and_then(|()| check(request, &*store, label, target, scratch, progress));
+    // Nor does a lack of room.
+    match room::release() {
+        Err(shortage) if checked.is_err() => Ok(prevented(shortage)),
+        _ => checked,
+    }
+}
+
+fn check(
+    request: &Request,
+    store: &dyn Store,
+    label: &str,
+    target: Option<(u32, u64)>,
+    scratch: &Path,
+    progress: &Progress,
+) -> Result<Outcome> {
     let destination = Destination {
-        data: scratch.path().join("data"),
-        tablespaces: scratch.path().join("tablespaces"),
+        data: scratch.join("data"),
+        tablespaces: scratch.join("tablespaces"),
     };
     files::create_private(&destination.data)?;
     let started = process::now();
     let recovery = Recovery {
         repository: &request.repository,
-        store: &*store,
+        store,
         destination: &destination,
-        log: &scratch.path().join("log"),
+        log: &scratch.join("log"),
         is_trial: true,
         stops_at_points: false,
         progress,
-        replayed_tablespaces: Default::default(),
         successor: None,
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
@@ -89,25 +104,4 @@ fn roll_back_prepared(server: &Server) -> Result<()> {
         server.query(database, statement)?;
     }
     Ok(())
-}
-
-/// Creates the scratch directory. It is often on the member's own disk, which must not fill up.
-fn prepare(scratch: &Path, data: &Path, extra: u64) -> Result<Temporary> {
-    files::remove(scratch)?;
-    let directory = Temporary::at(scratch.to_owned())?;
-    let size: u64 = ["base", "global", "pg_tblspc"]
-        .iter()
-        .map(|name| files::size(&data.join(name)))
-        .sum();
-    let needed = size + size / 4 + extra + (128 << 20);
-    let disk = nix::sys::statvfs::statvfs(scratch)?;
-    #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
-    let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());
-    if free >= needed {
-        return Ok(directory);
-    }
-    let (path, free, needed) = (scratch.display(), megabytes(free), megabytes(needed));
-    Err(Error::new(format!(
-        "scratch directory \"{path}\" has {free} free, but a restore needs {needed}"
-    )))
 }

@@ -17,6 +17,14 @@ pub const BINDIR_VARIABLE: &str = "PG_HA_BINDIR";
 /// The environment variable with the member's state directory.
 pub const STATE_VARIABLE: &str = "PG_HA_STATE_DIRECTORY";
 
+/// The environment variable with the directory below which an isolated server creates the tablespaces of its WAL.
+pub const TABLESPACES_VARIABLE: &str = "PG_HA_RECOVERY_TABLESPACES";
+/// The environment variable by which that server's library tells its `restore_command` that it does so.
+pub const CONFINED_VARIABLE: &str = "PG_HA_RECOVERY_CONFINED";
+
+/// The setting that keeps a restored server from running background workers, at the end of its `postgresql.auto.conf`.
+pub const NO_WORKERS: (&str, &str) = ("max_worker_processes", "0");
+
 /// The file in which the program leaves the name of the last file that it could not archive and, on the next line, the
 /// reason. PostgreSQL keeps only the name.
 pub const ARCHIVE_ERROR_FILE: &str = "archive-error";

@@ -7,6 +7,8 @@ use pg_ha_model::Lsn;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Driver, Repository};
+use crate::objects::Object;
+use crate::room::{Place, Sizes};
 use crate::time::{self, Written};
 
 /// Holds the restored copy and the former data, in the data directory and in each tablespace location. So both are moved by
@@ -60,6 +62,16 @@ pub enum Step {
     Inherit(String),
     /// Sets [`AWAITED_ENTRY`].
     Await(Vec<MemberOption>),
+    /// Fills in [`Standing::holdings`].
+    Survey,
+}
+
+/// What a member has for itself, and a restore needs or ends.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holdings {
+    pub places: Vec<Place>,
+    /// The physical slots of other tools.
+    pub slots: Vec<String>,
 }
 
 /// A timeline and a position on it.
@@ -95,6 +107,9 @@ pub struct Standing {
     pub repository: Option<Repository>,
     /// The group has been through an upgrade in place.
     pub was_upgraded: bool,
+    /// Empty, except after [`Step::Survey`].
+    #[serde(default)]
+    pub holdings: Holdings,
 }
 
 /// The user's choice of a backup and a target, with the names of the options.
@@ -176,6 +191,11 @@ pub struct Prepared {
     pub last_transaction: Option<String>,
     /// PostgreSQL's own subscriptions, which were enabled at the target.
     pub subscriptions: Vec<String>,
+    /// The program of `Release::PREVIOUS` gives neither this nor the next.
+    #[serde(default)]
+    pub sizes: Sizes,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<Object>,
 }
 
 /// What a restored server tells of a group that has lost every member.

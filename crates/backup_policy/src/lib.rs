@@ -8,6 +8,8 @@
 //! - [`plan`]: retention, and the choice of a backup for a recovery target.
 //! - [`restore_point`]: the points to which all groups of a sharded cluster are restored.
 //! - [`group_restore`]: the steps and files of a restore of the whole group.
+//! - [`objects`]: what such a restore ends or revives.
+//! - [`room`]: the free space that a restore leaves, and needs.
 //! - [`succession`]: the locations before and after upgrades in place.
 //! - [`wal`], [`scan`]: timelines, file names, and the few WAL records that a restore must know.
 //! - [`stop`]: the record before which a recovery ends.
@@ -20,9 +22,11 @@ pub mod config;
 pub mod group_restore;
 pub mod incremental;
 pub mod job;
+pub mod objects;
 pub mod plan;
 pub mod registry;
 pub mod restore_point;
+pub mod room;
 pub mod scan;
 pub mod schedule;
 pub mod stop;

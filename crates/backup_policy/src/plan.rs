@@ -235,11 +235,11 @@ pub(crate) mod tests {
                 .map(|backup| backup.stop_lsn)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(expired(19, &[]), []);
+        assert_eq!(expired(19, &[]), [0; 0]);
         assert_eq!(expired(39, &[]), [10]);
         assert_eq!(expired(1000, &[]), [30, 22, 20, 10]);
         assert_eq!(expired(1000, &["40"]), [10]);
-        assert_eq!(expired(1000, &["40", "20"]), []);
+        assert_eq!(expired(1000, &["40", "20"]), [0; 0]);
     }
 
     #[test]
@@ -256,7 +256,7 @@ pub(crate) mod tests {
         };
         assert_eq!(superfluous(21, &["20", "22"]), [20]);
         assert_eq!(superfluous(99, &["20", "22"]), [20, 22]);
-        assert_eq!(superfluous(99, &["10", "20", "22"]), []);
+        assert_eq!(superfluous(99, &["10", "20", "22"]), [0; 0]);
     }
 
     #[test]

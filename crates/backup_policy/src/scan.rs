@@ -34,8 +34,6 @@ pub enum Record {
     Irreversible,
     /// `pg_create_restore_point()`, with its name and time.
     RestorePoint { name: Vec<u8>, time: i64 },
-    /// `CREATE TABLESPACE`.
-    Tablespace { oid: u32, path: Vec<u8> },
 }
 
 /// Reads consecutive segments.
@@ -97,12 +95,6 @@ impl Scanner {
         }
     }
 
-    /// Whether the last segment ended within a record that may create a tablespace.
-    #[must_use]
-    pub fn may_be_in_tablespace_record(&self) -> bool {
-        self.remaining > 0 && self.head.get(17).is_none_or(|manager| *manager == RM_TABLESPACE)
-    }
-
     /// None at the end of the WAL.
     fn read_page(
         &mut self,
@@ -154,13 +146,6 @@ fn decode(record: &[u8]) -> Option<Record> {
             name: text(main_data(record)?.get(8..)?),
             time: time(0)?,
         }),
-        (RM_TABLESPACE, 0x00) => {
-            let data = main_data(record)?;
-            Some(Record::Tablespace {
-                oid: u32::from_ne_bytes(bytes(data, 0)?),
-                path: text(data.get(4..)?),
-            })
-        }
         _ => None,
     }
 }
@@ -230,11 +215,11 @@ mod tests {
             let (mut records, mut wanted) = (Vec::new(), Vec::new());
             for filler in fillers {
                 records.push(record(10, 0, &vec![0xFF; filler]));
-                records.push(record(RM_TABLESPACE, 0, &[&7u32.to_ne_bytes()[..], b"/ts\0"].concat()));
+                records.push(record(RM_XLOG, 0x70, &[&7i64.to_ne_bytes()[..], b"point\0"].concat()));
                 records.push(record(RM_XACT, 0x80, &5i64.to_ne_bytes()));
                 records.push(record(RM_HEAP, 0x70, &[0; 2]));
                 records.push(record(RM_XACT, 0x10, &[&[0; 16][..], &6i64.to_ne_bytes()].concat()));
-                wanted.push(Record::Tablespace { oid: 7, path: b"/ts".to_vec() });
+                wanted.push(Record::RestorePoint { name: b"point".to_vec(), time: PgTimestamp(7).unix_micros() });
                 wanted.push(Record::Commit(PgTimestamp(5).unix_micros()));
                 wanted.extend([Record::Irreversible, Record::Prepare(PgTimestamp(6).unix_micros())]);
             }

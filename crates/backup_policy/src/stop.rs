@@ -96,15 +96,6 @@ impl Search {
             Target::Lsn(target) => lsn <= target,
         }
     }
-
-    /// The position behind which nothing is replayed, as far as it is known.
-    #[must_use]
-    pub fn limit(&self) -> u64 {
-        match (self.stop, self.target) {
-            (Some(Stop::Regular(lsn) | Stop::Before(lsn)), _) | (None, Target::Lsn(lsn)) => lsn,
-            (None, _) => u64::MAX,
-        }
-    }
 }
 
 #[cfg(test)]

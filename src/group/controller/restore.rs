@@ -24,7 +24,7 @@ pub(super) fn timeline(state: &GroupState) -> u32 {
 
 pub(super) fn plan(core: &MemberLoop, step: Step) -> Result<Plan, RequestError> {
     let command = match step {
-        Step::Mark | Step::Inherit(_) | Step::Await(_) => {
+        Step::Mark | Step::Inherit(_) | Step::Await(_) | Step::Survey => {
             return Err(RequestError::new("XX000", "that step is the session's"));
         }
         Step::Prepare(number) => RestoreCommand::Prepare { number },

@@ -13,11 +13,12 @@ use pg_ha_model::{Lsn, Timeline};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
-use super::journal;
+use super::{journal, restored_copy};
 use crate::guc;
 use crate::node::events::{self, Severity};
+use crate::node::state_dir;
 use crate::pg::error::Report;
-use crate::pg::{server, wal};
+use crate::pg::{disk, server, wal};
 
 /// The segments that were saved.
 struct SavedWal {
@@ -48,6 +49,10 @@ pub(super) fn fork_from(other: &Path) -> Option<WalEnd> {
 
 /// Saves the WAL after the fork or, if that is unknown, after the last checkpoint. A failure does not stop the rejoin.
 pub(super) fn save(fork: Option<WalEnd>) {
+    // The archive has that WAL, and the restored data may need its room.
+    if restored_copy::has_abandoned_data() {
+        return;
+    }
     let limit = guc::discarded_wal_max_bytes();
     let last_checkpoint = || {
         let checkpoint = wal::checkpoint()?;
@@ -73,7 +78,7 @@ pub(super) fn save(fork: Option<WalEnd>) {
             if saved.left_out > 0 {
                 severity = Severity::Warning;
                 message.push_str(&format!(
-                    "; the remaining {} MB exceeded \"ha.discarded_wal_max_size\"",
+                    "; the remaining {} MB exceeded \"ha.discarded_wal_max_size\" or half the free space",
                     saved.left_out >> 20
                 ));
             }
@@ -114,7 +119,9 @@ fn copy(from: WalEnd, limit: u64) -> io::Result<SavedWal> {
     let size =
         |segments: &[(Segment, PathBuf)]| segments.iter().map(|(segment, _)| segment.size).sum::<u64>();
     let all = size(&found);
-    while size(&found) > limit {
+    // The voter and the rejoin need the rest of the volume.
+    let room = disk::space(&state_dir::directory())?.free / 2;
+    while size(&found) > limit.min(room) {
         found.pop();
     }
     let bytes = size(&found);

@@ -8,18 +8,21 @@ use fs_err as fs;
 use pg_ha_backup_policy::group_restore::{READY_FILE, Readiness, former_data};
 use pg_ha_failover::slots::archive::Watermark;
 use pg_ha_model::Timeline;
+use pg_ha_model::group::Restored;
+use pg_ha_model::wal::SegmentName;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
-use super::pgdata::{self, BACKUP_FILES, CONTROL_FILE, DIRECTORIES, TABLESPACES};
+use super::pgdata::{self, BACKUP_FILES, CONTROL_FILE, DIRECTORIES, TABLESPACES, WAL};
 use super::staging::{CLONE, RESTORED, REWIND, link_if_missing, merge};
 use super::{bridge_slot, io_error, journal, log, make_standby};
 use crate::group::archive::state::ArchiveState;
 use crate::group::restart::{self, BlockedShutdownSignals};
 use crate::group::settings;
+use crate::node::entries;
 use crate::node::state_dir::{self, read_json, write_json};
 use crate::pg::error::{Report, SqlResult};
-use crate::pg::{injection, server};
+use crate::pg::{disk, injection, server, wal};
 
 #[derive(Serialize, Deserialize)]
 struct Installation {
@@ -35,6 +38,12 @@ fn journal_path() -> PathBuf {
 /// None if there is no copy, or it is not ready.
 pub(crate) fn readiness() -> Option<Readiness> {
     serde_json::from_slice(&std::fs::read(RESTORED.path().join(READY_FILE)).ok()?).ok()
+}
+
+/// Whether this server's data are from before the last restore of its group.
+pub(super) fn has_abandoned_data() -> bool {
+    let restored = entries::get(Restored::KEY).and_then(|text| Restored::parse(&text));
+    (restored.zip(wal::own_timeline())).is_some_and(|(restored, own)| own < restored.timeline)
 }
 
 /// Makes the next start install the copy.
@@ -109,6 +118,9 @@ fn set_aside(data: &Path, former: &str) -> io::Result<()> {
         link_if_missing(&target, &kept.join(TABLESPACES).join(&tablespace.oid))?;
         fs::remove_file(data.join(TABLESPACES).join(&tablespace.oid))?;
     }
+    if disk::device(&data.join(WAL)) != disk::device(&kept) {
+        give_up_wal(&data.join(WAL), &kept.join(WAL))?;
+    }
     for directory in DIRECTORIES {
         fs::create_dir_all(kept.join(directory))?;
         for path in pgdata::data_entries(&data.join(directory))? {
@@ -125,6 +137,26 @@ fn set_aside(data: &Path, former: &str) -> io::Result<()> {
         pgdata::copy_durably(&data.join(file), &kept.join(file))?;
     }
     pgdata::sync(data)
+}
+
+/// Empties a `pg_wal` that has a volume of its own. That volume is for the new WAL, the data's may have no room for the old,
+/// and the archive has it. The former data keep the segment of their last checkpoint, if there is room.
+fn give_up_wal(directory: &Path, kept: &Path) -> io::Result<()> {
+    let size = wal::segment_size();
+    let last = wal::checkpoint().map(|checkpoint| checkpoint.record.0 / size);
+    fs::create_dir_all(kept)?;
+    for path in pgdata::data_entries(directory)? {
+        let name = path.file_name().unwrap_or_default();
+        let segment = name.to_str().and_then(SegmentName::parse);
+        let is_wanted = segment.map_or(path.extension() == Some("history".as_ref()), |it| {
+            Some(it.number(size)) == last
+        });
+        if is_wanted && disk::space(kept)?.free >= 4 * size {
+            pgdata::copy_durably(&path, &kept.join(name))?;
+        }
+        pgdata::remove(&path)?;
+    }
+    Ok(())
 }
 
 /// Makes the server a detached standby, and forgets what the state directory says about the former data.

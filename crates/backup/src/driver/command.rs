@@ -27,7 +27,7 @@ impl Program {
     }
 
     fn command(&self, action: &str) -> Command {
-        let mut command = Command::new(&self.0);
+        let mut command = process::command(&self.0);
         command.arg(action).env("PG_HA_BINDIR", process::bindir());
         command
     }

@@ -157,7 +157,7 @@ impl PgBackRest {
 
     /// A command that names no repository.
     fn for_all(&self, name: &str) -> Command {
-        let mut command = Command::new("pgbackrest");
+        let mut command = process::command("pgbackrest");
         command
             .args(&self.arguments)
             .args(["--log-level-console=off", "--log-level-stderr=error", name]);
@@ -307,7 +307,7 @@ impl Store for PgBackRest {
     }
 
     fn initialize(&self, member: &Member) -> Result<bool> {
-        process::run(Command::new("pgbackrest").arg("version"))
+        process::run(process::command("pgbackrest").arg("version"))
             .map_err(|error| error.hint("Install pgBackRest on every member."))?;
         if member.has_own_archiver {
             self.refuse_queue_limit()?;

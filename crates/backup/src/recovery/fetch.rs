@@ -1,11 +1,10 @@
 //! The `restore_command` of a recovery. Besides fetching a file, it records how far the recovery has come, and stops it
-//! before a record that would write into another server's files or is [past the target](pg_ha_backup_policy::stop).
+//! before a record that is [past the target](pg_ha_backup_policy::stop).
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use fs_err as fs;
+use pg_ha_backup_policy::config::CONFINED_VARIABLE;
 use pg_ha_backup_policy::restore_point::choice::label_of;
 use pg_ha_backup_policy::scan::{Record, Scanner};
 use pg_ha_backup_policy::stop::{Search, Stop};
@@ -30,9 +29,6 @@ pub(super) struct Journal {
     pub(super) search: Search,
     /// The result of the search, once the server has it as its target.
     pub(super) stop_before: Option<u64>,
-    /// The tablespaces that the server was allowed to create.
-    pub(super) tablespaces: Vec<(u32, PathBuf)>,
-    pub(super) is_trial: bool,
     /// The recovery must end at once if the data turn out to be sharded.
     pub(super) avoids_labels: bool,
     /// They did: the WAL before the target has a restore point of a sharded cluster.
@@ -92,15 +88,17 @@ impl Journal {
 pub(crate) fn run(store: &dyn Store, private: &Path, data: &Path, name: &str, path: &Path) -> Result<bool> {
     let mut journal = Journal::load(private)?;
     let result = fetch(store, &mut journal, data, name, path);
-    journal.error = result.as_ref().err().map(|error| Error {
-        message: error.message.clone(),
-        hint: error.hint.clone(),
-    });
+    journal.error = result.as_ref().err().cloned();
     journal.save(private)?;
     result
 }
 
 fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path: &Path) -> Result<bool> {
+    // PostgreSQL itself replays CREATE TABLESPACE at the original location, where a running server may have its files.
+    if std::env::var_os(CONFINED_VARIABLE).is_none() {
+        return Err(Error::new("the recovery's server has loaded another release of pg_ha")
+            .hint("Install one release completely, and remove other copies from the backup's dynamic_library_path."));
+    }
     let size = journal.segment_size;
     let Some(segment) = Segment::parse(name, size) else {
         return store.fetch(data, name, path);
@@ -133,8 +131,7 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
             Lsn(lsn)
         )));
     }
-    let mut scanner = Scanner::default();
-    let mut records = scanner.feed(&content);
+    let records = Scanner::default().feed(&content);
     // The backup's first checkpoint is read before the segments in front of it.
     if segment.number <= journal.next_segment() {
         journal.last_segment = journal.last_segment.max(Some(segment.number));
@@ -143,11 +140,6 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
             _ => None,
         });
         journal.last_commit = journal.last_commit.max(commits.max());
-    }
-    if scanner.may_be_in_tablespace_record()
-        && let Some(next) = read_other(&journal.history, segment.number + 1)?
-    {
-        records.extend(scanner.feed(&next).into_iter().take(1));
     }
     for (lsn, record) in records {
         if journal.avoids_labels
@@ -164,37 +156,6 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
         {
             journal.note_restore_point(name, lsn);
         }
-        if let Record::Tablespace { oid, path } = record
-            && (journal.start_lsn..=journal.search.limit()).contains(&lsn)
-        {
-            check_tablespace(journal, data, oid, Path::new(OsStr::from_bytes(&path)), lsn)?;
-        }
     }
     Ok(true)
-}
-
-/// PostgreSQL replays `CREATE TABLESPACE` at the original location, even if a running server has its files there.
-fn check_tablespace(journal: &mut Journal, data: &Path, oid: u32, location: &Path, lsn: u64) -> Result<()> {
-    let is_in_place = location.as_os_str().is_empty();
-    let is_replayed = fs::read_link(data.join(format!("pg_tblspc/{oid}"))).is_ok_and(|link| link == location);
-    if is_in_place || is_replayed {
-        return Ok(());
-    }
-    let message = format!(
-        "the WAL creates a tablespace in \"{}\" at {}",
-        location.display(),
-        Lsn(lsn)
-    );
-    if journal.is_trial {
-        return Err(Error::new(format!("{message}, outside the scratch directory"))
-            .hint("Take a new backup, and verify that."));
-    }
-    if files::names(location)?.iter().any(|name| name.starts_with("PG_")) {
-        return Err(Error::new(format!(
-            "{message}, and that directory has another server's files"
-        ))
-        .hint("Restore on another host, or pass an earlier target. Remove the files if they are an earlier restore's."));
-    }
-    journal.tablespaces.push((oid, location.to_owned()));
-    Ok(())
 }

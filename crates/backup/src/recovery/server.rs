@@ -1,5 +1,5 @@
 //! The isolated server in which WAL is replayed. It has a configuration of its own, no TCP port, no archiver and no
-//! background workers, so it reaches neither the archive nor any peer.
+//! background workers, so it reaches neither the archive nor any peer. It creates no tablespace at its original location.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,8 +7,9 @@ use std::process::{Command, Stdio};
 use data_encoding::HEXLOWER;
 use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
 use nix::sys::signal::Signal;
-use pg_ha_model::auto_conf;
+use pg_ha_backup_policy::config::TABLESPACES_VARIABLE;
 use pg_ha_model::session::{self, SESSION};
+use pg_ha_model::{auto_conf, preload};
 
 use crate::config_files;
 use crate::error::{Error, Result};
@@ -67,9 +68,9 @@ pub(crate) fn configured(data: &Path, name: &str) -> Option<String> {
         .map(|value| value.trim().to_owned())
 }
 
-/// The libraries that the original server preloads. Others may have WAL records or access methods of their own.
+/// pg_ha, and the libraries that the original server preloads. Those may have WAL records or access methods of their own.
 pub(super) fn libraries(data: &Path) -> String {
-    configured(data, "shared_preload_libraries").unwrap_or_else(|| "pg_ha".to_owned())
+    preload::with_pg_ha(&configured(data, "shared_preload_libraries").unwrap_or_default())
 }
 
 /// The setting that limits the replication origins with a position, and a value that suffices for the original's. The
@@ -126,6 +127,8 @@ pub(crate) fn last_errors(log: &Path, offset: u64) -> String {
 pub(crate) struct Server {
     postmaster: Option<Guard>,
     data: PathBuf,
+    /// Gets the tablespaces that its WAL creates.
+    tablespaces: Option<PathBuf>,
     log: PathBuf,
     /// The size of the log before this server wrote to it.
     log_offset: u64,
@@ -139,6 +142,7 @@ impl Server {
     /// Starts the server and waits until it has left recovery. Calls `tick` meanwhile.
     pub(crate) fn start(
         data: &Path,
+        tablespaces: Option<&Path>,
         log: &Path,
         control: &Control,
         recovery: &[(&'static str, String)],
@@ -175,6 +179,7 @@ impl Server {
             ("max_logical_replication_workers", "0"),
             ("autovacuum", "off"),
             ("max_wal_size", "256MB"),
+            ("wal_recycle", "off"),
             ("checkpoint_warning", "0"),
             ("recovery_target_action", "promote"),
             ("log_line_prefix", ""),
@@ -189,6 +194,7 @@ impl Server {
         let mut server = Server {
             postmaster: None,
             data: data.to_owned(),
+            tablespaces: tablespaces.map(Path::to_owned),
             log: log.to_owned(),
             log_offset: files::size(log),
             private,
@@ -207,6 +213,7 @@ impl Server {
             self.private.path().join("postgresql.conf").display()
         );
         clear_environment(&mut command)
+            .envs(self.tablespaces.iter().map(|path| (TABLESPACES_VARIABLE, path)))
             .args(mode)
             .arg("-D")
             .arg(&self.data)

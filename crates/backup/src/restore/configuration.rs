@@ -5,6 +5,7 @@ use std::path::{Component, Path};
 
 use fs_err as fs;
 use nix::unistd::{AccessFlags, access};
+use pg_ha_backup_policy::config::NO_WORKERS;
 use pg_ha_model::include::{Include, MAX_DEPTH};
 use pg_ha_model::{auto_conf, raw_text};
 use pg_ha_tls::SERVER_FILE;
@@ -75,6 +76,12 @@ fn lacks_own_key(data: &Path) -> bool {
         && !has("ssl_key_file")
 }
 
+/// Whether a path stays within the directory that it is relative to.
+fn is_below(path: &str) -> bool {
+    let mut parts = Path::new(path).components();
+    parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
 /// Takes the backup's copies of the TLS files that this host lacks. Returns their settings with the new values.
 fn restore_tls_files(data: &Path, progress: &Progress) -> Result<Vec<(&'static str, String)>> {
     let mut changed = Vec::new();
@@ -119,7 +126,12 @@ pub(super) fn rewrite(data: &Path, port: u16, progress: &Progress) -> Result<()>
     let tls = restore_tls_files(data, progress)?;
     let replaced: Vec<&str> = tls.iter().map(|(name, _)| *name).collect();
     clean(&main, 0, &replaced, progress)?;
-    clean(&data.join("postgresql.auto.conf"), 0, &replaced, progress)?;
+    let last = data.join("postgresql.auto.conf");
+    clean(&last, 0, &replaced, progress)?;
+    // The original's value stays in front of it, for "pg_ha init".
+    let no_workers = auto_conf::change("", &[(NO_WORKERS.0, Some(NO_WORKERS.1))]);
+    let settings = files::if_exists(fs::read(&last))?.unwrap_or_default();
+    files::write_durably(&last, &[&settings, no_workers.as_bytes()].concat())?;
     // At the top, so that whatever is configured later takes precedence.
     let mut own = format!("# Set by pg_ha restore.\nport = {port}\n");
     own.extend(tls.iter().map(|(name, file)| format!("{name} = '{file}'\n")));
@@ -141,7 +153,7 @@ fn clean(path: &Path, depth: usize, replaced: &[&str], progress: &Progress) -> R
         let keep = match Include::new(&name, &value) {
             Some(included) => include(path, &included, depth, replaced, progress)?,
             None if name == "unix_socket_directories" => value.split(',').all(is_usable_socket_directory),
-            None if name == "log_directory" => !value.starts_with('/'),
+            None if name == "log_directory" || name == "log_filename" => is_below(&value),
             None => !ORIGINAL_ONLY
                 .iter()
                 .chain(replaced)
@@ -161,11 +173,8 @@ fn include(
     progress: &Progress,
 ) -> Result<bool> {
     let name = &included.name;
-    let is_below = Path::new(name)
-        .components()
-        .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     let path = included.path(from);
-    if !is_below || !path.exists() || path.is_symlink() {
+    if !is_below(name) || !path.exists() || path.is_symlink() {
         progress.step(&format!(
             "\"{name}\" is not in the backup; the configuration no longer includes it"
         ));

@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     pub(super) fn start_command(&self) -> Command {
-        let mut command = Command::new("/usr/bin/pg_ctlcluster");
+        let mut command = process::command("/usr/bin/pg_ctlcluster");
         command.args([&self.version, &self.name, "start", "--", "--timeout=3600"]);
         command
     }
@@ -61,7 +61,13 @@ impl Cluster {
     /// Moves the configuration from `staged` to the cluster's directory, for a server in `data`.
     pub(super) fn register(&self, staged: &Path, data: &Path, port: u16, progress: &Progress) -> Result<()> {
         let directory = self.directory();
-        fs::create_dir_all(&directory)?;
+        // Debian's programs read them as any user, whatever the caller's umask is.
+        for directory in [directory.parent().unwrap_or(&directory), &directory] {
+            if !directory.exists() {
+                fs::create_dir_all(directory)?;
+                fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755))?;
+            }
+        }
         let environment = files::if_exists(fs::read(staged.join(SAVED).join(ENVIRONMENT)))?;
         let mut replaced = vec![
             "postgresql.conf",
@@ -92,6 +98,7 @@ impl Cluster {
             )?)
         };
         fs::create_dir(directory.join("conf.d"))?;
+        fs::set_permissions(directory.join("conf.d"), std::fs::Permissions::from_mode(0o755))?;
         environment
             .map(|content| write(ENVIRONMENT, &content, 0o640))
             .transpose()?;

@@ -37,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         ("recovery_target_timeline", options.timeline.to_string()),
     ];
     let log = files::with_suffix(data, ".log");
-    let server = Server::start(data, &log, &Control::read(data)?, &recovery, || ())?;
+    let server = Server::start(data, None, &log, &Control::read(data)?, &recovery, || ())?;
     separate(&server, &progress)?;
     server.stop()?;
     configuration::rewrite(data, options.port, &progress)

@@ -13,6 +13,7 @@ use pg_ha_backup_policy::config::Repository;
 use pg_ha_backup_policy::group_restore::{
     COPY, Choice, DIRECTORY, Departure, Position, Prepared, Present, READY_FILE, Readiness, Task, Work,
 };
+use pg_ha_backup_policy::objects;
 use pg_ha_backup_policy::plan::{self, Target};
 use pg_ha_backup_policy::wal::{self, History, Segment};
 use pg_ha_model::Lsn;
@@ -21,13 +22,13 @@ use serde_json::{Value, json};
 
 use super::{check_databases, parse_time, rows};
 use crate::error::{Context, Error, Result};
-use crate::progress::{Progress, megabytes};
+use crate::progress::Progress;
 use crate::recovery::server::{Control, Server};
 use crate::recovery::successor::Successor;
 use crate::recovery::{Goal, Recovery};
 use crate::store::{Destination, Store};
 use crate::survey::{self, Archive};
-use crate::{choice, driver, files, process, timeline};
+use crate::{choice, driver, files, process, room, timeline};
 
 /// The copy's timeline is this far beyond the group's, which may fail over while the copy is restored.
 const MARGIN: u32 = 8;
@@ -60,7 +61,10 @@ pub(crate) fn run(path: &Path) -> Result<()> {
             choice,
             last_timeline,
             present,
-        } => (site.prepare(&choice, last_timeline, &present)).map(|prepared| json!(prepared)),
+        } => {
+            let prepared = site.prepare(&choice, last_timeline, &present);
+            room::release().and(prepared).map(|prepared| json!(prepared))
+        }
         Work::Update(present) => site.update(&present).map(Value::from),
         Work::Complete { timeline, departure } => site.complete(timeline, departure).map(Value::from),
         Work::Discard => site.discard().map(Value::from),
@@ -222,7 +226,9 @@ impl Site {
         self.discard()?;
         files::ensure_directory(&self.data.join(DIRECTORY))?;
         files::create_private(&self.copy)?;
-        self.require_space(scratch_bytes(&*store, choice.backup.as_deref())?)?;
+        let size = files::data_size(&self.data);
+        let extra = scratch_bytes(&*store, choice.backup.as_deref())?;
+        room::claim(&self.copy, size + size / 10 + extra)?;
         let destination = Destination {
             data: self.copy.clone(),
             tablespaces: tablespaces::unpacked(&self.copy),
@@ -236,13 +242,9 @@ impl Site {
             is_trial: false,
             stops_at_points: false,
             progress: &progress,
-            replayed_tablespaces: Default::default(),
             successor: Some(&successor),
         };
         self.recover(&recovery, &goal, followed, choice, present)
-            .inspect_err(|_| {
-                let _best_effort = recovery.remove_replayed_tablespaces();
-            })
     }
 
     fn recover(
@@ -264,7 +266,11 @@ impl Site {
         super::update_catalogs(&server, recovery.progress)?;
         present::write(&server, present)?;
         let subscriptions = rows(&server.query("template1", DISABLE)?);
+        let objects = objects::read("template1", |database, sql| {
+            server.query(database, sql).map(|text| rows(&text))
+        })?;
         server.stop()?;
+        self.trim_wal(recovered.lsn)?;
         let history = own_history(&self.copy)?;
         fill_histories(recovery.store, &self.copy, &history)?;
         tablespaces::move_home(&self.copy, &self.data)?;
@@ -274,38 +280,33 @@ impl Site {
             lsn: recovered.lsn,
             last_transaction,
             subscriptions,
+            sizes: files::sizes(&self.copy),
+            objects,
         })
     }
 
-    /// The member's disk must not fill up while it serves.
-    fn require_space(&self, extra: u64) -> Result<()> {
-        let size: u64 = ["base", "global", "pg_tblspc"]
-            .iter()
-            .map(|name| files::size(&self.data.join(name)))
-            .sum();
-        let needed = size + size / 10 + extra + (128 << 20);
-        let disk = nix::sys::statvfs::statvfs(&self.copy)?;
-        #[allow(clippy::useless_conversion, reason = "the types differ between platforms")]
-        let free = u64::from(disk.blocks_available()) * u64::from(disk.fragment_size());
-        if free >= needed {
+    /// Removes the copy's segments before its fork, if they would have to move to the volume of the member's WAL. The archive
+    /// has them.
+    fn trim_wal(&self, fork: u64) -> Result<()> {
+        let directory = self.copy.join("pg_wal");
+        if room::device(&directory) == room::device(&self.data.join("pg_wal")) {
             return Ok(());
         }
-        Err(Error::new(format!(
-            "the file system of \"{}\" has {} free, but a restored copy needs about {}",
-            self.data.display(),
-            megabytes(free),
-            megabytes(needed)
-        ))
-        .hint(format!(
-            "Make room, or use another member's host. Data from before earlier restores are in \"{}\".",
-            self.data.join(DIRECTORY).display()
-        )))
+        let size = Control::read(&self.copy)?.segment_size;
+        for name in files::names(&directory)? {
+            if Segment::parse(&name, size).is_some_and(|old| old.number < fork.saturating_sub(1) / size) {
+                files::remove(&directory.join(&name))?;
+                files::remove(&directory.join(format!("archive_status/{name}.done")))?;
+            }
+        }
+        Ok(())
     }
 
     fn update(&self, present: &Present) -> Result<()> {
         let control = Control::read(&self.copy)?;
         let server = Server::start(
             &self.copy,
+            None,
             &self.log(),
             &control,
             &present::settings(present),

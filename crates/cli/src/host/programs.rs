@@ -217,6 +217,18 @@ pub(crate) fn run_with_progress(command: &mut Command, progress: impl FnMut(&str
     collect(command, progress)
 }
 
+/// Like [`run_with_progress`], with these bytes as the program's standard input.
+pub(crate) fn run_with_input(
+    command: &mut Command,
+    input: Vec<u8>,
+    progress: impl FnMut(&str) -> bool,
+) -> Result<String> {
+    let _watchdog = Watchdog::over(command)?;
+    let (reader, mut writer) = std::io::pipe().context(|| "could not create a pipe".to_owned())?;
+    std::thread::spawn(move || std::io::Write::write_all(&mut writer, &input));
+    collect(command.stdin(reader), progress)
+}
+
 /// Like [`run_with_progress`], but kills a program that writes no line for the time `limit`, and then returns `None`.
 pub(crate) fn run_unless_silent(
     command: &mut Command,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pg_ha_backup_policy::config::NO_WORKERS;
 use pg_ha_model::include::Include;
 use pg_ha_model::{auto_conf, raw_text};
 
@@ -159,6 +160,20 @@ pub(crate) fn remove_from_auto_conf<'a>(
     let removed: Vec<(&str, Option<&str>)> = names.map(|name| (name, None)).collect();
     directory::edit_file(&data_directory.join("postgresql.auto.conf"), |text| {
         auto_conf::change(text, &removed)
+    })
+}
+
+/// Lets a restored server run background workers, as many as its original has.
+pub(crate) fn allow_workers(data_directory: &Path) -> Result<()> {
+    let is_other = |line: &&str| {
+        let (name, value) = auto_conf::assignment(line);
+        (name.as_str(), value.as_str()) != NO_WORKERS
+    };
+    directory::edit_file(&data_directory.join("postgresql.auto.conf"), |text| {
+        text.lines()
+            .filter(is_other)
+            .flat_map(|line| [line, "\n"])
+            .collect()
     })
 }
 

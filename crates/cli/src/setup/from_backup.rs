@@ -1,5 +1,7 @@
 //! The data of `pg_ha standby --from-backup`: the group's newest backup, and its archive until the standby streams.
 
+use std::path::Path;
+
 use super::local::Local;
 use super::source::{self, Source};
 use crate::cluster::local_login::LocalLogin;
@@ -64,10 +66,31 @@ impl Repository {
             ))
             .hint("This host must see the same repository there as the group's members."));
         }
+        require_free_locations(staging, source)?;
         // The backup has the settings of its time.
         let restore_command = format!("{restore_command}{MARK}");
         source.copy_auto_conf(staging, &[("restore_command", Some(&restore_command))])
     }
+}
+
+/// The standby replays a `CREATE TABLESPACE` from after the backup at the primary's path, also over a running server's files.
+fn require_free_locations(staging: &Path, source: &Source) -> Result<()> {
+    let sql = "SELECT oid, spcname, pg_tablespace_location(oid) AS location FROM pg_tablespace \
+                WHERE pg_tablespace_location(oid) LIKE '/%'";
+    for row in source.connection().query(sql, &[])?.iter() {
+        let location = row.text("location");
+        let is_free = std::fs::read_dir(location).is_ok_and(|entries| {
+            (entries.flatten()).all(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"PG_"))
+        });
+        if !is_free && !staging.join("pg_tblspc").join(row.text("oid")).exists() {
+            return Err(Error::new(format!(
+                "tablespace \"{}\" is newer than the backup, and its directory \"{location}\" is missing or in use on this host",
+                row.text("spcname")
+            ))
+            .hint("Take a new backup with \"pg_ha backup\", and run this command again."));
+        }
+    }
+    Ok(())
 }
 
 /// Ends the use of the archive: a standby stops if its `restore_command` fails, as on a repository that has moved.

@@ -515,6 +515,7 @@ impl<'a> Local<'a> {
 
     /// Writes the settings and `pg_hba.conf`. Settings that the server rejects are taken back.
     fn configure(&self, server: &Server, edit_hba: impl FnOnce(&str) -> String) -> Result<()> {
+        settings::allow_workers(&server.data_directory)?;
         let mut settings = self.settings(server)?;
         self.issue_certificate(&server.data_directory, &mut settings)?;
         let file = server.configuration_file();

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::fixture::{Backed, DIRECTORY, PGBACKREST, expect_error, plan};
+use super::fixture::{Backed, COMMAND, DIRECTORY, PGBACKREST, expect_error, plan};
 use crate::harness::install::run;
 use crate::harness::node::Stop;
 use crate::harness::sql::literal;
@@ -53,8 +53,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     .full_only(),
     Scenario::new(
         "backup_tablespaces",
-        "a restore beside a running server writes into its tablespaces",
+        "a restore beside a running server writes into its tablespaces, or is refused after CREATE TABLESPACE",
         tablespaces,
+    )
+    .full_only(),
+    Scenario::new(
+        "backup_restored_links",
+        "a tool restores pg_wal as a link, and the copy writes into the original's WAL",
+        links,
     )
     .full_only(),
     Scenario::new(
@@ -328,10 +334,38 @@ fn tablespaces(stage: &Stage) -> Result<()> {
     test.restore(&[])?.session.exec("DELETE FROM t; CHECKPOINT")?;
     test.expect_rows(&[], 2)?;
     create("late")?;
-    expect_error(test.verify("NULL"), "outside the scratch directory")?;
-    test.expect_refusal(&[], "has another server's files")?;
+    test.verify("NULL")?;
+    let mut restored = test.restore(&[])?;
+    restored.session.exec("DELETE FROM t; CHECKPOINT")?;
+    let location = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'late'";
+    let location = restored.session.text(location)?;
+    ensure!(
+        location.contains(".tablespaces/"),
+        "the tablespace is in {location}"
+    );
+    test.expect_rows(&[], 2)?;
     test.cluster.node(1)?.restart()?;
     test.expect("SELECT count(*) FROM t", "2")
+}
+
+fn links(stage: &Stage) -> Result<()> {
+    let test = Backed::with_backup(stage, COMMAND, plan(1))?;
+    let theirs = test.work.join("theirs");
+    test.install.private_directory(&theirs)?;
+    let backup = test.file("backup_label")?;
+    let link = |name: &str| {
+        fs::remove_dir_all(backup.with_file_name(name))?;
+        std::os::unix::fs::symlink(test.install.inside(&theirs), backup.with_file_name(name))
+    };
+    link("pg_wal")?;
+    test.expect_rows(&[], 0)?;
+    link("pg_stat")?;
+    test.expect_refusal(&[], "was restored as a link")?;
+    ensure_rows!(
+        fs::read_dir(&theirs)?.count() == 0,
+        "the restore has written through a link"
+    );
+    Ok(())
 }
 
 /// As after `pgbackrest restore --type=time` of a backup that was taken on a standby, which has `standby.signal`.

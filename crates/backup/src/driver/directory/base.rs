@@ -327,10 +327,20 @@ fn unpack_archive(path: &Path, into: &Path, progress: &Progress) -> Result<()> {
     } else {
         Box::new(metered)
     };
-    Ok(tar::Archive::new(BufReader::with_capacity(1 << 18, input)).unpack(into)?)
+    Ok(tar::Archive::new(BufReader::with_capacity(1 << 18, Interruptible(input))).unpack(into)?)
 }
 
-/// A file that reports how much of it was read, and fails after a signal.
+/// The contents of an archive, which end in an error once the work must stop. A few compressed bytes can fill a volume.
+struct Interruptible<R>(R);
+
+impl<R: Read> Read for Interruptible<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        process::check_interrupt().map_err(|error| io::Error::other(error.message))?;
+        self.0.read(buffer)
+    }
+}
+
+/// A file that reports how much of it was read.
 struct Metered<'a> {
     file: fs::File,
     done: u64,
@@ -340,7 +350,6 @@ struct Metered<'a> {
 
 impl Read for Metered<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        process::check_interrupt().map_err(|error| io::Error::other(error.message))?;
         let count = self.file.read(buffer)?;
         self.done += count as u64;
         let percent = self.done * 100 / self.total.max(1);

@@ -1,13 +1,12 @@
 //! The copy's tablespaces. Each waits inside the location that it will have, so that the member installs it by renaming.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use fs_err as fs;
 use pg_ha_backup_policy::group_restore::COPY;
 
 use crate::error::Result;
-use crate::{files, process};
+use crate::{files, process, room};
 
 /// Where the backup's tablespaces are unpacked.
 pub(super) fn unpacked(copy: &Path) -> PathBuf {
@@ -27,16 +26,13 @@ fn links(data: &Path) -> Result<Vec<(String, PathBuf)>> {
 }
 
 /// Moves each tablespace of the copy into the member's location. One that the member no longer has gets a location beside
-/// the data directory, unless the WAL has named one.
+/// the data directory.
 pub(super) fn move_home(copy: &Path, data: &Path) -> Result<()> {
     let own = links(data)?;
     for (oid, location) in links(copy)? {
         let home = match own.iter().find(|(own, _)| *own == oid) {
             Some((_, home)) => home.clone(),
-            None if location.starts_with(unpacked(copy)) => {
-                files::with_suffix(data, ".tablespaces").join(&oid)
-            }
-            None => location.clone(),
+            None => files::with_suffix(data, ".tablespaces").join(&oid),
         };
         let staged = home.join(COPY);
         files::remove(&staged)?;
@@ -44,12 +40,20 @@ pub(super) fn move_home(copy: &Path, data: &Path) -> Result<()> {
         let link = copy.join("pg_tblspc").join(&oid);
         fs::remove_file(&link)?;
         fs::os::unix::fs::symlink(&staged, &link)?;
+        if room::device(&staged) != room::device(&location) {
+            room::claim(&staged, files::size(&location))?;
+        }
         for name in files::names(&location)?
             .iter()
             .filter(|name| name.starts_with("PG_"))
         {
             // The location is usually on another file system.
-            process::run(Command::new("mv").arg("--").arg(location.join(name)).arg(&staged))?;
+            process::run(
+                process::command("mv")
+                    .arg("--")
+                    .arg(location.join(name))
+                    .arg(&staged),
+            )?;
         }
     }
     files::remove(&unpacked(copy))

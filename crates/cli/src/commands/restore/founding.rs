@@ -73,8 +73,8 @@ pub(crate) fn run(options: &RestoreOptions, mut server: ServerOptions, setup: &S
     std::fs::remove_file(&file).context(|| format!("could not remove \"{}\"", file.display()))?;
     outcome::set_changed(true);
     say!(
-        "\nThe group is restored, with a new authority and a new password for its nodes. Add its standbys, and then restart \
-         each \"pg_ha router\"."
+        "\nThe group is restored, with a new authority and a new password for its nodes. It has none of the former replication \
+         slots, and its subscriptions are disabled. Add its standbys, and then restart each \"pg_ha router\"."
     );
     Ok(())
 }

@@ -6,6 +6,7 @@
 mod member;
 mod program;
 mod report;
+mod survey;
 
 use std::fs::File;
 use std::io::IsTerminal;
@@ -55,6 +56,9 @@ struct Journal {
     prepared: Prepared,
     /// A time that selects the abandoned history, once the copy is ready.
     undo_at: Option<i64>,
+    /// The physical slots that the restore drops.
+    #[serde(default)]
+    slots: Vec<String>,
 }
 
 struct Restore {
@@ -62,6 +66,8 @@ struct Restore {
     program: Program,
     request: Request,
     journal_path: PathBuf,
+    /// The log may have been asked to finish the attempt, so the copy must stay until it has canceled it.
+    may_be_finished: bool,
 }
 
 fn now() -> i64 {
@@ -121,11 +127,15 @@ pub(super) fn run(server: Server, request: Request) -> Result<()> {
     let mut restore = Restore {
         program: Program::of(&member.server, &standing),
         journal_path: journal_path(&member.server),
+        may_be_finished: false,
         member,
         request,
     };
     let mut journal = match restore.interrupted(&standing)? {
-        Some(journal) => journal,
+        Some(journal) => {
+            restore.may_be_finished = true;
+            journal
+        }
         None => {
             require_possible(&session, &standing, &restore.request)?;
             drop(session);
@@ -140,7 +150,12 @@ pub(super) fn run(server: Server, request: Request) -> Result<()> {
         restore.give_up(journal.number, error)?;
     }
     restore.await_primary()?;
-    report::outcome(&mut restore.member, &journal.prepared, journal.undo_at);
+    report::outcome(
+        &mut restore.member,
+        &journal.prepared,
+        journal.undo_at,
+        &journal.slots,
+    );
     let path = &restore.journal_path;
     std::fs::remove_file(path).context(|| format!("could not remove \"{}\"", path.display()))
 }
@@ -216,8 +231,10 @@ impl Restore {
 
     /// Restores the copy, shows what would happen, and removes it.
     fn rehearse(&mut self, standing: &Standing) -> Result<()> {
-        let described =
-            (self.prepare(standing)).and_then(|prepared| report::consequences(&mut self.member, &prepared));
+        let described = self.prepare(standing).and_then(|prepared| {
+            let slots = survey::run(&mut self.member, &prepared)?;
+            report::consequences(&mut self.member, &prepared, &slots)
+        });
         let discarded = self.program.run::<()>(Work::Discard);
         say!("{}\nNothing was changed.", described?);
         discarded
@@ -239,7 +256,8 @@ impl Restore {
     }
 
     fn stop_writes(&mut self, number: u32, prepared: Prepared) -> Result<Journal> {
-        let consequences = report::consequences(&mut self.member, &prepared)?;
+        let slots = survey::run(&mut self.member, &prepared)?;
+        let consequences = report::consequences(&mut self.member, &prepared, &slots)?;
         if self.request.is_confirmed {
             output::step(&consequences);
         }
@@ -249,9 +267,12 @@ impl Restore {
             number,
             prepared,
             undo_at: None,
+            slots,
         };
         self.save(&journal)?;
         pause_for_test("prepared");
+        // The owner may have taken a long time to answer.
+        survey::run(&mut self.member, &journal.prepared)?;
         output::step("stopping the group's writes");
         if !self.member.take(Step::Begin(number))?.has_succeeded {
             return Err(was_canceled());
@@ -360,6 +381,9 @@ impl Restore {
             self.program.run::<()>(Work::Complete { timeline, departure })?;
         }
         pause_for_test("ready");
+        // After the next step there is no way back.
+        survey::run(&mut self.member, &journal.prepared)?;
+        self.may_be_finished = true;
         if !self.member.take(Step::Finish { number, timeline })?.has_succeeded {
             return Err(was_canceled());
         }
@@ -401,7 +425,9 @@ impl Restore {
 
     /// Cancels the attempt after an error, so that writes go on. Succeeds only if the log has finished it instead.
     fn give_up(&mut self, number: u32, error: Error) -> Result<()> {
-        let Ok(standing) = self.member.take(Step::Cancel(number)) else {
+        // The member may need the copy's room, if only to write its log.
+        let _tried_again = (!self.may_be_finished).then(|| self.program.run::<()>(Work::Discard));
+        let Ok(standing) = self.member.cancel(number) else {
             return Err(error.hint(
                 "The group's writes may be stopped. Run the command again, or with --cancel on any member's host.",
             ));

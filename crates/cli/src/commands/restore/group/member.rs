@@ -9,7 +9,8 @@ use serde_json::json;
 
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
-use crate::cluster::session::{self, Session};
+use crate::cluster::node::Node;
+use crate::cluster::session::{self, Login, Session};
 use crate::host::server::{self, Server};
 use crate::terminal::error::{Cause, Context, Error, Result};
 use crate::terminal::poll::Poll;
@@ -21,7 +22,10 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long this member gets to replay the group's last commit, while no client can write.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long another member gets to take a step.
+const OTHER_TIMEOUT: Duration = Duration::from_secs(15);
 
+const STEP: &str = "SELECT ha.restore_step($1::jsonb)";
 /// The roles that the connection strings in `$1` name.
 const ROLES: &str = "\
     SELECT coalesce(jsonb_agg(to_jsonb(a) || jsonb_build_object('parents', \
@@ -34,6 +38,10 @@ const CATALOG: &str = "\
 
 pub(super) struct Member {
     pub(super) server: Server,
+    pub(super) name: String,
+    /// The group's other members with data, as of the start.
+    pub(super) others: Vec<Node>,
+    login: Option<Login>,
     /// What this run has written into the copy.
     pub(super) written: Option<Present>,
     parameters: Conninfo,
@@ -65,6 +73,9 @@ impl Member {
         crate::cluster::release::require_catalog(&connection)?;
         let mut member = Member {
             server,
+            name: String::new(),
+            others: Vec::new(),
+            login: None,
             written: None,
             parameters,
             connection: Some(connection),
@@ -72,6 +83,12 @@ impl Member {
         // A server that has just started does not know its group yet.
         member.standing()?;
         let session = Session::open(&member.parameters)?;
+        let others = session
+            .members()
+            .filter(|node| node.name != session.name && !node.is_witness);
+        member.others = others.cloned().collect();
+        member.name.clone_from(&session.name);
+        member.login = Some(session.login.clone());
         Ok((member, session))
     }
 
@@ -126,11 +143,35 @@ impl Member {
         self.call(Some(json!(step).to_string()))
     }
 
+    /// Takes a step on another member, in one attempt.
+    pub(super) fn take_on(&self, other: &Node, step: &Step) -> Result<Standing> {
+        let login = self
+            .login
+            .as_ref()
+            .ok_or_else(|| Error::new("the group is not known yet"))?;
+        let connection = login.connect(other)?;
+        let step = json!(step).to_string();
+        parse(connection.within(OTHER_TIMEOUT, || connection.value(STEP, &[&step]))?)
+    }
+
+    /// Cancels an attempt through any member. This one may be down, as after its disk has filled.
+    pub(super) fn cancel(&mut self, number: u32) -> Result<Standing> {
+        let step = Step::Cancel(number);
+        let elsewhere = |this: &Member| {
+            this.others
+                .iter()
+                .find_map(|other| this.take_on(other, &step).ok())
+        };
+        match elsewhere(self) {
+            Some(standing) => Ok(standing),
+            None => self
+                .take(step.clone())
+                .or_else(|error| elsewhere(self).ok_or(error)),
+        }
+    }
+
     fn call(&mut self, step: Option<String>) -> Result<Standing> {
-        let sql = "SELECT ha.restore_step($1::jsonb)";
-        let answer = self.with(|connection| connection.value(sql, &[&step]))?;
-        serde_json::from_str(&answer.unwrap_or_default())
-            .context(|| "could not read the member's answer".to_owned())
+        parse(self.with(|connection| connection.value(STEP, &[&step]))?)
     }
 
     /// Waits until this member's catalogs are the group's last.
@@ -148,6 +189,11 @@ impl Member {
     pub(super) fn present(&mut self) -> Result<Present> {
         self.with(read_present)
     }
+}
+
+fn parse(answer: Option<String>) -> Result<Standing> {
+    serde_json::from_str(&answer.unwrap_or_default())
+        .context(|| "could not read the member's answer".to_owned())
 }
 
 /// Whether the controller has no group yet. A step that the log rejects has that SQLSTATE too, and a detail of its own.

@@ -1,15 +1,13 @@
 //! `pg_ha_backup`, which does a restore's work on the repository and on the copy.
 
-use std::path::PathBuf;
-
 use pg_ha_backup_policy::config::Repository;
 use pg_ha_backup_policy::group_restore::{Standing, Task, Work};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::host::backup_program;
 use crate::host::programs::{self, Programs};
 use crate::host::server::Server;
-use crate::host::{backup_program, directory};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
 
@@ -18,8 +16,6 @@ pub(super) struct Program {
     pub(super) repository: Option<Repository>,
     programs: Programs,
     data_directory: String,
-    /// A task may have secrets, and so is no argument.
-    task_file: PathBuf,
 }
 
 #[derive(Deserialize)]
@@ -34,7 +30,6 @@ impl Program {
             repository: standing.repository.clone(),
             programs: server.programs.clone(),
             data_directory: server.data_directory.to_string_lossy().into_owned(),
-            task_file: server.state_directory().join("restore-task"),
         }
     }
 
@@ -45,14 +40,13 @@ impl Program {
             work,
         };
         let json = serde_json::to_vec(&task).context(|| "could not write the task".to_owned())?;
-        directory::write_file(&self.task_file, json)?;
         let mut command = backup_program::of(&self.programs);
-        command.arg("group-restore").arg(&self.task_file);
-        let answer = programs::run_with_progress(&mut command, |line| {
+        // A task may have secrets, and so is no argument. Nor is it a file, since a full disk needs the copy removed.
+        command.args(["group-restore", "/proc/self/fd/0"]);
+        let answer = programs::run_with_input(&mut command, json, |line| {
             output::step(line);
             true
         });
-        let _private_anyway = std::fs::remove_file(&self.task_file);
         let answer: std::result::Result<T, Failure> = serde_json::from_str(&answer?)
             .context(|| "could not read the answer of pg_ha_backup".to_owned())?;
         answer.map_err(|failure| Error {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::group_restore::{Prepared, former_data};
-use pg_ha_backup_policy::time;
+use pg_ha_backup_policy::{objects, time};
 use pg_ha_model::Lsn;
 use pg_ha_model::text::shell_word;
 
@@ -38,8 +38,8 @@ fn quoted(names: &[String]) -> String {
     Vec::from_iter(quoted).join(", ")
 }
 
-/// The last commit that stays, and all that goes.
-pub(super) fn consequences(member: &mut Member, prepared: &Prepared) -> Result<String> {
+/// The last commit that stays, and all that goes or returns. `physical` are the names of those slots.
+pub(super) fn consequences(member: &mut Member, prepared: &Prepared, physical: &[String]) -> Result<String> {
     let position = Lsn(prepared.lsn);
     let mut lines = Vec::new();
     if let Some(last) = &prepared.last_transaction {
@@ -55,7 +55,8 @@ pub(super) fn consequences(member: &mut Member, prepared: &Prepared) -> Result<S
     lines.push("Sequences and the users' passwords go back too, and all sessions end.".to_owned());
     let slots = member.with(|connection| connection.column(SLOTS, &[]))?;
     for (names, fate) in [
-        (&slots, "Logical slots that return as lost"),
+        (&slots[..], "Logical slots that return as lost"),
+        (physical, "Physical slots that are dropped"),
         (&prepared.subscriptions, "Subscriptions that stay disabled"),
         (&member.standing()?.delayed, "Delayed standbys that are rebuilt"),
     ] {
@@ -63,11 +64,24 @@ pub(super) fn consequences(member: &mut Member, prepared: &Prepared) -> Result<S
             lines.push(format!("{fate}: {}.", quoted(names)));
         }
     }
+    if !prepared.objects.is_empty() {
+        let present = member.with(|connection| {
+            objects::read(&connection.database(), |database, sql| {
+                connection.in_database(database)?.column(sql, &[])
+            })
+        })?;
+        let changes = objects::changes(&present, &prepared.objects);
+        lines.extend(
+            changes
+                .iter()
+                .map(|(fate, names)| format!("{fate}: {}.", quoted(names))),
+        );
+    }
     Ok(lines.join("\n"))
 }
 
 /// Follows the standbys as they are rebuilt, and says what is left to do.
-pub(super) fn outcome(member: &mut Member, prepared: &Prepared, undo_at: Option<i64>) {
+pub(super) fn outcome(member: &mut Member, prepared: &Prepared, undo_at: Option<i64>, slots: &[String]) {
     let last = prepared.last_transaction.as_ref();
     let last = last.map(|last| format!("; the last transaction is of {last}"));
     say!(
@@ -87,6 +101,12 @@ pub(super) fn outcome(member: &mut Member, prepared: &Prepared, undo_at: Option<
         "This member's former data stay in \"{}\" until you remove them.",
         data.join(former_data(prepared.timeline)).display()
     );
+    if !slots.is_empty() {
+        say!(
+            "These physical slots are gone: {}. Create them again, and let their tools start on the new timeline.",
+            quoted(slots)
+        );
+    }
     match await_standbys(member, prepared.timeline) {
         Ok(left) if left.is_empty() => {}
         Ok(left) => say!(
