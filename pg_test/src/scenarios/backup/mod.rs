@@ -10,9 +10,11 @@ mod recovery;
 mod remedies;
 mod repository;
 mod restore;
+mod room;
 mod several;
 mod sites;
 mod tools;
+mod trust;
 mod worst_night;
 
 use crate::runner::scenario::Scenario;
@@ -23,6 +25,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     several::SCENARIOS,
     remedies::SCENARIOS,
     worst_night::SCENARIOS,
+    room::SCENARIOS,
+    trust::SCENARIOS,
     sites::SCENARIOS,
     restore::SCENARIOS,
     incremental::SCENARIOS,

@@ -38,6 +38,8 @@ mod patroni;
 mod red_hat;
 mod repeated;
 mod residency;
+mod restore_copies;
+mod restore_volumes;
 mod run;
 mod safeguards;
 mod second_site;
@@ -63,7 +65,9 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     suites::SCENARIOS,
     upgrade::SCENARIOS,
     host_guides::SCENARIOS,
+    restore_volumes::SCENARIOS,
     group_restore::SCENARIOS,
+    restore_copies::SCENARIOS,
     in_place::SCENARIOS,
     backup_repositories::SCENARIOS,
     dormant::SCENARIOS,

@@ -1,0 +1,84 @@
+//! Failure story: retention or a restore relies on a backup that cannot be trusted, and the good one is lost.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::fixture::{Backed, DIRECTORY, expect_error, plan};
+use crate::harness::wait::{self, Probe, TIMEOUT};
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "backup_trust_failed",
+        "after backups were turned off and on, one that has failed its verification replaces the good one",
+        failed_verification,
+    )
+    .full_only(),
+    Scenario::new(
+        "backup_trust_unsound",
+        "a restore starts from an incremental backup that may have deleted rows, and retention removes the way around it",
+        unsound,
+    )
+    .full_only(),
+];
+
+/// Takes a backup after some WAL, and returns its label.
+fn back_up(test: &Backed) -> Result<String> {
+    test.write(2)?;
+    let id = test.backup()?;
+    test.text(&format!("SELECT label FROM ha.backups WHERE backup_id = {id}"))
+}
+
+fn failed_verification(stage: &Stage) -> Result<()> {
+    let test = Backed::start(stage, DIRECTORY, plan(1))?;
+    test.configure("NULL")?;
+    let good = back_up(&test)?;
+    let bad = back_up(&test)?;
+    let since_bad = format!("clock_timestamp() - '{}'", test.text("SELECT clock_timestamp()")?);
+    let archive = test.file(&format!("{bad}/base.tar"))?;
+    fs::write(&archive, vec![0xFF; fs::read(&archive)?.len()])?;
+    expect_error(test.verify("NULL"), "failed verification")?;
+    test.exec("SELECT ha.backup_disable()")?;
+    test.configure("NULL, '1 day'")?;
+    // The window begins between the bad backup and the next, for as long as this wait lasts.
+    wait::let_run(Duration::from_secs(5))?;
+    back_up(&test)?;
+    test.exec(&format!("SELECT ha.backup_configure(retention => {since_bad})"))?;
+    // An expiry goes before the jobs that are requested later.
+    test.verify("NULL")?;
+    ensure_rows!(
+        !test.files(&good)?.is_empty() || test.files(&bad)?.is_empty(),
+        "the bad backup has replaced the good one"
+    );
+    test.exec("SELECT ha.backup_configure(retention => '1 ms')")?;
+    wait::until("the new backup has replaced both", TIMEOUT, || {
+        let left = test.files("/backup.json")?;
+        Ok(Probe::when(left.len() == 1, format!("{left:?}")))
+    })
+}
+
+fn unsound(stage: &Stage) -> Result<()> {
+    let test = Backed::start(stage, DIRECTORY, plan(1))?;
+    test.configure("NULL")?;
+    let full = back_up(&test)?;
+    let incremental = back_up(&test)?;
+    // As a release that did not know of the fault has described it.
+    let path = test.file(&format!("{incremental}/backup.json"))?;
+    let mut description: serde_json::Map<String, Value> = serde_json::from_slice(&fs::read(&path)?)?;
+    description.remove("has_sound_summaries");
+    description.insert("parent".to_owned(), full.as_str().into());
+    fs::write(&path, serde_json::to_vec(&description)?)?;
+
+    // After a failed backup, retention removes all WAL that it can.
+    test.exec("SELECT ha.backup_configure(retention => '1 ms')")?;
+    let base = test.repository.join("base");
+    fs::set_permissions(&base, Permissions::from_mode(0o500))?;
+    expect_error(test.backup(), "failed")?;
+    fs::set_permissions(&base, Permissions::from_mode(0o700))?;
+    test.expect_rows(&[], 4)?;
+    test.expect_rows(&["--backup", &full], 4)
+}
