@@ -208,7 +208,7 @@ mod tests {
 
     fn source(choices: Choices, other_groups: usize) -> Description {
         Description {
-            choices: Some(choices),
+            choices,
             providers: vec![Provider::default(); other_groups],
             ..Description::default()
         }
@@ -267,14 +267,5 @@ mod tests {
             ..Choices::default()
         };
         assert!(decide(&source(deferring, 1), &queue, &Wish::default(), false).is_err());
-    }
-
-    #[test]
-    fn the_previous_catalog_is_only_asked_for_what_it_has() {
-        let old = Description::default();
-        let queue = facts(EVENTUAL, &["public.leader"]);
-        assert!(decide(&old, &queue, &wish(Some(EVENTUAL), Some("local")), false).is_ok());
-        assert!(decide(&old, &queue, &wish(Some(EVENTUAL), Some(LOGGED)), false).is_err());
-        assert!(decide(&old, &queue, &wish(Some("strict"), Some("local")), false).is_err());
     }
 }
