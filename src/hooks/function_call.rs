@@ -13,7 +13,7 @@ use crate::logical::consistency::redirect as consistency;
 use crate::pg::function::{self, Function};
 use crate::pg::own_snapshot;
 use crate::pg::scope::call::{self, Call};
-use crate::router::session::{self, process_state};
+use crate::router::session::{self, functions, process_state};
 
 static PREVIOUS: OnceLock<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type)> = OnceLock::new();
 
@@ -48,6 +48,7 @@ extern "C-unwind" fn is_selected(oid: Oid) -> bool {
     process_state::before_call(oid)
         || call::is_watching() && Function::find(oid).is_some_and(call::must_see)
         || consistency::may_apply() && consistency::hides_calls(oid)
+        || functions::must_see(oid)
 }
 
 #[pg_guard]
@@ -68,7 +69,9 @@ unsafe extern "C-unwind" fn on_call(
     match event {
         FmgrHookEventType::FHET_START => {
             // SAFETY: nothing else refers to the record during the hook.
-            idle_triggers::before_call(unsafe { &mut *function });
+            let record = unsafe { &mut *function };
+            idle_triggers::before_call(record);
+            functions::before_call(record);
             begin_call(oid);
         }
         FmgrHookEventType::FHET_END => process_state::after_call(oid),

@@ -48,6 +48,14 @@ pub(crate) unsafe fn attribute<'a>(
     }
 }
 
+/// The `xmin` of the row in `pg_proc` from which a function was compiled.
+pub(crate) fn definition_xmin(function: &mut pg_sys::PLpgSQL_function) -> &mut pg_sys::TransactionId {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
+    return &mut function.fn_xmin;
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17")))]
+    return &mut function.cfunc.fn_xmin;
+}
+
 /// The old and the new row of a decoded change; null where the change has none.
 ///
 /// # Safety

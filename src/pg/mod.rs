@@ -50,6 +50,7 @@ pub(crate) mod peer_sockets;
 pub(crate) mod permissions;
 pub(crate) mod pinned_settings;
 pub(crate) mod plan_tables;
+pub(crate) mod plpgsql;
 pub(crate) mod portal;
 pub(crate) mod postmaster;
 pub(crate) mod prefetch;

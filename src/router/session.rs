@@ -6,6 +6,7 @@
 
 mod channels;
 mod directive;
+pub(crate) mod functions;
 mod guard;
 mod liveness;
 mod login;
@@ -441,6 +442,7 @@ extern "C-unwind" fn report() {
         tags::end_transaction();
         statements::unlist(None);
         changes = examine(&mut pins);
+        functions::end_turn(pins.has(Pin::Temporary));
         COMMITTED.store(0, Relaxed);
         shared_listener::report();
     } else {
@@ -562,6 +564,7 @@ fn examine(pins: &mut Pins) -> Changes {
         );
         let state = settings.and_then(|read| {
             pins.set(Pin::Settings, read.state.is_none());
+            functions::note_settings(read.digest);
             read.state
         });
         Changes { state, channels }
@@ -580,6 +583,8 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
         tags::before_utility(node);
         if (*node).type_ == NodeTag::T_DoStmt {
             process_state::before_block(&*node.cast());
+        } else if (*node).type_ == NodeTag::T_CreateFunctionStmt {
+            functions::before_creation();
         }
         match (*node).type_ {
             NodeTag::T_TransactionStmt => {
@@ -721,6 +726,7 @@ pub(crate) fn function_called(function: pg_sys::Oid) {
 }
 
 fn extension_called(function: Function) {
+    functions::before_use(function);
     if process_state::is_kept_by(function) {
         process_state::keep();
     }

@@ -115,7 +115,7 @@ pub(super) fn keep() {
 }
 
 /// Every language but PL/pgSQL has global variables.
-fn has_globals(language: Oid) -> bool {
+pub(super) fn has_globals(language: Oid) -> bool {
     // SAFETY: a catalog lookup in the caller's transaction.
     language != unsafe { pg_sys::get_language_oid(c"plpgsql".as_ptr(), true) }
 }

@@ -3,11 +3,13 @@
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString};
+use std::hash::BuildHasher;
 use std::ptr::null;
 
 use pg_ha_router_api::backend::{SessionState, Setting};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, GucContext, GucSource};
+use rustc_hash::FxBuildHasher;
 
 use crate::pg::error::Report;
 use crate::pg::{compat, server};
@@ -42,6 +44,8 @@ thread_local! {
 pub(super) struct Settings {
     /// None if they cannot move to another backend.
     pub(super) state: Option<String>,
+    /// Equal for sessions that differ only in `application_name`.
+    pub(super) digest: u64,
     /// The session has set the seed of `random()`.
     pub(super) has_seed: bool,
 }
@@ -120,10 +124,12 @@ pub(super) unsafe fn read() -> Settings {
     let state = SessionState {
         startup: STARTUP.with_borrow(|startup| startup.settings.clone()),
         session,
-    }
-    .encode();
+    };
+    let all = state.startup.iter().chain(&state.session);
+    let relevant = Vec::from_iter(all.filter(|(name, _)| name != b"application_name"));
     Settings {
-        state: Some(state).filter(|state| is_movable && state.len() <= MAX_STATE),
+        digest: FxBuildHasher.hash_one(relevant),
+        state: Some(state.encode()).filter(|state| is_movable && state.len() <= MAX_STATE),
         has_seed,
     }
 }

@@ -4,6 +4,7 @@
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
+use std::hash::BuildHasher;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -54,6 +55,11 @@ fn parse_settings() -> String {
             .collect();
         values.join(",")
     })
+}
+
+/// A digest of those values.
+pub(super) fn parse_digest() -> u64 {
+    SETTING_NAMES.with(|names| FxBuildHasher.hash_one(names.each_ref().map(|name| settings::value(name))))
 }
 
 /// Puts these values in force, as the SET clause of a function does. Returns the level to end, if any has changed.
@@ -107,6 +113,7 @@ pub(super) extern "C-unwind" fn end_prepare(description: &&[u8]) {
         return;
     };
     let settings = parse_settings();
+    let digest = parse_digest();
     // SAFETY: the level was opened in this transaction, and the statement is looked up in this process's own table.
     let text = unsafe {
         if let Some(level) = preparing.nest_level {
@@ -120,7 +127,7 @@ pub(super) extern "C-unwind" fn end_prepare(description: &&[u8]) {
             copies.clear();
             DROPPED_STATEMENTS.store(true, Relaxed);
         }
-        copies.extend(text.map(|text| (text, directive::digest(settings.as_bytes()))));
+        copies.extend(text.map(|text| (text, digest)));
     });
     match preparing.result {
         None => send_parameter(PARSE_REPORT, &settings),
@@ -139,7 +146,7 @@ pub(super) extern "C-unwind" fn end_prepare(description: &&[u8]) {
 pub(super) fn after_analysis(text: *const c_char) {
     #[pg_guard]
     extern "C-unwind" fn compare(digest: u64) {
-        DROPPED_STATEMENTS.fetch_or(digest != directive::digest(parse_settings().as_bytes()), Relaxed);
+        DROPPED_STATEMENTS.fetch_or(digest != parse_digest(), Relaxed);
     }
     if let Some(digest) = COPIES.with_borrow(|copies| copies.get(&text.addr()).copied()) {
         compare(digest);

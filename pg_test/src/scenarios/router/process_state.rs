@@ -1,7 +1,7 @@
 //! Failure story: what an extension or a language keeps in a backend, such as the connection of `dblink_connect()`, serves
 //! the next client of that backend, and is lost to its own. Or sessions that have no such state are pinned.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::reads::await_servers;
 use super::wire::{Wire, query};
@@ -15,6 +15,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "router_state_of_extensions",
         "one client's dblink connection, or other state of a library, serves the next client",
         extensions,
+    ),
+    Scenario::new(
+        "router_state_of_functions",
+        "a function runs with the types, time zone or rights of the client that has called it first on a backend",
+        functions,
     ),
     Scenario::new(
         "router_state_of_languages",
@@ -116,6 +121,101 @@ fn extensions(stage: &Stage) -> Result<()> {
     let mut client = connect(&cluster, node)?;
     client.run("SELECT unknown_library('a')")?;
     node.eventually(PINNED, "1")
+}
+
+const TENANTS: &str = "CREATE ROLE app LOGIN; CREATE ROLE a; CREATE ROLE b; GRANT a, b TO app;
+    ALTER ROLE app NOINHERIT; GRANT CREATE ON SCHEMA public TO PUBLIC;
+    CREATE SCHEMA a; CREATE TABLE a.item (price int); CREATE DOMAIN a.amount AS int;
+    CREATE SCHEMA b; CREATE TABLE b.item (price numeric); CREATE DOMAIN b.amount AS numeric;
+    GRANT USAGE ON SCHEMA a, b TO PUBLIC; GRANT SELECT ON a.item, b.item TO PUBLIC;
+    CREATE SCHEMA private; CREATE TABLE private.t AS SELECT 1 AS n; GRANT SELECT ON private.t TO PUBLIC;
+    GRANT USAGE ON SCHEMA private TO a;
+    SET LOCAL search_path = public, a;
+    CREATE FUNCTION price() RETURNS text LANGUAGE plpgsql AS 'DECLARE p item.price%TYPE := 9.99; BEGIN RETURN p; END';
+    CREATE FUNCTION of_row(anyelement) RETURNS text LANGUAGE plpgsql
+        AS 'DECLARE r item%ROWTYPE; BEGIN r.price := $1; RETURN r.price; END';
+    CREATE FUNCTION as_owner() RETURNS text SECURITY DEFINER LANGUAGE plpgsql
+        AS 'DECLARE p amount := 9.99; BEGIN RETURN p; END';
+    CREATE PROCEDURE commits(INOUT result text) LANGUAGE plpgsql
+        AS 'DECLARE p amount := 9.99; BEGIN COMMIT; result := p || public.price(); ROLLBACK; END';
+    CREATE TABLE log (price text); GRANT ALL ON log TO PUBLIC;
+    CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql
+        AS 'DECLARE p amount := 9.99; BEGIN NEW.price := p; RETURN NEW; END';
+    CREATE TRIGGER fill BEFORE INSERT ON log FOR EACH ROW EXECUTE FUNCTION fill();
+    CREATE FUNCTION noon() RETURNS bigint LANGUAGE plpgsql
+        AS $$ BEGIN RETURN extract(epoch FROM timestamptz '01/02/2030 12:00'); END $$;
+    CREATE FUNCTION noon_in_sql() RETURNS bigint STRICT LANGUAGE sql
+        AS $$ SELECT 1; SELECT extract(epoch FROM timestamptz '01/02/2030 12:00') $$;
+    CREATE FUNCTION tenant() RETURNS text IMMUTABLE LANGUAGE sql AS $$ SELECT current_setting('app.tenant') $$;
+    CREATE FUNCTION whose() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN tenant(); END';
+    CREATE FUNCTION secret() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n FROM private.t; END'";
+
+const PATHS: [&str; 2] = ["SET search_path = a", "SET search_path = b"];
+
+/// What each of two clients sets for its session, and the request that then gives each another answer. `$` is its tenant.
+#[rustfmt::skip]
+const CALLS: [([&str; 2], &str); 14] = [
+    (PATHS, "SELECT public.price()"),
+    (PATHS, "SELECT public.of_row(9.99)"),
+    (PATHS, "SELECT public.as_owner()"),
+    (PATHS, "CALL public.commits(NULL)"),
+    (PATHS, "INSERT INTO public.log DEFAULT VALUES RETURNING price"),
+    (["SET ROLE a", "SET ROLE b"], "SELECT price()"),
+    (["", ""], "SET LOCAL search_path = $; SELECT public.price()"),
+    (["", ""], "SELECT set_config('search_path', '$', true) IS NULL, public.price()"),
+    (["", ""], "CREATE TEMP TABLE item (LIKE $.item) ON COMMIT DROP; SELECT price()"),
+    (["SET TimeZone = 'Asia/Tokyo'", "SET TimeZone = 'UTC'"], "SELECT noon()"),
+    (["SET TimeZone = 'Asia/Tokyo'", "SET TimeZone = 'UTC'"], "SELECT noon_in_sql()"),
+    (["SET DateStyle = 'DMY'", "SET DateStyle = 'MDY'"], "SELECT noon()"),
+    (["SET app.tenant = 'a'", "SET app.tenant = 'b'"], "SELECT whose()"),
+    (["SET ROLE a; SET search_path = public", "SET ROLE b; SET search_path = public"], "SELECT secret()"),
+];
+
+fn functions(stage: &Stage) -> Result<()> {
+    let cluster = single(stage, Plan::nodes(1).with("ha.router_pool_size", "1"))?;
+    let node = cluster.node(1)?;
+    node.exec(TENANTS)?;
+    let open = |port, setup| {
+        let mut client = Wire::connect(port, "app", &cluster.database, &[])?;
+        client.run(setup).map(|_| client)
+    };
+    for (setups, request) in CALLS {
+        let mut tenants = Vec::new();
+        for (setup, name) in setups.into_iter().zip(["a", "b"]) {
+            let request = request.replace('$', name);
+            let direct = open(node.port, setup)?.ask(&[&query(&request)])?.lines.join("\n");
+            tenants.push((open(node.router_port(), setup)?, request, direct));
+        }
+        ensure!(
+            tenants[0].2 != tenants[1].2,
+            "{request} gives both {}",
+            tenants[0].2
+        );
+        for _ in 0..2 {
+            for (client, request, direct) in &mut tenants {
+                client
+                    .check(request, direct)
+                    .with_context(|| format!("{setups:?}"))?;
+            }
+        }
+    }
+
+    // The server compiles a function as it is created, also into the place of an earlier definition.
+    let create = "CREATE OR REPLACE FUNCTION public.created() RETURNS text LANGUAGE plpgsql
+                  AS 'DECLARE p amount := 9.99; BEGIN RETURN p; END'";
+    let mut creator = open(node.router_port(), PATHS[0])?;
+    let mut caller = open(node.router_port(), PATHS[1])?;
+    for _ in 0..2 {
+        creator.run(create)?;
+        caller.check("SELECT public.created()", "9.99")?;
+    }
+
+    // Clients with equal settings share what is compiled: a literal such as 'now' shows when that was.
+    creator.run("CREATE FUNCTION public.since() RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RETURN ''now''::timestamptz; END'")?;
+    let mut equal = open(node.router_port(), PATHS[1])?;
+    equal.run("SET application_name = 'other'")?;
+    let since = caller.run("SELECT public.since()")?;
+    equal.check("SELECT public.since()", &since).map(drop)
 }
 
 fn languages(stage: &Stage) -> Result<()> {
