@@ -615,10 +615,10 @@ fn a_request_outside_a_block_that_has_not_committed_fails_or_is_sent_again() {
         ),
         ([insert(), insert(), flush].concat(), "", "40001", "40001"),
         (
-            [query("insert"), synced(&[close("s")]), query("begin")].concat(),
+            [query("insert"), query("begin")].concat(),
             "",
-            "asked 40001 I 3 I BEGIN T",
-            "asked 40001 I 3 I BEGIN T",
+            "asked 40001 I BEGIN T",
+            "asked 40001 I BEGIN T",
         ),
     ] {
         for (retry, wanted) in [(true, wanted), (false, without_retry)] {
@@ -812,5 +812,80 @@ fn a_client_may_undo_an_ordinary_error_before_it_hears_of_the_loss() {
             "ROLLBACK RELEASE T"
         );
         assert_eq!(client.ask_router(&query("commit")), "40001 I");
+    }
+}
+
+impl Client {
+    /// Passes on as much as the session takes before its backend answers, and gives the rest.
+    fn offer(&mut self, input: &[u8]) -> Vec<u8> {
+        let used = (self.session).requests(&mut self.link, &self.registry, input, 1, &mut Vec::new());
+        input[used.unwrap_or_default()..].to_vec()
+    }
+}
+
+/// Each with its answer.
+fn harmless_requests() -> [(Vec<u8>, &'static str); 4] {
+    let prepare = messages(&[(b'P', "\0select\0\0\0"), (b'D', "S\0")]);
+    [
+        (synced(&[]), "Z"),
+        (synced(&[close("s")]), "3 Z"),
+        (synced(&[prepare]), "1 t n Z"),
+        (query("-- ping"), "I Z"),
+    ]
+}
+
+#[test]
+fn a_harmless_request_behind_a_commit_leaves_its_outcome_known() {
+    let flush = messages(&[(b'H', "")]);
+    for (harmless, _) in harmless_requests() {
+        for (answer, wanted) in [
+            (tagged(0, 0, "COMMIT\0"), "asked COMMIT I"),
+            (NO_TAG, "asked 40001 I"),
+        ] {
+            let mut client = Client::in_block();
+            let rest = client.offer(&[query("commit"), flush.clone(), harmless.clone()].concat());
+            assert_eq!(client.outcome(&[], "", &answer), wanted);
+            assert_eq!(rest, harmless);
+        }
+    }
+}
+
+#[test]
+fn a_request_waits_for_a_harmless_one_before_it() {
+    for (harmless, answer) in harmless_requests() {
+        let mut client = Client::new(Some(BOOKMARK));
+        let rest = client.offer(&[harmless.clone(), harmless, query("insert")].concat());
+        assert!(rest == query("insert") && client.session.is_congested());
+        client.receive(&replies(answer).repeat(2));
+        client.got.clear();
+        assert_eq!(client.outcome(&rest, "", &NO_TAG), "asked again");
+    }
+}
+
+#[test]
+fn a_lost_sync_does_not_use_up_the_second_attempt_of_the_next_request() {
+    let mut client = Client::new(Some(BOOKMARK));
+    assert_eq!(client.outcome(&synced(&[]), "", &NO_TAG), "again");
+    assert_eq!(client.ask_router(&synced(&[])), "I");
+    client.attach(Some(BOOKMARK));
+    assert_eq!(client.outcome(&query("insert"), "", &NO_TAG), "asked again");
+}
+
+#[test]
+fn the_other_backends_of_a_dying_server_do_not_use_up_the_second_attempt() {
+    for text in ["-- ping", "BEGIN", "DISCARD ALL", "begin; insert"] {
+        let mut client = Client::new(Some(BOOKMARK));
+        for is_sequel in [false].into_iter().chain([true; 300]) {
+            client.send(&query(text));
+            let loss = Loss {
+                is_sequel,
+                ..Loss::default()
+            };
+            let recovery = recover(&mut client.session, &mut client.link, loss, &mut client.got);
+            assert_eq!(recovery, Ok(Recovery::Resend(query(text))));
+            client.attach(Some(BOOKMARK));
+        }
+        let is_resent = client.outcome(&query(text), "", &NO_TAG) == "again";
+        assert_eq!(is_resent, text == "-- ping");
     }
 }

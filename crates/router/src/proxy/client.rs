@@ -103,6 +103,7 @@ impl Client {
             is_session_mode: context.config.mode == PoolMode::Session,
             needs_primary: false,
             node: primary.unwrap_or(context.topology.local),
+            last_loss: None,
             cancel_pid,
             admission: Box::new(admission),
             recheck: None,
@@ -477,7 +478,9 @@ impl Client {
             let needs_backend = need == Need::Backend || (begins_alone && !self.session.is_terminated);
             match need {
                 Need::Resend(header) => self.phase = Phase::Recovering(RecoveryStep::Resend(header)),
-                Need::Silence(error) if used < input.len() || self.connection.has_news() => {
+                Need::Silence(error)
+                    if !self.session.is_harmless(&input[used..]) || self.connection.has_news() =>
+                {
                     return Err(End::Fatal(error));
                 }
                 _ => {}

@@ -91,6 +91,11 @@ impl Outline {
         self.statements > 0 && self.queries == 0 && !(self.is_unrepeatable || self.is_untagged)
     }
 
+    /// Whether it runs no statement.
+    pub(super) fn is_harmless(&self) -> bool {
+        self.statements == 0 || self.is_only(Kind::Empty)
+    }
+
     /// Whether it is this statement alone.
     pub(super) fn is_only(&self, kind: Kind) -> bool {
         self.statements == 1 && self.last == kind

@@ -61,6 +61,8 @@ pub(super) struct SecondAttempt {
     pub(super) needs_same_data: bool,
     /// A pool may have sent it to reset its connection.
     pub(super) may_be_pools_own: bool,
+    /// The losses that it has met. The backends of one server that end together count as one.
+    pub(super) losses: u8,
 }
 
 #[derive(Default)]

@@ -8,20 +8,11 @@ use super::link::Link;
 use super::message::Remainder;
 use super::outstanding::Phase;
 use super::queue::Reply;
-use super::second_attempt::{keep_idle_block, take_for_second_attempt};
+use super::second_attempt::{Loss, keep_idle_block, take_for_second_attempt};
 use super::state::Session;
 use super::transaction::{IDLE, Transaction, in_doubt, lost_in_commit, lost_transaction};
 use crate::lexer::{Kind, Statement};
 use crate::wire::{self, HEADER, SqlError};
-
-/// The circumstances in which a backend was lost.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Loss {
-    /// The server is known to stop or to be no longer the primary.
-    pub is_server_leaving: bool,
-    /// The backend ran on a standby or has refused the request, so nothing can have been committed.
-    pub was_standby: bool,
-}
 
 /// What the caller must do after the loss of a backend.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +52,7 @@ pub fn recover(
         return Err(fatal);
     }
     if !session.outstanding.may_commit() {
-        return roll_back_requests(session, link, loss.was_standby, to_client);
+        return roll_back_requests(session, link, loss, to_client);
     }
     let question = if session.outstanding.is_untagged() {
         Err("The request may take effect without a commit that the primary could find.")
@@ -70,7 +61,7 @@ pub fn recover(
     };
     match question {
         Ok(question) => Ok(Recovery::Ask(question)),
-        Err(_) if loss.was_standby => roll_back_requests(session, link, true, to_client),
+        Err(_) if loss.was_standby => roll_back_requests(session, link, loss, to_client),
         Err(reason) => Err(in_doubt(reason)),
     }
 }
@@ -94,7 +85,7 @@ pub fn conclude(
             ))
         }
         Answer::Committed(tag, _) => confirm(session, link, tag, to_client).map(|()| Recovery::Done),
-        Answer::NotCommitted(_) => roll_back_requests(session, link, false, to_client),
+        Answer::NotCommitted(_) => roll_back_requests(session, link, Loss::default(), to_client),
     }
 }
 
@@ -120,7 +111,7 @@ fn release_answer(session: &mut Session, unwanted: Option<u8>, to_client: &mut V
 fn roll_back_requests(
     session: &mut Session,
     link: &mut Link,
-    was_standby: bool,
+    loss: Loss,
     to_client: &mut Vec<u8>,
 ) -> Result<Recovery, SqlError> {
     if session.outstanding.phase == Phase::Nothing
@@ -132,7 +123,7 @@ fn roll_back_requests(
     }
     // The loss has carried a ROLLBACK out.
     if !session.outstanding.latest.is_only(Kind::Rollback) {
-        if let Some(request) = take_for_second_attempt(session, link, was_standby) {
+        if let Some(request) = take_for_second_attempt(session, link, loss) {
             return Ok(Recovery::Resend(request));
         }
         if session.outstanding.may_be_pools_own() && !link.pins.any() {

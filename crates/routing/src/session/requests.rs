@@ -7,8 +7,10 @@ use pg_ha_router_api::directive::{Directive, TEXT_WITHIN};
 
 use super::begin;
 use super::flow::Flow;
+use super::harmless::{self, Turn};
 use super::link::Link;
 use super::message::{LongText, Remainder, Request, string, text_of};
+use super::outstanding::Phase;
 use super::queue::{Reply, Sender, Undo};
 use super::registry::{Registry, ServerName};
 use super::state::Session;
@@ -81,12 +83,17 @@ impl Session {
             let Some(request) = Request::read(rest)? else {
                 break;
             };
+            let turn = self.turn_of(rest);
+            if turn == Turn::Undecided {
+                break;
+            }
             let (references, is_dependent) = match self.flow {
                 Flow::Skipping => (None, false),
                 _ => self.statements.dependencies(link, &request),
             };
-            self.awaits_replies =
-                is_dependent || (self.listening.holds_requests() && !self.flow.is_unsynced());
+            self.awaits_replies = is_dependent
+                || (self.listening.holds_requests() && !self.flow.is_unsynced())
+                || turn == Turn::AfterReplies;
             if self.is_congested() {
                 continue;
             }
@@ -133,6 +140,15 @@ impl Session {
         let used = input.len() - rest.len();
         self.outstanding.keep(&input[..used]);
         Ok(used)
+    }
+
+    #[inline]
+    fn turn_of(&self, input: &[u8]) -> Turn {
+        if self.outstanding.phase == Phase::Sent && self.flow == Flow::Synced {
+            harmless::turn_behind(&self.outstanding.latest, input, self.syntax())
+        } else {
+            Turn::Now
+        }
     }
 
     /// Gives a new backend the block that it has not begun, and announces a second attempt.

@@ -6,8 +6,22 @@ use super::message::text_of;
 use super::outstanding::{Outstanding, SecondAttempt};
 use super::state::Session;
 use super::transaction::{IDLE, in_doubt, lost_transaction};
-use crate::lexer;
+use crate::lexer::{self, Kind};
 use crate::wire::{self, HEADER, SqlError};
+
+/// A ping is sent again after so many losses, and any other request after one.
+const MAX_LOSSES_OF_PING: u8 = 10;
+
+/// The circumstances in which a backend was lost.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Loss {
+    /// The server is known to stop or to be no longer the primary.
+    pub is_server_leaving: bool,
+    /// The backend ran on a standby or has refused the request, so nothing can have been committed.
+    pub was_standby: bool,
+    /// The backend was open on the same server when the client lost its last one, so both have one cause.
+    pub is_sequel: bool,
+}
 
 /// The tag and body of each message. The last may be cut short.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
@@ -79,36 +93,37 @@ fn can_move(session: &Session, link: &Link) -> bool {
 }
 
 /// Takes back a request that has not committed, and gives its messages. None if it is not to be sent again.
-pub(super) fn take_for_second_attempt(
-    session: &mut Session,
-    link: &mut Link,
-    was_standby: bool,
-) -> Option<Vec<u8>> {
+pub(super) fn take_for_second_attempt(session: &mut Session, link: &mut Link, loss: Loss) -> Option<Vec<u8>> {
     let outline = session.outstanding.latest;
     let may_be_pools_own = session.outstanding.may_be_pools_own();
     let is_allowed = session.preferences.retry || (outline.only_controls() && !outline.starts_in_block);
+    let earlier = session.outstanding.second_attempt;
+    let losses = earlier.map_or(1, |earlier| earlier.losses + u8::from(!loss.is_sequel));
     if !(is_allowed
-        && session.outstanding.second_attempt.is_none()
+        && (losses == 1 || outline.is_only(Kind::Empty) && losses <= MAX_LOSSES_OF_PING)
         && session.outstanding.is_repeatable()
         && can_move(session, link)
         && (session.transaction.status == IDLE || keep_block(session)))
     {
         return None;
     }
-    let is_harmless = was_standby || outline.only_controls();
+    let is_innocent = loss.was_standby || outline.only_controls();
     // A backend that was shut down has said so.
     let was_stopped = link.fatal.as_ref().is_some_and(|fatal| fatal.code == "57P01");
     let attempt = SecondAttempt {
-        suspect_of: link.tags.server_run.filter(|_| !(is_harmless || was_stopped)),
-        needs_same_data: !is_harmless,
+        suspect_of: link.tags.server_run.filter(|_| !(is_innocent || was_stopped)),
+        needs_same_data: !is_innocent,
         may_be_pools_own,
+        losses,
     };
     let request = std::mem::take(&mut session.outstanding.request);
     for name in std::mem::take(&mut session.outstanding.prepared) {
         session.statements.names.set(&name, None);
     }
     session.abandon(link);
-    session.outstanding.second_attempt = Some(attempt);
+    // The router answers a lone Sync itself, and the request behind that has had no attempt.
+    let needs_backend = messages(&request).any(|(tag, _)| !matches!(tag, b'S' | b'H'));
+    session.outstanding.second_attempt = needs_backend.then_some(attempt);
     Some(request)
 }
 

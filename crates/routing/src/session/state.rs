@@ -71,7 +71,7 @@ pub struct Session {
     pub(super) statements: Statements,
     /// The time of its latest named Parse. No two have the same.
     parsed_at: u64,
-    /// The client's next message depends on the outcome of those before it.
+    /// The client's next message must wait for the answers to those before it.
     pub(super) awaits_replies: bool,
     pub(super) transaction: Transaction,
     pub(super) pending: VecDeque<Pending>,

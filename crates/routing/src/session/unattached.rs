@@ -7,6 +7,7 @@ use pg_ha_router_api::directive::digest;
 
 use super::begin::{self, Form};
 use super::flow::Flow;
+use super::harmless;
 use super::message::{Request, string, text_of};
 use super::queue::Reply;
 use super::registry::Registry;
@@ -133,6 +134,11 @@ impl Session {
             self.refuse(&lost_transaction());
         }
         rolls_back
+    }
+
+    /// Whether `input` has only requests that run no statement.
+    pub fn is_harmless(&self, input: &[u8]) -> bool {
+        harmless::is_all(input, self.syntax())
     }
 
     /// Whether its next backend would get a `BEGIN`, even without a request.

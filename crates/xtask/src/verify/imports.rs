@@ -356,7 +356,7 @@ const PROXY_LAYERS: &[&str] = &[
 /// The layers of a router's session from the bottom, each with its modules in order.
 const SESSION_LAYERS: &[&str] = &[
     // Messages and statements.
-    "flow outline message shape type_oids mentions portals registry names",
+    "flow outline message harmless shape type_oids mentions portals registry names",
     // What is known of a backend, and what it owes.
     "copies tags link crashes queue outcome_query",
     // The parts of a session.

@@ -3,6 +3,7 @@
 //!
 //! This is the oracle. Its writes are not idempotent, and its clients never repeat one.
 
+mod harmless;
 mod lost_blocks;
 mod questions;
 mod requests;
@@ -52,6 +53,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         requests::scenario,
     )
     .needs(POINTS)
+    .full_only(),
+    Scenario::new(
+        "router_outcome_harmless",
+        "a stored COMMIT gets 08007, because a Sync, a Close or a ping is under way with it",
+        harmless::scenario,
+    )
     .full_only(),
     Scenario::new(
         "router_outcome_unlogged",

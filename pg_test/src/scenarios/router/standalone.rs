@@ -3,6 +3,8 @@
 mod addresses;
 mod crowding;
 mod drivers;
+mod front;
+mod harmless;
 mod limits;
 mod logins;
 mod losses;
@@ -88,6 +90,11 @@ Scenario::new(
     )
     .needs(&[Need::Root, Need::Openssl])
     .full_only(),
+    Scenario::new(
+        "router_standalone_harmless",
+        "a ping gets 08007 from a dying server, or a Sync behind a refused request ends the connection",
+        harmless::scenario,
+    ),
     Scenario::new(
         "router_standalone_logins",
         "a client of a standalone router gets a right that a direct connection lacks",

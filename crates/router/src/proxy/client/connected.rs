@@ -59,6 +59,8 @@ pub(in crate::proxy) struct Client {
     pub(super) needs_primary: bool,
     /// The server that it used last.
     pub(super) node: u32,
+    /// The server on which it has last lost a backend, and when.
+    pub(super) last_loss: Option<(u32, u64)>,
     pub(super) cancel_pid: u32,
     pub(super) admission: Box<Admission>,
     pub(super) recheck: Option<Recheck>,

@@ -56,7 +56,14 @@ pub(super) fn lose_backend(client: &mut Client, context: &mut Context) -> Result
     };
     let topology = context.topology.serving(&client.pool.database);
     let member = topology.member(checkout.subpool.node);
+    let is_sequel = client
+        .last_loss
+        .is_some_and(|(node, at)| node == checkout.subpool.node && checkout.backend.opened_at <= at);
+    if !is_sequel {
+        client.last_loss = Some((checkout.subpool.node, context.now));
+    }
     let loss = Loss {
+        is_sequel,
         is_server_leaving: checkout.backend.link.has_refused
             || member.is_none_or(|member| member.drain.is_some())
             || (checkout.is_on_primary() && topology.primary != Some(checkout.subpool.node)),
