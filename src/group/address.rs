@@ -1,7 +1,7 @@
 //! The address at which routers reach a member.
 
 use pg_ha_model::conninfo::{Conninfo, Protection};
-use pg_ha_router_api::topology::Member;
+use pg_ha_router_api::topology::{ADDRESS_LISTS, Member, TLS_OPTIONS};
 
 use crate::pg::root_certificate;
 
@@ -13,14 +13,17 @@ pub(crate) fn set(member: &mut Member, dsn: &Conninfo) {
     let completed = root_certificate::completed(dsn);
     // Towards a verified member, routers use whichever method their clients have.
     let binding = (completed.protection() == Protection::Bound).then_some("require");
-    let options = ["sslrootcert", "sslcrl"]
+    let options = TLS_OPTIONS
         .into_iter()
-        .map(|keyword| (keyword, dsn.get(keyword)))
-        .chain([
-            ("sslmode", completed.get("sslmode")),
-            ("channel_binding", binding),
-            ("hostaddr", first("hostaddr")),
-        ]);
+        .map(|(keyword, _)| match keyword {
+            "sslmode" => (keyword, completed.get(keyword)),
+            "channel_binding" => (keyword, binding),
+            _ => (keyword, dsn.get(keyword)),
+        })
+        .chain([("hostaddr", first("hostaddr"))])
+        .chain(
+            ADDRESS_LISTS.map(|(keyword, name)| (name, dsn.get(keyword).filter(|list| list.contains(',')))),
+        );
     member.host = first("host").or(first("hostaddr")).unwrap_or_default().to_owned();
     member.port = first("port")
         .and_then(|port| port.parse().ok())

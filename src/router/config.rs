@@ -32,6 +32,7 @@ pub(super) fn current() -> Config {
         reserved_connections: number("superuser_reserved_connections") + number("reserved_connections"),
         server_version: text("server_version"),
         server_socket: directory.map(|directory| format!("{}/.s.PGSQL.{port}", absolute(directory))),
+        data_directory: server::data_directory().to_string_lossy().into_owned(),
         tls: (text("ssl") == "on").then(tls),
         root_certificate: root_certificate::path(),
         changes_file: access_changes::path(),

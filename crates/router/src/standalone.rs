@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use pg_ha_model::conninfo::pasted::{self, Bare, split_address};
 use pg_ha_router_api::config::{Config, PoolMode, TlsConfig};
+use pg_ha_router_api::topology::TLS_OPTIONS;
 use pg_ha_routing::discovery::Seeds;
 
 use crate::host::{Host, PortKind};
@@ -40,7 +41,6 @@ impl std::str::FromStr for ListenAddress {
     }
 }
 
-/// The host and the port of `host`, `host:port`, `[address]:port` or an IPv6 address.
 /// The command's options.
 pub struct Options {
     /// Hosts with optional ports, or a connection string.
@@ -59,13 +59,9 @@ pub struct Options {
 fn seeds(from: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Seeds, String> {
     let mut conninfo = pasted::read(from, Bare::Hosts).map_err(|error| error.to_string())?;
     let home_root = variable("HOME").map(|home| format!("{home}/.postgresql/root.crt"));
-    let root = variable("PGSSLROOTCERT").or(home_root.filter(|file| std::path::Path::new(file).exists()));
-    for (keyword, value) in [
-        ("sslmode", variable("PGSSLMODE")),
-        ("sslrootcert", root),
-        ("sslcrl", variable("PGSSLCRL")),
-        ("channel_binding", variable("PGCHANNELBINDING")),
-    ] {
+    let home_root = home_root.filter(|file| std::path::Path::new(file).exists());
+    let defaults = TLS_OPTIONS.map(|(keyword, name)| (keyword, variable(name)));
+    for (keyword, value) in defaults.into_iter().chain([("sslrootcert", home_root)]) {
         if let Some(value) = value {
             conninfo
                 .set_default(keyword, &value)
@@ -79,6 +75,8 @@ fn seeds(from: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Seeds,
 fn check_root_certificate(seeds: &Seeds) -> Result<(), String> {
     let mode = seeds.options.get("sslmode").map_or("", String::as_str);
     match seeds.options.get("sslrootcert").filter(|file| *file != "system") {
+        // As in libpq, the server is then not verified.
+        Some(file) if !mode.starts_with("verify") && !std::path::Path::new(file).exists() => Ok(()),
         Some(file) => std::fs::File::open(file)
             .map(drop)
             .map_err(|error| format!("could not read root certificate file \"{file}\": {error}")),

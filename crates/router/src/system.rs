@@ -1,18 +1,43 @@
 //! The system interfaces that the router's libraries lack, or have in no safe form.
 #![allow(unsafe_code)]
 
+use std::ffi::{c_int, c_void};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
+use std::ptr::null_mut;
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
+use foreign_types::ForeignTypeRef;
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
+use openssl::nid::Nid;
+use openssl::x509::X509Ref;
 
 const WORD: usize = size_of::<AtomicU64>();
+
+unsafe extern "C" {
+    fn X509_get_signature_info(
+        certificate: *mut c_void,
+        digest: *mut c_int,
+        key: *mut c_int,
+        bits: *mut c_int,
+        flags: *mut u32,
+    ) -> c_int;
+}
+
+/// The hash function of a certificate's signature. RSASSA-PSS names it only in its parameters.
+pub(crate) fn signature_digest(certificate: &X509Ref) -> Option<Nid> {
+    let mut digest = 0;
+    let certificate = certificate.as_ptr().cast();
+    // SAFETY: a live certificate. OpenSSL skips the results whose pointers are null.
+    let is_known =
+        unsafe { X509_get_signature_info(certificate, &mut digest, null_mut(), null_mut(), null_mut()) };
+    (is_known == 1).then(|| Nid::from_raw(digest))
+}
 
 /// The memory of the host, or else the lowest limit of the process and of its control groups.
 pub(crate) fn memory_size() -> usize {

@@ -15,7 +15,7 @@ use openssl::x509::verify::X509VerifyFlags;
 use pg_ha_router_api::config::TlsConfig;
 
 /// A list for ALPN with the name of PostgreSQL's protocol, behind its length.
-const PROTOCOLS: &[u8] = b"\x0apostgresql";
+pub(crate) const PROTOCOLS: &[u8] = b"\x0apostgresql";
 
 /// A context like the server's. With a `ca_file` it requests a client certificate, but does not require one.
 pub(crate) fn server_context(config: &TlsConfig) -> Result<SslContext, String> {
@@ -31,7 +31,7 @@ pub(crate) fn proxy_context(config: &TlsConfig) -> Result<SslContext, String> {
     Ok(builder.build())
 }
 
-/// Whether the client has named PostgreSQL's protocol. One that begins with TLS might be a browser otherwise.
+/// Whether both sides have named PostgreSQL's protocol. A peer that begins with TLS might speak HTTP otherwise.
 pub(crate) fn speaks_postgresql(tls: &SslRef) -> bool {
     tls.selected_alpn_protocol() == PROTOCOLS.get(1..)
 }
@@ -84,12 +84,13 @@ fn new_builder(config: &TlsConfig) -> Result<SslContextBuilder, ErrorStack> {
     Ok(builder)
 }
 
-fn version(name: &str) -> Option<SslVersion> {
-    match name {
-        "TLSv1" => Some(SslVersion::TLS1),
-        "TLSv1.1" => Some(SslVersion::TLS1_1),
-        "TLSv1.2" => Some(SslVersion::TLS1_2),
-        "TLSv1.3" => Some(SslVersion::TLS1_3),
+/// A value of `ssl_min_protocol_version` or `ssl_max_protocol_version`.
+pub(crate) fn version(name: &str) -> Option<SslVersion> {
+    match &*name.to_ascii_lowercase() {
+        "tlsv1" => Some(SslVersion::TLS1),
+        "tlsv1.1" => Some(SslVersion::TLS1_1),
+        "tlsv1.2" => Some(SslVersion::TLS1_2),
+        "tlsv1.3" => Some(SslVersion::TLS1_3),
         _ => None,
     }
 }

@@ -111,6 +111,8 @@ pub struct Config {
     pub server_port: u16,
     /// The path of the server's first Unix socket, such as `/run/postgresql/.s.PGSQL.5432`.
     pub server_socket: Option<String>,
+    /// The server's data directory; empty for a standalone router.
+    pub data_directory: String,
     /// None if `ssl` is off.
     pub tls: Option<TlsConfig>,
     /// The cluster's root certificate, for members whose connection string names none.

@@ -4,6 +4,23 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// The options of libpq by which a router encrypts its connections, each with its environment variable.
+pub const TLS_OPTIONS: [(&str, &str); 9] = [
+    ("channel_binding", "PGCHANNELBINDING"),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION"),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION"),
+    ("sslcrl", "PGSSLCRL"),
+    ("sslcrldir", "PGSSLCRLDIR"),
+    ("sslmode", "PGSSLMODE"),
+    ("sslnegotiation", "PGSSLNEGOTIATION"),
+    ("sslrootcert", "PGSSLROOTCERT"),
+    ("sslsni", "PGSSLSNI"),
+];
+
+/// For a DSN that lists several addresses of its server: libpq's lists, and the options that have them whole.
+pub const ADDRESS_LISTS: [(&str, &str); 3] =
+    [("host", "hosts"), ("hostaddr", "hostaddrs"), ("port", "ports")];
+
 /// A member's role in its group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,7 +48,7 @@ pub struct Member {
     pub host: String,
     /// The port of its DSN.
     pub port: u16,
-    /// The options `hostaddr`, `sslmode`, `sslrootcert`, `sslcrl` and `channel_binding` of its DSN, where it has them.
+    /// The options `hostaddr`, [`TLS_OPTIONS`] and [`ADDRESS_LISTS`] of its DSN, where it has them.
     pub options: BTreeMap<String, String>,
     /// Its role.
     pub role: Role,

@@ -9,8 +9,9 @@ use pg_ha_routing::{startup, wire};
 use socket2::SockAddr;
 
 use super::connection::Received;
-use super::dial;
+use super::dial::{self, Encryption};
 use super::peer::Address;
+use super::server_tls::ServerTls;
 use crate::host::lock;
 
 /// A process id is positive, and has 10 bits of the node id above a counter.
@@ -21,18 +22,23 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Where a cancel request goes.
 pub(super) struct Target {
     pub(super) address: SockAddr,
+    /// Set if the session is encrypted. A proxy may then lead to the server only by the name in a handshake.
+    pub(super) tls: Option<ServerTls>,
     pub(super) pid: u32,
     pub(super) key: Vec<u8>,
 }
 
 /// Sends a cancel request. Returns whether the other side has handled it, which it shows by closing the connection.
 pub(super) fn send(target: &Target) -> bool {
-    dial::connect(&target.address).is_ok_and(|mut connection| {
-        connection.socket().set_read_timeout(Some(TIMEOUT)).is_ok()
-            && connection
-                .send(&startup::cancel_request(target.pid, &target.key))
-                .is_ok()
-            && connection.fill_blocking() == Received::Closed
+    let connection = dial::connect(&target.address).ok();
+    let connection = connection.filter(|it| dial::set_timeout(it.socket(), TIMEOUT).is_ok());
+    let connection = match &target.tls {
+        Some(tls) => connection.and_then(|it| dial::encrypt(it, Encryption::IfOffered, tls).ok()),
+        None => connection,
+    };
+    connection.is_some_and(|mut connection| {
+        let request = startup::cancel_request(target.pid, &target.key);
+        connection.send(&request).is_ok() && connection.fill_blocking() == Received::Closed
     })
 }
 

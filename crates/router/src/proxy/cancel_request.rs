@@ -39,6 +39,7 @@ pub(super) fn receive(shared: &Arc<Shared>, pid: u32, key: Vec<u8>, requester: C
             _ = addresses.into_iter().flatten().any(|address| {
                 cancel::send(&Target {
                     address,
+                    tls: None,
                     pid,
                     key: key.clone(),
                 })

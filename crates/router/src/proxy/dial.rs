@@ -4,18 +4,19 @@ use std::io;
 use std::net::ToSocketAddrs;
 use std::time::Duration;
 
-use openssl::ssl::{Ssl, SslContext, SslMethod, SslMode, SslVerifyMode};
-use pg_ha_router_api::topology::Member;
+use pg_ha_router_api::topology::{ADDRESS_LISTS, Member};
 use pg_ha_routing::startup;
 use pg_ha_routing::wire::SqlError;
 use socket2::{SockAddr, Socket, Type};
 
 use super::connection::{Connection, Received};
+use super::server_tls::ServerTls;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// For each step of a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const KEEPALIVE: Duration = Duration::from_secs(9);
+const DEFAULT_PORT: u16 = 5432;
 
 /// Whether a connection uses TLS.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +46,7 @@ pub(super) fn connect(address: &SockAddr) -> io::Result<Connection> {
 /// The addresses of a member's host with this port.
 pub(super) fn resolve(member: &Member, port: u16) -> io::Result<Vec<SockAddr>> {
     let host = member.options.get("hostaddr").unwrap_or(&member.host);
-    let host = if host.is_empty() || host.starts_with('/') {
+    let host = if host.is_empty() || host.starts_with(['/', '@']) {
         "localhost"
     } else {
         host
@@ -53,41 +54,47 @@ pub(super) fn resolve(member: &Member, port: u16) -> io::Result<Vec<SockAddr>> {
     Ok((host, port).to_socket_addrs()?.map(SockAddr::from).collect())
 }
 
-/// TLS that verifies the server as libpq would with the member's connection string.
-pub(super) fn client_tls(member: &Member, is_local: bool, cluster_root: Option<&str>) -> io::Result<Ssl> {
-    let option = |name: &str| member.options.get(name).map(String::as_str).filter(|_| !is_local);
-    let mut context = SslContext::builder(SslMethod::tls_client())?;
-    context.set_mode(SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
-    let mode = option("sslmode").unwrap_or_default();
-    if mode.starts_with("verify") || option("sslrootcert").is_some() {
-        context.set_verify(SslVerifyMode::PEER);
-        match option("sslrootcert").or(cluster_root) {
-            Some("system") => context.set_default_verify_paths()?,
-            Some(file) => context.set_ca_file(file)?,
-            None => context.set_ca_file(
-                std::env::home_dir()
-                    .unwrap_or_default()
-                    .join(".postgresql/root.crt"),
-            )?,
-        }
+/// The member at each of the further hosts that its DSN lists.
+pub(super) fn further_listings(member: &Member) -> Vec<Member> {
+    let [hosts, addresses, ports] = ADDRESS_LISTS.map(|(_, name)| {
+        Vec::from_iter(
+            member
+                .options
+                .get(name)
+                .into_iter()
+                .flat_map(|list| list.split(',')),
+        )
+    });
+    let mut listings = Vec::new();
+    for index in 1..hosts.len().max(addresses.len()) {
+        let [host, address] = [&hosts, &addresses].map(|list| list.get(index).filter(|it| !it.is_empty()));
+        let mut listing = member.clone();
+        listing.host = host.or(address).map(|it| (*it).to_owned()).unwrap_or_default();
+        listing.options.remove("hostaddr");
+        listing
+            .options
+            .extend(address.map(|it| ("hostaddr".to_owned(), (*it).to_owned())));
+        listing.port = ports
+            .get(index)
+            .map_or(member.port, |port| port.parse().unwrap_or(DEFAULT_PORT));
+        listings.push(listing);
     }
-    if let Some(file) = option("sslcrl") {
-        use openssl::x509::{store::X509Lookup, verify::X509VerifyFlags};
-        let store = context.cert_store_mut();
-        store
-            .add_lookup(X509Lookup::file())?
-            .load_crl_file(file, openssl::ssl::SslFiletype::PEM)?;
-        store.set_flags(X509VerifyFlags::CRL_CHECK | X509VerifyFlags::CRL_CHECK_ALL)?;
+    listings
+}
+
+/// The addresses of a member's server. A host that begins with `@` is a socket in the abstract namespace.
+pub(super) fn server_addresses(member: &Member) -> io::Result<Vec<SockAddr>> {
+    if !member.host.starts_with(['/', '@']) || member.options.contains_key("hostaddr") {
+        return resolve(member, member.port);
     }
-    let mut ssl = Ssl::new(&context.build())?;
-    if mode == "verify-full" || option("sslrootcert") == Some("system") {
-        match member.host.parse() {
-            Ok(address) => ssl.param_mut().set_ip(address)?,
-            Err(_) => ssl.param_mut().set_host(&member.host)?,
-        }
-    }
-    ssl.set_connect_state();
-    Ok(ssl)
+    let directory = match member.host.strip_prefix('@') {
+        Some(name) => format!("\0{name}"),
+        None => member.host.clone(),
+    };
+    Ok(vec![SockAddr::unix(format!(
+        "{directory}/.s.PGSQL.{}",
+        member.port
+    ))?])
 }
 
 pub(super) fn unreachable(error: impl std::fmt::Display) -> SqlError {
@@ -101,29 +108,38 @@ pub(super) fn closed() -> SqlError {
 pub(super) fn encrypt(
     mut connection: Connection,
     mode: Encryption,
-    tls: impl Fn() -> io::Result<Ssl>,
+    tls: &ServerTls,
 ) -> Result<Connection, SqlError> {
     if mode == Encryption::Off {
         return Ok(connection);
     }
-    connection.send(&startup::ssl_request()).map_err(|_| closed())?;
-    if !matches!(connection.fill_blocking(), Received::Bytes(1)) {
-        return Err(closed());
-    }
-    match connection.input.pop() {
-        Some(b'S') => {
-            let mut connection = tls()
-                .and_then(|ssl| connection.with_tls(ssl))
-                .map_err(unreachable)?;
-            connection
-                .handshake()
-                .map_err(unreachable)?
-                .then_some(connection)
-                .ok_or_else(closed)
+    if !tls.is_direct() {
+        connection.send(&startup::ssl_request()).map_err(|_| closed())?;
+        if !matches!(connection.fill_blocking(), Received::Bytes(1)) {
+            return Err(closed());
         }
-        _ if mode == Encryption::IfOffered => Ok(connection),
-        _ => Err(no_encryption()),
+        match connection.input.pop() {
+            Some(b'S') => {}
+            Some(b'N') if mode == Encryption::IfOffered => return Ok(connection),
+            Some(b'N') => return Err(no_encryption()),
+            _ => return Err(closed()),
+        }
     }
+    let encrypted = tls.begin().and_then(|ssl| connection.with_tls(ssl));
+    let mut connection = encrypted.map_err(unreachable)?;
+    let is_complete = connection.handshake().map_err(unreachable)?;
+    match connection.tls().filter(|_| is_complete) {
+        None => Err(closed()),
+        Some(ssl) if tls.is_direct() && !crate::tls::speaks_postgresql(ssl) => Err(unreachable(
+            "the server has not named PostgreSQL's protocol in the handshake",
+        )),
+        Some(ssl) if !tls.accepts_name(ssl) => Err(wrong_name()),
+        Some(_) => Ok(connection),
+    }
+}
+
+pub(super) fn wrong_name() -> SqlError {
+    unreachable("the server's certificate is for another host")
 }
 
 pub(super) fn no_encryption() -> SqlError {

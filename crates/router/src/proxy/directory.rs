@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication::{Credentials, PasswordCheck};
 use pg_ha_routing::startup::{self, Startup};
 use pg_ha_routing::wire::{self, HEADER, SqlError};
@@ -16,6 +15,7 @@ use super::connection::Received;
 use super::dial::{self, Encryption, closed, unreachable};
 use super::mail::ClientEvent;
 use super::peer::Address;
+use super::server_tls::ServerTls;
 use super::shared::Shared;
 
 /// Each check takes one of the server's connections, for a client that is not authenticated yet.
@@ -59,9 +59,7 @@ fn check(way: Way, port: u16, mut out: Vec<u8>, mut password: PasswordCheck) -> 
     } else {
         Encryption::Off
     };
-    let mut connection = dial::encrypt(connection, mode, || {
-        dial::client_tls(&Member::default(), true, None)
-    })?;
+    let mut connection = dial::encrypt(connection, mode, &ServerTls::default())?;
     loop {
         connection.send(&std::mem::take(&mut out)).map_err(|_| closed())?;
         match wire::message(&connection.input, MAX_MESSAGE)? {

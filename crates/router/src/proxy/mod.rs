@@ -28,6 +28,7 @@ mod opener;
 mod other_group;
 mod peer;
 mod pool;
+mod server_tls;
 mod shared;
 mod shared_listener;
 mod standalone;

@@ -29,6 +29,7 @@ use super::dial::{self, CONNECT_TIMEOUT, Encryption, closed, unreachable};
 use super::mail::ClientEvent;
 use super::peer::lossy;
 use super::pool::{PoolData, PoolLogin};
+use super::server_tls::ServerTls;
 use super::shared::Shared;
 use super::{cancel, certificate};
 use crate::host::lock;
@@ -70,12 +71,6 @@ fn ways(
         });
         return Ok(ways);
     }
-    if member.host.starts_with('/') && !member.options.contains_key("hostaddr") {
-        return Ok(vec![(
-            SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port))?,
-            Off,
-        )]);
-    }
     let modes: &[Encryption] = match member.options.get("sslmode").map(String::as_str) {
         Some("disable") => &[Off],
         Some("allow" | "prefer") | None if requires_binding(member) => &[IfOffered],
@@ -83,11 +78,12 @@ fn ways(
         Some("prefer") | None => &[IfOffered, Off],
         Some(_) => &[Required],
     };
-    let addresses = dial::resolve(member, member.port)?;
-    Ok(addresses
-        .iter()
-        .flat_map(|address| modes.iter().map(|mode| (address.clone(), *mode)))
-        .collect())
+    let mut ways = Vec::new();
+    for address in dial::server_addresses(member)? {
+        let modes = if address.is_unix() { &[Off] } else { modes };
+        ways.extend(modes.iter().map(|mode| (address.clone(), *mode)));
+    }
+    Ok(ways)
 }
 
 /// The router writes the startup packet itself: nothing of a client's is in it but the role and the database.
@@ -114,7 +110,7 @@ fn startup_message(purpose: Purpose, pool: &PoolData, is_standalone: bool) -> Ve
 /// Logs in, up to the first ReadyForQuery.
 fn log_in(
     (mut connection, mut place): (Connection, Option<Place>),
-    address: &SockAddr,
+    mut target: cancel::Target,
     (member, is_local): (&Member, bool),
     purpose: Purpose,
     pool: &PoolData,
@@ -133,11 +129,6 @@ fn log_in(
     let server = member.name.as_str();
     let (mut link, mut is_accepted, mut has_reported) = (Link::default(), false, false);
     let mut turn = None;
-    let mut target = cancel::Target {
-        address: address.clone(),
-        pid: 0,
-        key: Vec::new(),
-    };
     loop {
         connection.send(&std::mem::take(&mut out)).map_err(|_| closed())?;
         let Some((tag, body)) = wire::message(&connection.input, MAX_MESSAGE).map_err(|_| closed())? else {
@@ -254,7 +245,16 @@ pub(super) fn try_open(
     member: &Member,
     is_local: bool,
 ) -> Result<Box<Backend>, SqlError> {
-    authority.accept_backend(member, purpose, try_ways(shared, purpose, pool, member, is_local))
+    let is_unreachable = |result: &Result<_, SqlError>| result.as_ref().is_err_and(|it| it.code == "08001");
+    let mut result = try_ways(shared, purpose, pool, member, is_local);
+    if is_unreachable(&result) && !is_local {
+        let listings = dial::further_listings(member);
+        let mut further = listings
+            .iter()
+            .map(|it| try_ways(shared, purpose, pool, it, false));
+        result = further.find(|result| !is_unreachable(result)).unwrap_or(result);
+    }
+    authority.accept_backend(member, purpose, result)
 }
 
 pub(super) fn try_ways(
@@ -270,10 +270,23 @@ pub(super) fn try_ways(
     {
         return Err(error.clone());
     }
-    let (mut first_error, mut unreachable_address) = (None::<SqlError>, None);
-    for (address, mode) in ways(member, is_local, &shared.host.config(), &access).map_err(unreachable)? {
-        if unreachable_address.as_ref() == Some(&address) {
+    let config = shared.host.config();
+    let tls = if is_local {
+        ServerTls::default()
+    } else {
+        ServerTls::of(member, &config)
+    };
+    let mut first_error = None::<SqlError>;
+    let mut unreachable_address = None;
+    // The address that has rejected a login without TLS. A second one would only be logged.
+    let mut plain_address = None;
+    for (address, mut mode) in ways(member, is_local, &config, &access).map_err(unreachable)? {
+        let has_tried_plain = plain_address.as_ref() == Some(&address);
+        if unreachable_address.as_ref() == Some(&address) || has_tried_plain && mode == Encryption::Off {
             continue;
+        }
+        if has_tried_plain {
+            mode = Encryption::Required;
         }
         let place = matches!(purpose, Purpose::Clients(_)).then(|| shared.backlogs.enter(&address));
         let connection = match dial::connect(&address) {
@@ -285,20 +298,36 @@ pub(super) fn try_ways(
             }
         };
         let hint = hba_hint(&connection, pool, access.credentials.is_standalone());
-        let result = dial::encrypt(connection, mode, || {
-            dial::client_tls(member, is_local, shared.host.config().root_certificate.as_deref())
-        })
-        .and_then(|connection| {
-            log_in(
-                (connection, place),
-                &address,
-                (member, is_local),
-                purpose,
-                pool,
-                &access,
-                shared.now(),
-            )
-        });
+        let connection = match dial::encrypt(connection, mode, &tls) {
+            Ok(connection) => connection,
+            Err(error) => {
+                if error == closed() {
+                    unreachable_address = Some(address);
+                }
+                first_error.get_or_insert(error);
+                continue;
+            }
+        };
+        let is_encrypted = connection.tls().is_some();
+        if !is_encrypted {
+            plain_address = Some(address.clone());
+        }
+        let target = cancel::Target {
+            address,
+            tls: (is_encrypted && !is_local).then(|| tls.clone()),
+            pid: 0,
+            key: Vec::new(),
+        };
+        let server = (member, is_local);
+        let result = log_in(
+            (connection, place),
+            target,
+            server,
+            purpose,
+            pool,
+            &access,
+            shared.now(),
+        );
         match result {
             // Another line of pg_hba.conf may apply to the next way.
             Err(error) if error.code == "28000" => {

@@ -6,7 +6,7 @@ use std::fmt;
 
 use pg_ha_model::conninfo::Protection;
 use pg_ha_router_api::standalone::HOSTADDR;
-use pg_ha_router_api::topology::Member;
+use pg_ha_router_api::topology::{Member, TLS_OPTIONS};
 
 const DEFAULT_PORT: u16 = 5432;
 const SSL_MODES: [&str; 6] = [
@@ -16,6 +16,24 @@ const SSL_MODES: [&str; 6] = [
     "require",
     "verify-ca",
     "verify-full",
+];
+const TLS_VERSIONS: [&str; 5] = ["", "tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
+/// An application's connection string may have these. The router's clients give their own, or the router has no use for them.
+const IGNORED: [&str; 14] = [
+    "application_name",
+    "client_encoding",
+    "connect_timeout",
+    "dbname",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "load_balance_hosts",
+    "sslcompression",
+    "target_session_attrs",
+    "tcp_user_timeout",
+    "user",
 ];
 
 /// Where a server listens.
@@ -63,7 +81,7 @@ impl fmt::Display for Endpoint {
 pub struct Seeds {
     /// In the given order.
     pub endpoints: Vec<Endpoint>,
-    /// `sslmode`, `sslrootcert`, `sslcrl` and `channel_binding`.
+    /// Those of [`TLS_OPTIONS`] that were given.
     pub options: BTreeMap<String, String>,
 }
 
@@ -84,7 +102,15 @@ impl Seeds {
                 "channel_binding" if !["disable", "prefer", "require"].contains(&value) => {
                     return Err("channel_binding must be disable, prefer or require".to_owned());
                 }
-                "sslmode" | "sslrootcert" | "sslcrl" | "channel_binding" => {
+                "sslnegotiation" if !["postgres", "direct"].contains(&value) => {
+                    return Err("sslnegotiation must be postgres or direct".to_owned());
+                }
+                "ssl_min_protocol_version" | "ssl_max_protocol_version"
+                    if !TLS_VERSIONS.contains(&&*value.to_ascii_lowercase()) =>
+                {
+                    return Err(format!("invalid {keyword} \"{value}\""));
+                }
+                _ if TLS_OPTIONS.iter().any(|(known, _)| *known == keyword) => {
                     _ = seeds.options.insert(keyword.into(), value.into())
                 }
                 "password" | "passfile" | "sslcert" | "sslkey" | "sslpassword" => {
@@ -92,8 +118,8 @@ impl Seeds {
                         "the router takes no \"{keyword}\", because it logs in with each client's own password"
                     ));
                 }
-                // An application's connection string has them. The router's clients give their own.
-                "user" | "dbname" | "application_name" | "connect_timeout" | "target_session_attrs" => {}
+                "gssencmode" | "sslcertmode" if value != "require" => {}
+                _ if IGNORED.contains(&keyword) => {}
                 _ => {
                     return Err(format!(
                         "the router does not support connection option \"{keyword}\""
@@ -145,6 +171,11 @@ impl Seeds {
             if mode != "verify-full" {
                 return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
             }
+        }
+        let option = |keyword| seeds.options.get(keyword).map_or("", String::as_str);
+        let requires_tls = option("sslmode") == "require" || option("sslmode").starts_with("verify");
+        if option("sslnegotiation") == "direct" && !requires_tls {
+            return Err("sslnegotiation=direct needs sslmode=require, verify-ca or verify-full".to_owned());
         }
         Ok(seeds)
     }

@@ -339,7 +339,7 @@ const FAILOVER_LAYERS: &[&str] = &[
 /// their children.
 const PROXY_LAYERS: &[&str] = &[
     // Sockets and data.
-    "connection certificate dial backlog peer cancel backend clear_password counts pool mail",
+    "connection certificate server_tls dial backlog peer cancel backend clear_password counts pool mail",
     "shared",
     // What runs on threads that may block.
     "admission authority opener cancel_request directory other_group shared_listener statistics",

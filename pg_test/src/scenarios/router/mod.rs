@@ -11,6 +11,7 @@ mod drivers;
 mod eviction;
 mod failover;
 mod fresh_reads;
+mod further_hosts;
 mod job_queues;
 mod left_behind;
 mod listener_switchover;
@@ -82,6 +83,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     login_limits::SCENARIOS,
     staleness::SCENARIOS,
     saved_password::SCENARIOS,
+    further_hosts::SCENARIOS,
     sharing::SCENARIOS,
     memory::SCENARIOS,
     eviction::SCENARIOS,

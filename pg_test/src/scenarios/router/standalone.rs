@@ -4,6 +4,7 @@ mod addresses;
 mod crowding;
 mod drivers;
 mod front;
+mod handshakes;
 mod harmless;
 mod limits;
 mod logins;
@@ -89,6 +90,13 @@ Scenario::new(
         logins::tls,
     )
     .needs(&[Need::Root, Need::Openssl])
+    .full_only(),
+    Scenario::new(
+        "router_standalone_handshakes",
+        "the router and libpq disagree on a certificate or on an option for TLS",
+        handshakes::scenario,
+    )
+    .needs(&[Need::Openssl])
     .full_only(),
     Scenario::new(
         "router_standalone_harmless",

@@ -5,15 +5,16 @@ use std::time::Duration;
 use pg_ha_model::TooOld;
 use pg_ha_model::marker::TOO_OLD;
 use pg_ha_router_api::backend::MARKER;
+use pg_ha_router_api::config::Config;
 use pg_ha_router_api::topology::Member;
 use pg_ha_routing::authentication;
 use pg_ha_routing::discovery::Fault;
 use pg_ha_routing::wire::SqlError;
-use socket2::SockAddr;
 
 use crate::proxy::connection::Received;
-use crate::proxy::dial::{self, closed, unreachable};
+use crate::proxy::dial::{self, Encryption, closed, unreachable};
 use crate::proxy::opener;
+use crate::proxy::server_tls::ServerTls;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// GSSENCRequest. Each server answers it with one byte, and logs nothing if the connection then ends.
@@ -50,7 +51,7 @@ pub(super) fn classify(member: &Member, is_primary: bool, error: SqlError) -> (F
         ),
         // It may be an impostor, so the other addresses are tried. A known primary just has another method for this role.
         "55000" if error == authentication::unbound(true) && !is_primary => (Fault::Unfit, error),
-        "08001" if says(UNVERIFIED) => unfit(
+        "08001" if says(UNVERIFIED) || error == dial::wrong_name() => unfit(
             "the server's certificate could not be verified",
             "Check \"sslrootcert\" in --from, and that the certificate names this host.",
         ),
@@ -66,16 +67,20 @@ pub(super) fn classify(member: &Member, is_primary: bool, error: SqlError) -> (F
 
 /// Finds out without a login whether a PostgreSQL server answers.
 pub(super) fn probe(member: &Member) -> Result<(), (Fault, SqlError)> {
-    let addresses = if member.host.starts_with('/') {
-        SockAddr::unix(format!("{}/.s.PGSQL.{}", member.host, member.port)).map(|address| vec![address])
-    } else {
-        dial::resolve(member, member.port)
-    };
+    let addresses = dial::server_addresses(member);
     let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
     for address in addresses.map_err(|error| (Fault::Unresolved, unreachable(error)))? {
         connected = connected.or_else(|_| dial::connect(&address));
     }
     let mut connection = connected.map_err(|error| (Fault::Down, unreachable(error)))?;
+    let tls = ServerTls::of(member, &Config::default());
+    // A proxy for such connections may understand nothing else.
+    if tls.is_direct() {
+        let encrypted = dial::encrypt(connection, Encryption::Required, &tls);
+        return encrypted
+            .map(drop)
+            .map_err(|error| classify(member, false, error));
+    }
     let is_sent =
         connection.socket().set_read_timeout(Some(PROBE_TIMEOUT)).is_ok() && connection.send(&PROBE).is_ok();
     if !(is_sent && matches!(connection.fill_blocking(), Received::Bytes(_))) {
