@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use pg_ha_model::text::shell_word;
 
@@ -17,8 +18,8 @@ const UNITS: &str = "/etc/systemd/system";
 const DROP_IN: &str = "50-pg_ha.conf";
 /// Where Debian lists the clusters that have `auto` in their `start.conf`.
 const GENERATED_UNITS: &str = "/run/systemd/generator";
-/// A server that one of these has started merely shares its control group.
-const LOGIN_SERVICES: [&str; 4] = ["ssh.service", "sshd.service", "cron.service", "crond.service"];
+/// The longest wait for an answer of systemd, in seconds.
+const BUS_TIMEOUT: &str = "2";
 /// In the state directory. The hook of `pg_ha service` writes it.
 const SKIPPED_FILE: &str = "upgrade_skipped";
 
@@ -71,22 +72,27 @@ fn is_permanent() -> bool {
         && !Path::new(&container).exists()
 }
 
-/// `None` without systemd. A service other than PostgreSQL's and pg_ha's is trusted to do its job.
+/// `None` without systemd.
 fn restart() -> Option<Check> {
     if !Path::new("/run/systemd/system").is_dir() {
         return None;
     }
-    let unit = own_unit();
-    let is_postgresql = |unit: &str| unit.starts_with("postgresql@") || unit.starts_with("postgresql-");
-    let (ok, found) = match unit.as_deref() {
+    let (ok, found) = match own_unit().map(|unit| (Supervision::of(&unit), unit)) {
         None => (false, "runs outside systemd".to_owned()),
-        Some(unit) if is_postgresql(unit) && !has_restart(unit) => {
+        Some((Supervision { is_own: false, .. }, unit)) => (
+            false,
+            format!("runs outside systemd, and only shares the control group of {unit}"),
+        ),
+        Some((Supervision { restarts: false, .. }, unit)) => {
             (false, format!("{unit} does not restart it after a crash"))
         }
-        Some(unit) if (is_postgresql(unit) || unit.starts_with("pg_ha@")) && !is_enabled(unit) => {
-            (false, format!("{unit} is not enabled"))
-        }
-        Some(unit) => (true, format!("runs under {unit}")),
+        Some((
+            Supervision {
+                is_enabled: false, ..
+            },
+            unit,
+        )) => (false, format!("{unit} is not enabled")),
+        Some((_, unit)) => (true, format!("runs under {unit}")),
     };
     Some(Check::new(
         "service: restart",
@@ -117,8 +123,80 @@ fn stop_hook() -> Option<Check> {
 fn own_unit() -> Option<String> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
-    let unit = names.find(|name| name.ends_with(".service") && !LOGIN_SERVICES.contains(name));
+    let unit = names.find(|name| name.ends_with(".service"));
     unit.map(str::to_owned)
+}
+
+/// What the service in whose control group the server runs would do for it.
+struct Supervision {
+    /// It watches the server. A shell of sshd, cron or a host's agent leaves a server in the group of a service that does not.
+    is_own: bool,
+    restarts: bool,
+    is_enabled: bool,
+}
+
+impl Supervision {
+    fn of(unit: &str) -> Supervision {
+        let postmaster = server::postmaster_id().to_string();
+        // The packages' units need no answer, which this user gets only where D-Bus runs.
+        let answer = (!is_packaged(unit)).then(|| properties(unit)).flatten();
+        let Some(answer) = answer else {
+            let is_main = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| main == postmaster);
+            return Supervision {
+                is_own: is_packaged(unit) || is_main,
+                restarts: unit.starts_with("pg_ha@") || has_restart(unit),
+                is_enabled: is_enabled(unit),
+            };
+        };
+        let value = |name: &str| {
+            answer
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+        };
+        let main = value("MainPID");
+        Supervision {
+            is_own: main == Some(postmaster.as_str())
+                || main.is_some() && main == waiting_parent(&postmaster).as_deref(),
+            restarts: value("Restart") != Some("no"),
+            is_enabled: value("UnitFileState") == Some("enabled")
+                || value("WantedBy").is_some_and(|units| !units.is_empty()),
+        }
+    }
+}
+
+/// Whether it is Debian's, PGDG's or pg_ha's unit for a server.
+fn is_packaged(unit: &str) -> bool {
+    let version = unit
+        .strip_prefix("postgresql-")
+        .and_then(|rest| rest.strip_suffix(".service"));
+    unit.starts_with("postgresql@")
+        || unit.starts_with("pg_ha@")
+        || version.is_some_and(|it| it.parse::<u32>().is_ok())
+}
+
+fn properties(unit: &str) -> Option<String> {
+    let output = Command::new("/usr/bin/systemctl")
+        .args([
+            "show",
+            "--property=MainPID,Restart,UnitFileState,WantedBy",
+            "--",
+            unit,
+        ])
+        .env_clear()
+        .env("SYSTEMD_BUS_TIMEOUT", BUS_TIMEOUT)
+        .stdin(Stdio::null())
+        .output();
+    let output = output.ok().filter(|output| output.status.success())?;
+    String::from_utf8(output.stdout).ok()
+}
+
+/// The parent of a process, unless that has left its session, as a server does that `pg_ctl` starts.
+fn waiting_parent(process: &str) -> Option<String> {
+    let status = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // These follow its name: state, parent, process group and session.
+    let fields = Vec::from_iter(status.rsplit_once(')')?.1.split_whitespace());
+    let [_, parent, _, session] = *fields.first_chunk()?;
+    (session != process).then(|| parent.to_owned())
 }
 
 fn service_command() -> String {
