@@ -18,7 +18,7 @@ use crate::setup::destination::{self, Destination};
 use crate::setup::local::Local;
 use crate::setup::options::{ServerOptions, parse_object_name};
 use crate::setup::sharded::coordinator;
-use crate::setup::{backups, checksums, member};
+use crate::setup::{backups, checksums, member, preflight};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -101,6 +101,7 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     if !options.no_tls && !has_workers && !local.has_own_tls() {
         use_new_authority(&mut local)?;
     }
+    preflight::check(&local, &Settings::default())?;
     let requires_tls = local.has_tls() && !has_workers;
     let networks = hba::first_networks(&local.host, &common.allow)?;
     local.prepare(

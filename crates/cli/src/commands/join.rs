@@ -14,7 +14,7 @@ use crate::setup::destination::Destination;
 use crate::setup::local::Local;
 use crate::setup::options::{MemberOptions, ServerOptions};
 use crate::setup::source::{self, Source};
-use crate::setup::{failover_only, join, member};
+use crate::setup::{failover_only, join, member, preflight};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -155,30 +155,10 @@ fn check_terms(terms: &TermOptions, source: &Source, major: u32) -> Result<()> {
 fn foresee_refusals(source: &Source, local: &Local<'_>) -> Result<()> {
     for name in source.session.databases() {
         let database = source.connection().in_database(&name)?;
-        let names = |sql| -> Result<Vec<String>> {
-            Ok(database
-                .query(sql, &[])?
-                .iter()
-                .map(|row| row.text("name").to_owned())
-                .collect())
-        };
-        let mut missing = names("SELECT extname AS name FROM pg_extension ORDER BY 1")?;
-        missing.retain(|name| {
-            local
-                .programs
-                .control_file(name)
-                .is_some_and(|file| !file.is_file())
-        });
-        if !missing.is_empty() {
-            return Err(Error::new(format!(
-                "this host lacks extensions that database \"{name}\" uses"
-            ))
-            .detail(format!("This concerns {}.", missing.join(", ")))
-            .hint("Install their packages on this host."));
-        }
+        preflight::require_extensions(&local.programs, &database)?;
         let tablespaces = "SELECT spcname AS name FROM pg_tablespace \
                             WHERE oid IN (SELECT reltablespace FROM pg_class) AND spcname !~ '^pg_' ORDER BY 1";
-        for tablespace in names(tablespaces)? {
+        for tablespace in database.column(tablespaces, &[])? {
             output::warn(&output::printable(&format!(
                 "the join will be refused until the new server has tablespace \"{tablespace}\"; create it there, and \
                  run the command again"

@@ -12,13 +12,14 @@ use crate::cluster::{citus, node, residency};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::raft_log;
 use crate::host::server::Server;
-use crate::host::{hba, machine, programs, settings};
+use crate::host::{hba, programs, settings};
 use crate::setup::checksums;
 use crate::setup::destination::{self, Destination};
 use crate::setup::from_backup::Repository;
 use crate::setup::local::Local;
 use crate::setup::member;
 use crate::setup::options::MemberOptions;
+use crate::setup::preflight;
 use crate::setup::source::{self, Source};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::{self, Progress};
@@ -53,9 +54,8 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     }
     let mut source = Source::open(&options.member.from)?;
     source.require_region(common.region.as_deref())?;
-    match &destination.server {
-        Some(server) => require_standby_of(server, &source)?,
-        None => require_space(&destination.path, source.connection())?,
+    if let Some(server) = &destination.server {
+        require_standby_of(server, &source)?;
     }
     let repository = options.from_backup.then(|| Repository::of(&source)).transpose()?;
     let inherited = source.settings(false)?;
@@ -80,6 +80,7 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
         citus::require_installed(&local.programs)?;
     }
     let registered = source.check_newcomer(&local, true)?;
+    check_host(&local, &source, options)?;
     confirm_private_data(&source, options)?;
     let rules = source.admit(&local)?;
     // The archive has the WAL that follows a backup.
@@ -246,23 +247,25 @@ fn require_standby_of(server: &Server, source: &Source) -> Result<()> {
     }))
 }
 
-fn require_space(path: &Path, source: &Connection) -> Result<()> {
-    let needed = source.value("SELECT pg_tablespace_size('pg_default')", &[])?;
-    match (
-        needed.and_then(|bytes| bytes.parse::<i64>().ok()),
-        machine::free_space(path),
-    ) {
-        (Some(needed), Some(free)) if needed > free => Err(Error::new(format!(
-            "not enough space for a base backup in \"{}\"",
-            path.display()
-        ))
-        .detail(format!(
-            "The databases take {}, and {} are free.",
-            output::bytes(needed),
-            output::bytes(free)
-        ))),
-        _ => Ok(()),
+/// Fails, before anything is changed or copied, unless this host can run the standby.
+fn check_host(local: &Local<'_>, source: &Source, options: &StandbyOptions) -> Result<()> {
+    let primary = source.connection();
+    if local.destination.server.is_none() {
+        preflight::check_space(&local.destination.path, primary, !options.from_backup)?;
     }
+    // The copy brings postgresql.auto.conf, which outranks the inherited settings.
+    preflight::check(local, &source.settings(true)?)?;
+    preflight::check_standby(local, primary)?;
+    // The real run keeps a standby that streams, and then asks it what it would lack as the primary.
+    if local.options.dry_run && options.priority != Some(0) && !options.reporting {
+        let sql = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate";
+        let names = primary.column(sql, &[])?;
+        // A database that admits no login must not keep a standby from being added.
+        for database in names.iter().filter_map(|name| primary.in_database(name).ok()) {
+            preflight::require_extensions(&local.programs, &database)?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails before a backup is unpacked if the standby could not stream afterwards.
@@ -361,6 +364,8 @@ fn make_standby(source: &Source, staging: &Path) -> Result<()> {
     );
     directory::write_file(&staging.join("postgresql.conf"), heading)?;
     source.copy_access_files(staging)?;
+    // A primary may have its socket in its data directory. The lock file names a process that may exist on this host too.
+    let _missing = std::fs::remove_file(staging.join(format!(".s.PGSQL.{}.lock", source.node.port())));
     settings::remove_from_auto_conf(staging, settings::NOT_INHERITED.into_iter())?;
     // The group takes over from here; until then the file marks the directory as a standby's.
     std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())

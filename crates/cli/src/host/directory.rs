@@ -86,7 +86,7 @@ pub(crate) fn inspect(directory: &Path) -> Result<Contents> {
     }
 }
 
-fn not_empty(directory: &Path) -> Error {
+pub(crate) fn not_empty(directory: &Path) -> Error {
     Error::new(format!("directory \"{}\" is not empty", directory.display()))
 }
 

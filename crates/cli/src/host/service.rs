@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pg_ha_model::text::shell_word;
 
+use super::debian::DebianCluster;
 use super::machine;
 use super::server::Server;
 use super::systemd::drop_in::{self, DropIn, Installed};
@@ -27,6 +28,19 @@ pub(crate) fn start(server: &Server) -> Result<()> {
     } else {
         server.start()
     }
+}
+
+/// Fails if root could not hand a server to its unit: the one that is there, or else a new one in this directory.
+pub(crate) fn check_unit(present: Option<&Server>, data_directory: &Path, major: u32) -> Result<()> {
+    if !split::has_root() {
+        return Ok(());
+    }
+    let unit = present.map(|server| describe(server).unit).unwrap_or_else(|| {
+        let cluster = DebianCluster::left_at(data_directory, major)
+            .or_else(|| DebianCluster::suggested_by(data_directory, major));
+        Unit::find(data_directory, major, cluster.as_ref())
+    });
+    split::ask(&Request::Check(unit))
 }
 
 /// Writes the server's drop-ins and enables its unit. Without `turn_timeout`, an earlier one stays.

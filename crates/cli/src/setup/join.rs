@@ -8,6 +8,7 @@ use pg_ha_model::marker;
 use super::destination::{self, Destination};
 use super::local::Local;
 use super::options::{MemberOptions, ServerOptions};
+use super::preflight;
 use super::source::Source;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
@@ -61,10 +62,14 @@ pub(crate) fn create_server<'a>(
         &source.database,
         Some(&source.defaults()),
         major,
-        inherited,
+        inherited.clone(),
     )?;
     local.locks = Some(settings::least_locks(local.programs.major));
     let registered = source.check_newcomer(&local, false)?;
+    // The dry run of a major upgrade has a rehearsal, which names every setting that the new version rejects.
+    if !(common.dry_run && local.programs.major != source.major) {
+        preflight::check(&local, &inherited)?;
+    }
     let rules = source.admit(&local)?;
     let fill = |directory: &mut NewDirectory| {
         local.initdb(&directory.staging())?;

@@ -13,6 +13,7 @@ pub(crate) mod join;
 pub(crate) mod local;
 pub(crate) mod member;
 pub(crate) mod options;
+pub(crate) mod preflight;
 pub(crate) mod scratch;
 pub(crate) mod sharded;
 pub(crate) mod source;

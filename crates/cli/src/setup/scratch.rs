@@ -112,6 +112,12 @@ impl Scratch {
         reason.split(" in file \"").next().map(str::to_owned)
     }
 
+    /// Fails unless the server can load its libraries with these settings.
+    pub(super) fn load_libraries(&self, settings: &Settings) -> Result<()> {
+        directory::write_file(&self.settings_file(), settings.text())?;
+        programs::run(self.server.postgres().args(["-C", "shared_memory_size"])).map(drop)
+    }
+
     fn settings_file(&self) -> PathBuf {
         self.server.data_directory.join("postgresql.auto.conf")
     }

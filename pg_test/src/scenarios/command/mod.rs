@@ -35,6 +35,7 @@ mod package_hosts;
 mod page;
 mod parameters;
 mod patroni;
+mod preflight;
 mod red_hat;
 mod repeated;
 mod residency;
@@ -97,6 +98,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     safeguards::SCENARIOS,
     members::SCENARIOS,
     dry_run::SCENARIOS,
+    preflight::SCENARIOS,
     access::SCENARIOS,
     config::SCENARIOS,
     attached_settings::SCENARIOS,

@@ -1,5 +1,6 @@
 //! Failure story: under systemd, a restart, a reboot or a package upgrade gives clients an error, or a server stays down.
 
+mod foreign_units;
 mod group;
 mod hosts;
 mod in_place;
@@ -42,6 +43,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "debian_systemd",
         "a unit does not restart a crashed server, restarts a stopped one, or lets its user act as root",
         units::run,
+    ),
+    guide(
+        "debian_foreign_units",
+        "the owner's command loses root unasked, or the doctor trusts a service that has merely started the server",
+        foreign_units::run,
     ),
     guide(
         "debian_group_restore",

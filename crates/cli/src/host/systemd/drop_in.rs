@@ -16,7 +16,7 @@ use crate::terminal::error::{Error, Result};
 pub(super) const UNITS: &str = "/etc/systemd/system";
 pub(super) const APT_UNIT: &str = "apt-daily-upgrade.service";
 /// It sorts before `override.conf`, so that the user's settings win.
-const FILE: &str = "50-pg_ha.conf";
+pub(super) const FILE: &str = "50-pg_ha.conf";
 const HEADING: &str =
     "# Written by \"pg_ha service\". Put your own settings into another file, with \"systemctl edit\".\n";
 /// Begins the line from which [`installed`] reads the drop-in back.
@@ -190,6 +190,8 @@ impl DropIn {
              ExecCondition=/bin/sh -c '\"$$@\"; test $$? != {REFUSE_START}' sh {program} service-hook condition --user {user} {server}\n\
              Restart=on-failure\n\
              RestartSec=2\n\
+             # A server that was shut down stays down, also if another command of the unit fails.\n\
+             RestartPreventExitStatus=0\n\
              # PostgreSQL recovers from a killed backend by itself.\n\
              OOMPolicy=continue\n\
              # A planned stop.\n\

@@ -3,6 +3,7 @@
 //! Root trusts nothing that the server's user can write. So a command that root starts [splits](split): a child without
 //! root does the work and reads all of the server's files, and asks its parent for the few steps of [`root`].
 
+mod added_commands;
 pub(crate) mod drop_in;
 pub(crate) mod root;
 pub(crate) mod split;

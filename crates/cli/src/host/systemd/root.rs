@@ -8,8 +8,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::drop_in::{self, APT_UNIT, DropIn, Installed, UNITS};
-use super::systemctl;
 use super::unit::Unit;
+use super::{added_commands, systemctl};
 use crate::host::directory;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
@@ -21,6 +21,8 @@ const DEBIAN_UNIT: &str = "postgresql.service";
 /// What the child may ask for. A name must be that of a unit with a drop-in for the child's user.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
+    /// Fails if the drop-ins would break what the owner has added to the unit. Changes nothing.
+    Check(Unit),
     /// Writes the drop-ins, and enables the unit.
     Install(DropIn),
     Start(String),
@@ -64,6 +66,7 @@ impl Root {
 
     pub(super) fn perform(&self, request: Request) -> Result<()> {
         match request {
+            Request::Check(unit) => self.check(&unit),
             Request::Install(drop_in) => self.install(&drop_in),
             // The unit may not have noticed yet that its last server has ended.
             Request::Start(name) => self.control("restart", &name),
@@ -98,6 +101,14 @@ impl Root {
         }
     }
 
+    /// Only Debian's unit runs its commands as root.
+    fn check(&self, unit: &Unit) -> Result<()> {
+        match unit {
+            Unit::Debian { .. } => added_commands::check(&unit.name("")?, &self.user),
+            Unit::Pgdg { .. } | Unit::Own => Ok(()),
+        }
+    }
+
     fn install(&self, drop_in: &DropIn) -> Result<()> {
         drop_in.check()?;
         let name = drop_in.unit.name(&drop_in.data_directory)?;
@@ -111,9 +122,7 @@ impl Root {
                 self.user
             )));
         }
-        if let Unit::Debian { .. } = drop_in.unit {
-            require_chosen_user(&name, &self.user)?;
-        }
+        self.check(&drop_in.unit)?;
         if drop_in.unit == Unit::Own && !systemctl::exists(&name)? {
             // Only the packages bring it.
             write(&Path::new(UNITS).join("pg_ha@.service"), TEMPLATE)?;
@@ -137,39 +146,6 @@ impl Root {
         // This reloads the units too.
         systemctl::run(&["enable", "--", &name]).map(drop)
     }
-}
-
-/// Without the drop-in, Debian's unit runs its commands as root. One that the owner has added might fail as another user,
-/// and then the server would not start.
-fn require_chosen_user(name: &str, user: &str) -> Result<()> {
-    if systemctl::property(name, "User")? == user {
-        return Ok(());
-    }
-    for setting in ["ExecCondition", "ExecStartPre", "ExecStartPost"] {
-        let commands = systemctl::property(name, &format!("{setting}Ex"))?;
-        if !commands.lines().all(keeps_root) {
-            return Err(Error::new(format!("cannot let unit {name} run as user \"{user}\""))
-                .detail(format!("Its {setting} runs as root now, and might fail as that user."))
-                .hint(format!(
-                    "Begin that command with \"+\" if it needs root, or else add User={user} beside it. Then run \
-                     \"systemctl daemon-reload\", and this command again."
-                )));
-        }
-    }
-    Ok(())
-}
-
-/// Whether a command, as systemd shows it, has the prefix `+` or `!`.
-fn keeps_root(command: &str) -> bool {
-    let flags = command
-        .split(" ; ")
-        .filter_map(|field| field.strip_prefix("flags="))
-        .last();
-    flags.is_some_and(|flags| {
-        flags
-            .split(' ')
-            .any(|flag| ["privileged", "no-setuid"].contains(&flag))
-    })
 }
 
 fn find(name: &str) -> Option<Installed> {

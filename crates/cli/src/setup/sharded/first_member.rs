@@ -17,6 +17,7 @@ use crate::setup::destination::{self, Destination};
 use crate::setup::join;
 use crate::setup::local::Local;
 use crate::setup::options::ServerOptions;
+use crate::setup::preflight;
 use crate::setup::source::Source;
 use crate::terminal::error::{Error, Result};
 
@@ -124,9 +125,10 @@ fn plan<'a>(
         &source.database,
         Some(&source.defaults()),
         Some(source.major),
-        inherited,
+        inherited.clone(),
     )?;
     citus::require_installed(&local.programs)?;
+    preflight::check(&local, &inherited)?;
     local.load_citus(group::connections(source)?);
     if archives {
         local.choose("archive_mode", "on");
