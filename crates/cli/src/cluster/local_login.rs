@@ -8,6 +8,9 @@ use crate::host::server::Server;
 use crate::host::{container, machine};
 use crate::terminal::error::{Error, Result};
 
+/// The longest directory that leaves room for a socket's name in the 107 bytes of its address.
+const MAX_SOCKET_DIRECTORY: usize = 107 - "/.s.PGSQL.65535".len();
+
 pub(crate) trait LocalLogin {
     /// How this user reaches the running server: through its Unix socket if it has one.
     fn parameters(&self, database: &str) -> Result<Conninfo>;
@@ -23,6 +26,7 @@ impl LocalLogin for Server {
             .filter(|address| !["*", "0.0.0.0", "::"].contains(&address.as_str()));
         let host = self
             .pid_file_line(4)
+            .map(|directory| socket_host(self, directory))
             .or(listens)
             .unwrap_or_else(|| "localhost".to_owned());
         let port = self
@@ -47,4 +51,20 @@ impl LocalLogin for Server {
             session::connect_or_ask(&mut connection::with(&parameters, &[("user", &user)])?)
         })
     }
+}
+
+/// The `host` for one of the server's `unix_socket_directories`. libpq takes a relative path for the name of a host.
+fn socket_host(server: &Server, directory: String) -> String {
+    if directory.starts_with(['/', '@']) {
+        return directory;
+    }
+    let path = server.data_directory.join(&directory).display().to_string();
+    if path.len() <= MAX_SOCKET_DIRECTORY && !path.contains(',') {
+        return path;
+    }
+    // The server works in its data directory.
+    format!(
+        "/proc/{}/cwd/{directory}",
+        server.process_id().unwrap_or_default()
+    )
 }

@@ -12,12 +12,20 @@ use super::operator::{Operator, refused};
 use super::setup::init;
 use crate::runner::scenario::{Scenario, Stage};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "command_configuration_files",
-    "adoption restarts a server on other configuration files than those it runs with",
-    adoption,
-)
-.full_only()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "command_configuration_files",
+        "adoption restarts a server on other configuration files than those it runs with",
+        adoption,
+    )
+    .full_only(),
+    Scenario::new(
+        "command_relative_socket",
+        "the command cannot log in to a server whose socket is in its data directory",
+        relative_socket,
+    )
+    .full_only(),
+];
 
 /// Makes the data directory `name`, and `name.etc` with other files, which only a login with a password passes.
 fn create(user: &Operator<'_>, name: &str) -> Result<()> {
@@ -126,4 +134,32 @@ fn adoption(stage: &Stage) -> Result<()> {
         "the refusal came after a change"
     );
     Ok(())
+}
+
+/// Patroni's tutorials have this setting. The second path is too long for the address of a socket.
+fn relative_socket(stage: &Stage) -> Result<()> {
+    const SOCKETS: &str = "unix_socket_directories=.";
+    let user = Operator::new(stage)?;
+    for name in ["n1", &"long_".repeat(12)] {
+        trimmed_output(user.program("initdb").args([
+            "--no-sync",
+            "--auth-local=peer",
+            "--auth-host=scram-sha-256",
+            name,
+        ]))?;
+        let options = format!("-p {} -c fsync=off -c {SOCKETS}", user.port(name)?);
+        start(&user, &user.home.join(name), &options)?;
+        trimmed_output(user.program("pg_ha").args(["init", "-D", name, "--name", name]))?;
+        let sockets = user.sql(&user.superuser(name, "postgres")?, "SHOW unix_socket_directories")?;
+        ensure!(sockets == ".", "the sockets have moved to {sockets}");
+    }
+    for name in ["n2", "n3"] {
+        trimmed_output(user.setup("standby", name, Some("n1"))?.args(["-c", SOCKETS]))?;
+    }
+    let lock = user.home.join(format!("n2/.s.PGSQL.{}.lock", user.port("n1")?));
+    ensure!(!lock.exists(), "the standby has the primary's lock file");
+    user.run("n1", &["switchover", "n2"])?;
+    control(&user, "stop", "n1")?;
+    control(&user, "start", "n1")?;
+    user.add("standby", "n1", "n2").map(drop)
 }
