@@ -272,7 +272,10 @@ impl<'a> Local<'a> {
         }
         // The default is a directory that only the user postgres may write to, and a missing socket stops peer logins.
         let sockets = current("unix_socket_directories").unwrap_or_default();
-        let usable = |path: &str| path.starts_with('@') || machine::is_writable(Path::new(path));
+        let usable = |path: &str| {
+            path.starts_with('@')
+                || !path.is_empty() && machine::is_writable(&server.data_directory.join(path))
+        };
         if self.destination.server.is_none()
             && !sockets
                 .split(',')

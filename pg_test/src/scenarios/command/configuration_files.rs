@@ -154,7 +154,13 @@ fn relative_socket(stage: &Stage) -> Result<()> {
         ensure!(sockets == ".", "the sockets have moved to {sockets}");
     }
     for name in ["n2", "n3"] {
-        trimmed_output(user.setup("standby", name, Some("n1"))?.args(["-c", SOCKETS]))?;
+        // The path does not lead into the directory in which the command runs.
+        let mut standby = user.program("pg_ha");
+        standby.args(["standby", "--name", name, "--from", &user.dsn("n1")?]);
+        standby.args(["--port", &user.port(name)?.to_string(), "-D"]);
+        trimmed_output(standby.arg(user.home.join(name)).current_dir("/"))?;
+        let sockets = user.sql(&user.superuser(name, "postgres")?, "SHOW unix_socket_directories")?;
+        ensure!(sockets == ".", "{name} has its sockets in {sockets}");
     }
     let lock = user.home.join(format!("n2/.s.PGSQL.{}.lock", user.port("n1")?));
     ensure!(!lock.exists(), "the standby has the primary's lock file");
