@@ -58,6 +58,43 @@ COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS
 
 CREATE TABLE ha.replica_triggers (relation regclass, trigger_name name, PRIMARY KEY (relation, trigger_name));
 COMMENT ON TABLE ha.replica_triggers IS 'internal: the triggers and rules that are meant to fire on applied changes; an event trigger has the relation 0';
+-- Backups -----------------------------------------------------------------------------------------------------
+
+-- All arguments have defaults, so there can be only one function. It keeps the former one's grantees.
+DO $backup_configure$
+DECLARE
+    grants text := (
+        SELECT string_agg(format('GRANT EXECUTE ON FUNCTION ha.backup_configure TO %s %s;',
+                                 CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END,
+                                 CASE WHEN a.is_grantable THEN 'WITH GRANT OPTION' END), '')
+          FROM pg_proc p, aclexplode(p.proacl) a
+         WHERE p.oid = 'ha.backup_configure(text, text, text, interval, text)'::regprocedure AND a.grantee <> p.proowner);
+BEGIN
+    PERFORM set_config('pg_ha_script.backup_configure', coalesce(grants, ''), true);
+END
+$backup_configure$;
+DROP FUNCTION ha.backup_configure(text, text, text, interval, text);
+CREATE FUNCTION ha.backup_configure(driver text = NULL, location text = NULL, schedule text = 'unchanged',
+                                    retention interval = NULL, verify_schedule text = 'unchanged',
+                                    key_file text = 'unchanged')
+    RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_configure_with_key_wrapper';
+COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text, text) IS
+    'turns backups on for the group, or changes them. An omitted argument keeps its value; at first, backups are daily, '
+    'verified weekly and kept for 7 days. driver is directory, pgbackrest or command. The schedules are in cron syntax '
+    'and UTC; NULL means on demand only. retention is how far back a restore can go, and is required for a location '
+    'that has backups already. With key_file, a file of age-keygen on each member, the driver directory encrypts to its '
+    'first key; NULL ends that. Needs archive_mode, and sets archive_command on all members unless the user has one. It '
+    'runs programs as the server''s user, so grant it as you would superuser. A rollback does not undo it';
+REVOKE ALL ON FUNCTION ha.backup_configure FROM PUBLIC;
+DO $backup_configure$ BEGIN EXECUTE current_setting('pg_ha_script.backup_configure'); END $backup_configure$;
+
+CREATE FUNCTION ha.backup_start_full() RETURNS bigint
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'backup_start_full_wrapper';
+COMMENT ON FUNCTION ha.backup_start_full() IS 'internal: like ha.backup_start(), for "pg_ha backup --full"';
+REVOKE ALL ON FUNCTION ha.backup_start_full() FROM PUBLIC;
 
 -- Privileges --------------------------------------------------------------------------------------------------
 

@@ -115,6 +115,11 @@ fn check_backups(present: &Document, wanted: &Wanted, plan: &mut Plan) -> SqlRes
     });
     let repository =
         backups::validate_repository(driver, location.to_owned()).map_err(|report| at(line, report))?;
+    let key_file = Key::Backup("key_file".to_owned());
+    if let Some(path) = plan.outcome(present, &key_file) {
+        crate::backup::keys::validate(repository.driver, path)
+            .map_err(|report| at(wanted.line_of(&key_file), report))?;
+    }
     let is_new = plan.change_of(&location_key()).is_some();
     if is_new && repository.driver == Driver::Directory && !Path::new(location).is_dir() {
         let report = invalid(format!("backup location \"{location}\" is not a directory"));

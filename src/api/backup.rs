@@ -11,6 +11,7 @@ use crate::backup::status;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Text};
 
+/// `ha.backup_configure` in the catalog of `Release::PREVIOUS`.
 #[pg_extern(sql = false)]
 fn backup_configure(
     driver: Option<Text>,
@@ -25,6 +26,26 @@ fn backup_configure(
         schedule: optional(schedule),
         retention: retention.map(longest_duration),
         verify_schedule: optional(verify_schedule),
+        key_file: Some(commands::UNCHANGED.to_owned()),
+    }));
+}
+
+#[pg_extern(sql = false)]
+fn backup_configure_with_key(
+    driver: Option<Text>,
+    location: Option<Text>,
+    schedule: Option<Text>,
+    retention: Option<Interval>,
+    verify_schedule: Option<Text>,
+    key_file: Option<Text>,
+) {
+    or_raise(commands::configure(NewConfig {
+        driver: optional(driver),
+        location: optional(location),
+        schedule: optional(schedule),
+        retention: retention.map(longest_duration),
+        verify_schedule: optional(verify_schedule),
+        key_file: optional(key_file),
     }));
 }
 
@@ -35,7 +56,12 @@ fn backup_disable() -> bool {
 
 #[pg_extern(sql = false)]
 fn backup_start() -> i64 {
-    or_raise(commands::start())
+    or_raise(commands::start(false))
+}
+
+#[pg_extern(sql = false)]
+fn backup_start_full() -> i64 {
+    or_raise(commands::start(true))
 }
 
 #[pg_extern(sql = false)]

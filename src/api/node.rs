@@ -94,6 +94,7 @@ fn node_exchange(nodes: Option<Json>) -> Json {
             Topic::Profile => doctor::takeover::respond(),
             Topic::Tablespace => tablespace::respond(&question),
             Topic::MissingPages => Ok(crate::group::scrub::successor::missing_here().into()),
+            Topic::BackupKeys => crate::backup::keys::respond(&question),
         }
         .map(|answer| topic.reply(answer)),
     }))

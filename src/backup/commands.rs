@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use pg_ha_backup_policy::config::{self, Config, DISCARD_COMMAND, Driver, Repository};
 use pg_ha_backup_policy::job::{Action, Message, Outcome, OwnWal};
 use pg_ha_backup_policy::registry::coordinator::job_order;
-use pg_ha_backup_policy::registry::{MAX_JOBS, Record, State, Task};
+use pg_ha_backup_policy::registry::{MAX_JOBS, Queue, Record, State, Task};
 use pg_ha_backup_policy::schedule::Schedule;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
+use super::keys;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::backup;
@@ -25,19 +26,20 @@ const MAX_LOCATION_BYTES: usize = 512;
 const MAX_SCHEDULE_BYTES: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The default of a schedule's argument, for which NULL means that there is none.
-const UNCHANGED: &str = "unchanged";
+/// The default of the arguments for which NULL means that there is none.
+pub(crate) const UNCHANGED: &str = "unchanged";
 const FIRST_SCHEDULE: &str = "@daily";
 const FIRST_VERIFY_SCHEDULE: &str = "@weekly";
 const FIRST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The arguments of `ha.backup_configure`. An omitted schedule is [`UNCHANGED`], and any other omitted one `None`.
+/// The arguments of `ha.backup_configure`. An omitted schedule or key file is [`UNCHANGED`], and any other omitted one `None`.
 pub(crate) struct NewConfig {
     pub(crate) driver: Option<String>,
     pub(crate) location: Option<String>,
     pub(crate) schedule: Option<String>,
     pub(crate) retention: Option<Duration>,
     pub(crate) verify_schedule: Option<String>,
+    pub(crate) key_file: Option<String>,
 }
 
 fn invalid(message: impl Into<String>) -> Report {
@@ -92,6 +94,7 @@ pub(crate) fn validate_repository(name: &str, location: String) -> SqlResult<Rep
                 driver,
                 location,
                 repo: None,
+                key_file: None,
             });
         }
     };
@@ -106,14 +109,52 @@ pub(crate) fn validate_repository(name: &str, location: String) -> SqlResult<Rep
         }))
 }
 
+/// The key that a new configuration has.
+struct NewKey {
+    public_key: Option<String>,
+    /// The user has passed the argument.
+    is_stated: bool,
+}
+
+/// Gives the repository its key file. One that is stated is read again, since its first key may be new.
+fn choose_key(
+    repository: &mut Repository,
+    given: Option<String>,
+    present: Option<&Config>,
+) -> SqlResult<NewKey> {
+    let is_stated = given.as_deref() != Some(UNCHANGED);
+    repository.key_file = if is_stated {
+        given
+    } else {
+        present.and_then(|it| it.repository.key_file.clone())
+    };
+    let Some(path) = &repository.key_file else {
+        return Ok(NewKey {
+            public_key: None,
+            is_stated,
+        });
+    };
+    keys::validate(repository.driver, path)?;
+    let public_key = match present.filter(|it| !is_stated && it.repository.is_at(repository)) {
+        Some(present) => present.public_key.clone(),
+        None => Some(keys::agree(repository)?),
+    };
+    Ok(NewKey {
+        public_key,
+        is_stated,
+    })
+}
+
 /// Has the driver check and prepare the location. Returns whether standbys can take backups, and its repositories. `old`
 /// is the configuration that has this location already. Without `has_retention`, a new repository must have no backups.
 fn initialize(
     repository: &Repository,
     old: Option<&Config>,
     has_retention: bool,
+    key: &NewKey,
 ) -> SqlResult<(bool, Vec<u32>)> {
     let mut node = LocalNode::read()?;
+    (node.public_key, node.drops_key) = (key.public_key.clone(), key.is_stated);
     let first = "SELECT timeline FROM ha.history WHERE timeline > 0 ORDER BY epoch LIMIT 1";
     entries::await_controller();
     let first = spi::read_one(first, &[], |row| row.get::<i32>(1))?;
@@ -132,6 +173,15 @@ fn initialize(
                 repos,
                 warnings,
             })) => {
+                // The repository must know of a new key before the group uses it.
+                if let Some(warning) = warnings
+                    .first()
+                    .filter(|_| old.is_some_and(|it| it.public_key != key.public_key))
+                {
+                    return Err(not_ready(warning.clone()).detail("The backup configuration was not changed.").hint(
+                        "The key file must have the former key too, behind the new one. If that is lost, use a new location.",
+                    ));
+                }
                 for warning in &warnings {
                     Report::new(Code::ERRCODE_WARNING, warning.clone())
                         .detail("The group uses this repository already, so the new configuration applies regardless.")
@@ -219,7 +269,7 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
         .driver
         .or(present.map(|it| it.repository.driver.name().to_owned()));
     let location = new.location.or(present.map(|it| it.repository.location.clone()));
-    let repository = validate_repository(
+    let mut repository = validate_repository(
         &driver.ok_or_else(|| Report::null_argument("driver"))?,
         location.ok_or_else(|| Report::null_argument("location"))?,
     )?;
@@ -247,8 +297,9 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
                  when the restart is done."));
     }
     require_fed(&repository)?;
-    let old = present.filter(|old| old.repository == repository);
-    let (on_standby, repos) = initialize(&repository, old, new.retention.is_some())?;
+    let key = choose_key(&mut repository, new.key_file, present)?;
+    let old = present.filter(|old| old.repository.is_at(&repository));
+    let (on_standby, repos) = initialize(&repository, old, new.retention.is_some(), &key)?;
     let present_retention = present.map_or(micros(FIRST_RETENTION), |it| it.retention);
     let config = Config {
         on_standby,
@@ -258,12 +309,18 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
         verify_schedule,
         retention: new.retention.map_or(present_retention, micros),
         configured_at: backup::now(),
+        public_key: key.public_key,
     };
     if old.is_none() {
         registry::clear()?;
     }
     start_archiving(&config.repository, old.is_none())?;
     registry::configure(&config)?;
+    // The former backups can then expire, and with them the need for their key. A new location's schedule takes the first.
+    let has_first = old.is_none() && config.schedule.is_some();
+    if old.and_then(|old| old.public_key.as_ref()) != config.public_key.as_ref() && !has_first {
+        start(true)?;
+    }
     let Repository { driver, location, .. } = &config.repository;
     let message = format!("backups go to \"{location}\" with driver {}", driver.name());
     events::record(
@@ -322,10 +379,15 @@ fn unknown(id: i64) -> Report {
 }
 
 /// Queues a backup for each repository, and returns the id of the first.
-pub(crate) fn start() -> SqlResult<i64> {
+pub(crate) fn start(is_full: bool) -> SqlResult<i64> {
     registry::update_queue(|registry, queue| {
         let repos = job_order(require_configured(registry)?, &registry.audits);
-        queue.request_backup(&repos).ok_or_else(queue_is_full)
+        let request = if is_full {
+            Queue::request_full_backup
+        } else {
+            Queue::request_backup
+        };
+        request(queue, &repos).ok_or_else(queue_is_full)
     })
 }
 

@@ -5,6 +5,7 @@ mod auditor;
 pub(crate) mod commands;
 mod document;
 pub(crate) mod group_restore;
+pub(crate) mod keys;
 pub(crate) mod program;
 pub(crate) mod registry;
 pub(crate) mod status;

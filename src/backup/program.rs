@@ -12,10 +12,9 @@ use pg_ha_model::uid;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
-use crate::group::summaries;
 use crate::node::entries;
 use crate::node::peer::connection::parse_dsn;
-use crate::node::{catalog, identity, state_dir};
+use crate::node::{catalog, identity, release, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::subprocess::{self, ChildGuard};
 use crate::pg::{latch, server, wal};
@@ -54,6 +53,7 @@ pub(crate) fn publish_environment() {
 
 /// The connection string of the local node, and the uid of the node that created its group.
 pub(crate) struct LocalNode {
+    name: String,
     dsn: String,
     group: String,
     /// For a repository that the group does not use yet.
@@ -63,6 +63,9 @@ pub(crate) struct LocalNode {
     /// See [`Member::spares_backups`].
     pub(crate) spares_backups: bool,
     pub(crate) has_own_archiver: bool,
+    /// See [`Member::public_key`].
+    pub(crate) public_key: Option<String>,
+    pub(crate) drops_key: bool,
 }
 
 impl LocalNode {
@@ -72,6 +75,7 @@ impl LocalNode {
         let origin = catalog::by_id(identity.as_ref().map_or(0, |identity| identity.group_id))?;
         match catalog::local(identity.as_ref())?.zip(origin) {
             Some((local, origin)) => Ok(LocalNode {
+                name: local.node_name,
                 dsn: local.dsn,
                 // As in the first database: the salt cancels itself out.
                 group: entries::get(OWNER_ENTRY).unwrap_or_else(|| {
@@ -84,6 +88,8 @@ impl LocalNode {
                 known_repos: Vec::new(),
                 spares_backups: false,
                 has_own_archiver: false,
+                public_key: None,
+                drops_key: false,
             }),
             None => Err(Report::new(
                 Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -117,7 +123,7 @@ pub(crate) fn reach(location: &Repository, limit: Duration) -> Option<String> {
     }
 }
 
-fn ask(location: &Repository, action: Action, limit: Duration) -> Option<Outcome> {
+pub(super) fn ask(location: &Repository, action: Action, limit: Duration) -> Option<Outcome> {
     let mut run = match LocalNode::read().and_then(|node| Run::start(location, &node, action)) {
         Ok(run) => run,
         Err(report) => return Some(Outcome::Prevented(report.message().to_owned())),
@@ -184,7 +190,10 @@ impl Run {
                     repo: None,
                     ..repository.clone()
                 }),
-                has_sound_summaries: summaries::are_sound(),
+                name: node.name.clone(),
+                allows_new_format: release::is_group_updated(),
+                public_key: node.public_key.clone(),
+                drops_key: node.drops_key,
                 files: FILE_SETTINGS.iter().filter_map(file).collect(),
                 own_wal: node.own_wal,
                 known_repos: node.known_repos.clone(),

@@ -104,7 +104,7 @@ pub(crate) fn run() {
     }
 }
 
-/// Where a verification restores. The directory is this member's alone, and is removed afterwards.
+/// Where a verification restores, and a backup is staged. The directory is this member's alone, and is removed afterwards.
 fn scratch_directory() -> PathBuf {
     match guc::backup_verify_directory() {
         Some(directory) => {
@@ -264,6 +264,8 @@ fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
             retention: config.retention,
             unusable,
             known_since: known_since(&records),
+            is_full: job.is_full,
+            scratch: scratch_directory().to_string_lossy().into_owned(),
         },
         Task::Expire => Action::Expire {
             retention: config.retention,

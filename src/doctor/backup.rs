@@ -8,7 +8,7 @@ use pg_ha_backup_policy::time;
 
 use crate::backup::archive::Lead;
 use crate::backup::registry::Registry;
-use crate::backup::{archive, program, status};
+use crate::backup::{archive, keys, program, status};
 use crate::node::prerequisites::Check;
 use crate::pg::server;
 
@@ -110,7 +110,21 @@ pub(super) fn all() -> Vec<Check> {
         checks = of_group(&registry, config);
     }
     checks.extend((config.repos.len() > 1).then(|| own_configuration(config)));
+    checks.extend(config.public_key.as_deref().map(|key| own_key(config, key)));
     checks
+}
+
+fn own_key(config: &Config, public_key: &str) -> Check {
+    const WANTED: &str = "has the key of the backups";
+    let problem = keys::own_problem(&config.repository, public_key);
+    Check::new(
+        "backup: key",
+        problem.is_none(),
+        problem.unwrap_or_else(|| WANTED.to_owned()),
+        WANTED,
+        "This member still archives, but cannot take, verify or restore a backup. Copy the key file from another member. \
+         If no copy is left, the backups are lost: configure a new key and a new location at once.",
+    )
 }
 
 fn of_group(registry: &Registry, config: &Config) -> Vec<Check> {
@@ -174,6 +188,19 @@ fn of_group(registry: &Registry, config: &Config) -> Vec<Check> {
             ),
         ),
     ];
+    let clear = registry
+        .audits
+        .values()
+        .find_map(|audit| audit.clear_files.as_ref());
+    checks.extend(clear.filter(|_| config.public_key.is_some()).map(|files| {
+        Check::new(
+            "backup: encryption",
+            false,
+            format!("{files} are not encrypted"),
+            "all files are encrypted",
+            "They are from before the key, and expire with the retention. A shorter retention removes them earlier.",
+        )
+    }));
     if !expired.0 {
         checks.push(Check::new(
             "backup: retention",

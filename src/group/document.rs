@@ -16,7 +16,7 @@ use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, Request, unreadable};
 /// The parameters that backups set or need, with those values.
 const OF_BACKUPS: [(&str, &str); 2] = [("archive_mode", "on"), ("archive_timeout", "1min")];
 
-fn backup_values(config: Config) -> [(Key, String); 5] {
+fn backup_values(config: Config) -> impl Iterator<Item = (Key, String)> {
     let schedule = |schedule: Option<String>| schedule.unwrap_or_else(|| NO_SCHEDULE.to_owned());
     [
         ("driver", config.repository.driver.name().to_owned()),
@@ -25,6 +25,8 @@ fn backup_values(config: Config) -> [(Key, String); 5] {
         ("schedule", schedule(config.schedule)),
         ("verify_schedule", schedule(config.verify_schedule)),
     ]
+    .into_iter()
+    .chain(config.repository.key_file.map(|path| ("key_file", path)))
     .map(|(name, value)| (Key::Backup(name.to_owned()), value))
 }
 

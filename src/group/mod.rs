@@ -27,7 +27,6 @@ pub(crate) mod settings;
 pub(crate) mod sharded;
 pub(crate) mod slot_sync;
 pub(crate) mod start_fence;
-pub(crate) mod summaries;
 pub(crate) mod superusers;
 pub(crate) mod tablespace;
 pub(crate) mod trial;

@@ -191,7 +191,13 @@ fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> 
 
 /// Takes a new base backup. The old data are not touched until it is complete, unless a restore has abandoned them.
 fn reclone(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> {
-    match basebackup::take_backup(supervisor, &rejoin.source.name, &rejoin.source.dsn) {
+    let source = &rejoin.source;
+    match basebackup::take_backup(
+        supervisor,
+        &source.name,
+        &source.dsn,
+        source.remote.contains(&source.name),
+    ) {
         Ok(output) => {
             diverged_wal::save(diverged_wal::fork_from(&CLONE.path()));
             report_reclone(&rejoin.source.name, &output);
@@ -354,11 +360,12 @@ fn replace_half_rewound(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> Sql
     let mut failures = Vec::new();
     let mut out_of_reach = true;
     for (name, dsn) in &sources {
-        let mut copied = basebackup::take_backup(supervisor, name, dsn);
+        let is_remote = rejoin.source.remote.contains(name);
+        let mut copied = basebackup::take_backup(supervisor, name, dsn, is_remote);
         if copied.as_ref().is_err_and(ProgramError::is_out_of_space) {
             log("pg_ha: not enough space for a new base backup; removing the unusable data first");
             basebackup::free_space().map_err(io_error("empty", &server::data_directory()))?;
-            copied = basebackup::take_backup(supervisor, name, dsn);
+            copied = basebackup::take_backup(supervisor, name, dsn, is_remote);
         }
         match copied {
             Ok(output) => {

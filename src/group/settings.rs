@@ -15,7 +15,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::archive::CLONE_LABEL;
-use super::{membership, restart, run_id, sharded, summaries};
+use super::{membership, restart, run_id, sharded};
 use crate::node::state_dir;
 use crate::node::state_dir::{read_json, write_json};
 use crate::pg::error::{Report, SqlResult};
@@ -163,7 +163,6 @@ fn is_restored_backup() -> bool {
 /// Applies the file to this process. If it cannot be read, the overrides stay as they are.
 fn apply() {
     sharded::apply();
-    summaries::apply();
     let flag = server::is_startup_process()
         .then(shmem::area)
         .flatten()

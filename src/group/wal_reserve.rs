@@ -14,7 +14,7 @@ use pg_ha_model::Lsn;
 use pgrx::prelude::*;
 use serde_json::json;
 
-use super::{summaries, wal_space};
+use super::wal_space;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
 use crate::pg::error::Report;
@@ -168,7 +168,8 @@ fn remove_archived(redo: Lsn, end: Lsn) {
     let kept = Lsn(end
         .0
         .saturating_sub(wal_space::size_setting("wal_keep_size").unwrap_or(0)));
-    let summarized = summaries::are_written().then(compat::wal::summarizer_position);
+    let is_summarizing = server::setting("summarize_wal").is_some_and(|value| value == "on");
+    let summarized = is_summarizing.then(compat::wal::summarizer_position);
     let slots = holders::all().into_iter().map(|slot| slot.restart);
     let needed = slots.chain(summarized).fold(redo.min(kept), Lsn::min);
     let first_needed = needed.0 / wal::segment_size();

@@ -181,29 +181,6 @@ pub(crate) fn set_override(name: &CStr, value: Option<&str>) {
     }
 }
 
-/// Makes a reloadable setting that is off by default on by default in this process, or ends that. A value in a file or on
-/// the command line outranks it.
-pub(crate) fn set_default_on(name: &CStr, is_on: bool) {
-    // SAFETY: null or a record that lives as long as the process.
-    let source = unsafe { find(name).as_ref() }.map(|setting| setting.source);
-    if !is_on && source != Some(GucSource::PGC_S_DYNAMIC_DEFAULT) {
-        return;
-    }
-    // SAFETY: both texts are zero-terminated. At level LOG the server raises nothing.
-    unsafe {
-        pg_sys::set_config_option(
-            name.as_ptr(),
-            if is_on { c"on" } else { c"off" }.as_ptr(),
-            GucContext::PGC_SIGHUP,
-            GucSource::PGC_S_DYNAMIC_DEFAULT,
-            GucAction::GUC_ACTION_SET,
-            true,
-            pg_sys::LOG.cast_signed(),
-            false,
-        );
-    }
-}
-
 /// The value that the files or the command line give a text setting, whether or not it is overridden.
 pub(crate) fn configured_value(name: &CStr) -> String {
     // SAFETY: the record lives as long as the process, and its text is copied at once.

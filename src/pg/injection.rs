@@ -20,18 +20,6 @@ macro_rules! crash_point {
 }
 pub(crate) use crash_point;
 
-/// Whether a scenario holds this point, at which nothing waits. It stands for a fact that no test can bring about.
-macro_rules! is_held {
-    ($name:expr) => {{
-        #[cfg(feature = "injection_points")]
-        let is_held = $crate::pg::injection::enabled::is_held($name);
-        #[cfg(not(feature = "injection_points"))]
-        let is_held = false;
-        is_held
-    }};
-}
-pub(crate) use is_held;
-
 #[cfg(feature = "injection_points")]
 pub(crate) mod enabled {
     use std::path::Path;
@@ -64,11 +52,6 @@ pub(crate) mod enabled {
             let message = format!("error at injection point \"{name}\"");
             Report::new(Code::ERRCODE_INTERNAL_ERROR, message).raise();
         }
-    }
-
-    pub(crate) fn is_held(name: &str) -> bool {
-        let directory = std::env::var_os(DIRECTORY_VARIABLE);
-        directory.is_some_and(|directory| Path::new(&directory).join(format!("{name}.hold")).exists())
     }
 
     pub(crate) fn crash_if_armed(name: &str) {

@@ -28,7 +28,7 @@ pub(crate) fn open(repository: &Repository) -> Result<Box<dyn Store>> {
         )));
     }
     let store: Box<dyn Store> = match repository.driver {
-        Driver::Directory => Box::new(directory::Directory::new(location)),
+        Driver::Directory => Box::new(directory::Directory::new(repository)),
         Driver::Pgbackrest => Box::new(pgbackrest::PgBackRest::new(location, repository.repo)?),
         Driver::Command => Box::new(command::Program::new(location)),
     };
@@ -86,7 +86,12 @@ pub(crate) fn of_directory(path: &Path) -> Option<Driver> {
 }
 
 /// The repository at a location that a person has typed, which may be a relative path.
-pub(crate) fn recognize(location: &str, driver: Option<Driver>, repo: Option<u32>) -> Result<Repository> {
+pub(crate) fn recognize(
+    location: &str,
+    driver: Option<Driver>,
+    repo: Option<u32>,
+    key_file: Option<&str>,
+) -> Result<Repository> {
     let path = std::path::absolute(location)?;
     let is_stanza = !location.contains(['/', ':']) && !path.exists();
     let driver = match driver.or_else(|| of_directory(&path)) {
@@ -108,9 +113,17 @@ pub(crate) fn recognize(location: &str, driver: Option<Driver>, repo: Option<u32
         Driver::Pgbackrest if is_stanza => location.to_owned(),
         _ => path.to_string_lossy().into_owned(),
     };
+    if key_file.is_some() && driver != Driver::Directory {
+        return Err(
+            Error::new(format!("the driver {} takes no key file", driver.name()))
+                .hint("Leave --key-file out. The tool's own configuration has its keys."),
+        );
+    }
+    let key_file = key_file.map(std::path::absolute).transpose()?;
     Ok(Repository {
         driver,
         location,
         repo,
+        key_file: key_file.map(|path| path.to_string_lossy().into_owned()),
     })
 }

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Error {
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
+    /// A secret key is missing, which says nothing against the repository.
+    #[serde(default)]
+    pub(crate) lacks_key: bool,
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
@@ -15,6 +18,7 @@ impl Error {
         Error {
             message: message.into(),
             hint: None,
+            lacks_key: false,
         }
     }
 

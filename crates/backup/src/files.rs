@@ -1,18 +1,17 @@
 //! File operations: durable writes, listings, and directories that are removed again.
 
 use std::fs::Permissions;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_err as fs;
 use pg_ha_backup_policy::group_restore;
 use pg_ha_backup_policy::room::Sizes;
 use pg_ha_durable as durable;
 
-use crate::error::{Context, Error, Result};
+use crate::error::{Context, Result};
 use crate::process;
 
 /// The flushes that wait at once. They share the commits of the file system's journal.
@@ -54,23 +53,29 @@ pub(crate) fn sync_tree(data: &Path) -> Result<()> {
             let _best_effort = durable::sync_parent(&location);
         }
     }
-    let next = AtomicUsize::new(0);
-    let work = || {
-        while let Some(path) = paths.get(next.fetch_add(1, Ordering::Relaxed)) {
-            process::check_interrupt()?;
-            if_exists(durable::sync(path)).context(|| format!("could not flush \"{}\"", path.display()))?;
-        }
-        Ok(())
+    let flush = |path: &PathBuf| {
+        let flushed = if_exists(durable::sync(path));
+        flushed
+            .map(drop)
+            .context(|| format!("could not flush \"{}\"", path.display()))
     };
-    thread::scope(|scope| {
-        // Where the number of threads is limited, fewer do the work.
-        let helpers = (1..SYNC_THREADS).map_while(|_| thread::Builder::new().spawn_scoped(scope, work).ok());
-        let helpers = Vec::from_iter(helpers);
-        let panicked = |_| Err(Error::new("could not flush the data directory"));
-        helpers.into_iter().fold(work(), |result, helper| {
-            result.and(helper.join().unwrap_or_else(panicked))
-        })
-    })
+    process::in_parallel(&paths, SYNC_THREADS, flush, || ())
+}
+
+/// A reader that adds up its bytes, for another thread's report of progress.
+pub(crate) struct Counted<'a, R>(pub(crate) R, pub(crate) &'a AtomicU64);
+
+impl<R: Read> Read for Counted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}
+
+/// The sum of [`Counted`] readers.
+pub(crate) fn count(counter: &AtomicU64) -> u64 {
+    counter.load(Ordering::Relaxed)
 }
 
 /// Adds the files and directories of a tree. Does not follow symbolic links.

@@ -7,6 +7,7 @@ use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
 use pg_ha_backup_policy::plan::Inventory;
 
 use crate::error::{Context, Error, Result};
+use crate::keys::Keys;
 use crate::progress::{self, Progress};
 use crate::store::{Order, Store};
 use crate::survey::{self, Archive};
@@ -20,7 +21,7 @@ pub(crate) fn run(request: &str) -> Result<bool> {
     let outcome = perform(&serde_json::from_str(request)?);
     process::check_interrupt()?;
     let succeeded = outcome.is_ok();
-    let failed = |Error { message, hint }| Outcome::Failed { message, hint };
+    let failed = |Error { message, hint, .. }| Outcome::Failed { message, hint };
     progress::send(&Message::Done(outcome.unwrap_or_else(failed)));
     Ok(succeeded)
 }
@@ -77,6 +78,24 @@ fn initialize(request: &Request) -> Result<Outcome> {
     })
 }
 
+/// A key that is stored with the data, or with their backups, is lost with them and protects nothing.
+fn list_keys(request: &Request) -> Result<Outcome> {
+    let path = request.repository.key_file.clone().unwrap_or_default();
+    let keys = Keys::new(Some(path.clone())).public_keys()?;
+    let real = |path: &str| fs_err::canonicalize(path).unwrap_or_else(|_| path.into());
+    let places = [
+        ("data directory", &request.member.data_directory),
+        ("location", &request.repository.location),
+    ];
+    match places
+        .iter()
+        .find(|(_, place)| real(&path).starts_with(real(place)))
+    {
+        Some((what, _)) => Err(Error::new(format!("key file \"{path}\" is inside the {what}"))),
+        None => Ok(Outcome::Keys(keys)),
+    }
+}
+
 /// Gives the repository the document that the primary's worker has left in its state directory.
 fn store_document(store: &dyn Store, member: &Member) -> Result<()> {
     let path = std::env::var_os(STATE_VARIABLE).map(|state| Path::new(&state).join(DOCUMENT_FILE));
@@ -97,6 +116,7 @@ fn perform(request: &Request) -> Result<Outcome> {
     match &request.action {
         Action::Initialize => initialize(request),
         Action::ListRepos => Ok(Outcome::Repos(store.repos())),
+        Action::ListKeys => list_keys(request),
         Action::Reach => {
             let location = &request.repository.location;
             if let Some(owner) = store.owner()? {
@@ -134,6 +154,8 @@ fn perform(request: &Request) -> Result<Outcome> {
             retention,
             unusable,
             known_since,
+            is_full,
+            scratch,
         } => {
             require_own()?;
             let backups = &store.list()?;
@@ -150,7 +172,9 @@ fn perform(request: &Request) -> Result<Outcome> {
                     history,
                     unusable,
                 }
-                .parent(process::now(), *retention),
+                .parent(process::now(), *retention)
+                .filter(|_| !is_full),
+                scratch: scratch.as_ref(),
                 wal_start: *wal_start,
             };
             let configuration = config_files::save(data, &member.files)?;

@@ -27,7 +27,12 @@ fn last_commit(store: &dyn Store) -> Result<Option<i64>> {
 }
 
 /// The location that has the backup `label`, or else the one that was in use at `time`, or last.
-pub(crate) fn run(given: &str, time: Option<i64>, label: Option<&str>) -> Result<String> {
+pub(crate) fn run(
+    given: &str,
+    time: Option<i64>,
+    label: Option<&str>,
+    key_file: Option<&str>,
+) -> Result<String> {
     let mut locations = succession::later(given, |directory| {
         files::names(Path::new(directory)).unwrap_or_default()
     });
@@ -44,7 +49,7 @@ pub(crate) fn run(given: &str, time: Option<i64>, label: Option<&str>) -> Result
             continue;
         }
         let unreadable = || format!("could not read location \"{location}\"");
-        let store = driver::open(&driver::recognize(location, None, None)?)?;
+        let store = driver::open(&driver::recognize(location, None, None, key_file)?)?;
         let backups = store.list().context(unreadable)?;
         if backups.iter().any(|backup| Some(backup.label.as_str()) == label) {
             labeled = Some(index);

@@ -8,9 +8,11 @@ mod claim;
 mod config_files;
 mod driver;
 mod error;
+mod evidence;
 mod expire;
 mod files;
 mod job;
+mod keys;
 mod locate;
 mod owner;
 mod process;
@@ -53,6 +55,9 @@ struct Place {
     /// One repository of pgBackRest to read from
     #[arg(long, value_name = "NUMBER", value_parser = driver::parse_repo)]
     repo: Option<u32>,
+    /// The file with the secret keys of an encrypted directory
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<String>,
 }
 
 impl Place {
@@ -61,6 +66,7 @@ impl Place {
             driver: self.driver,
             location: self.location,
             repo: self.repo,
+            key_file: self.key_file,
         }
     }
 
@@ -102,6 +108,8 @@ enum Command {
         from: String,
         #[arg(long, value_parser = driver::parse)]
         driver: Option<Driver>,
+        #[arg(long)]
+        key_file: Option<String>,
     },
     /// Prints the location that a restore would choose, for pg_ha restore
     #[command(hide = true)]
@@ -112,6 +120,8 @@ enum Command {
         target_time: Option<i64>,
         #[arg(long)]
         backup: Option<String>,
+        #[arg(long)]
+        key_file: Option<String>,
     },
     /// Unpacks the newest backup and prints a restore_command, for pg_ha standby --from-backup
     #[command(hide = true)]
@@ -186,8 +196,8 @@ fn fetch_everywhere(place: Place, name: &str, path: PathBuf) -> Result<bool> {
     Ok(true)
 }
 
-fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
-    let (location, mut rows) = (driver::recognize(location, driver, None)?, Vec::new());
+fn list(location: &str, driver: Option<Driver>, key_file: Option<&str>) -> Result<bool> {
+    let (location, mut rows) = (driver::recognize(location, driver, None, key_file)?, Vec::new());
     for (repo, contents) in choice::readable(&location)? {
         let name = location.driver.repo_name(repo);
         rows.extend(contents.backups.iter().map(|listed| listed.row(name.as_deref())));
@@ -196,8 +206,8 @@ fn list(location: &str, driver: Option<Driver>) -> Result<bool> {
     Ok(true)
 }
 
-fn locate(from: &str, time: Option<i64>, label: Option<&str>) -> Result<bool> {
-    print!("{}", locate::run(from, time, label)?);
+fn locate(from: &str, time: Option<i64>, label: Option<&str>, key_file: Option<&str>) -> Result<bool> {
+    print!("{}", locate::run(from, time, label, key_file)?);
     Ok(true)
 }
 
@@ -229,12 +239,20 @@ fn main() -> ExitCode {
             ..
         } => (fetch(place, &name, path, recovery), ABORT_RECOVERY),
         Command::Restore(options) => (restore::run(&options).map(|()| true), 1),
-        Command::List { from, driver } => (list(&from, driver), 1),
+        Command::List {
+            from,
+            driver,
+            key_file,
+        } => (list(&from, driver, key_file.as_deref()), 1),
         Command::Locate {
             from,
             target_time,
             backup,
-        } => (locate(&from, target_time, backup.as_deref()), 1),
+            key_file,
+        } => (
+            locate(&from, target_time, backup.as_deref(), key_file.as_deref()),
+            1,
+        ),
         Command::Unpack(options) => (unpack(options), 1),
         Command::IsUsed(place) => (is_used(place), 1),
         Command::Detach(options) => (restore::detach::run(&options).map(|()| true), 1),

@@ -71,13 +71,15 @@ pub(crate) fn entries() -> Option<BTreeMap<String, String>> {
     parse_entries(&fs::read(Path::new(&state_directory).join(ENTRIES_FILE)).ok()?)
 }
 
+/// The backup configuration of the server's group. None outside a server's commands.
+pub(crate) fn config() -> Option<Config> {
+    serde_json::from_str(entries()?.get(config::ENTRY)?).ok()
+}
+
 /// The repositories that the server's group has at a location. Empty outside a server's commands.
 pub(crate) fn configured_repos(location: &str) -> Vec<u32> {
-    let read = || {
-        let config: Config = serde_json::from_str(entries()?.get(config::ENTRY)?).ok()?;
-        (config.repository.location == location).then_some(config.repos)
-    };
-    read().unwrap_or_default()
+    let config = config().filter(|config| config.repository.location == location);
+    config.map(|config| config.repos).unwrap_or_default()
 }
 
 /// Fails on a server whose group has never configured backups. It is a copy that another tool has made, and has

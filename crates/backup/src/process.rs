@@ -1,14 +1,15 @@
 //! Child processes, PostgreSQL's programs, and the signals that end this program.
 
 use std::ffi::OsStr;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::{AccessFlags, Pid, access};
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
@@ -32,6 +33,52 @@ pub(crate) fn check_interrupt() -> Result<()> {
     } else {
         room::check()
     }
+}
+
+/// A reader that fails once the work must stop. A few compressed bytes can fill a volume.
+pub(crate) struct Interruptible<R>(pub(crate) R);
+
+impl<R: Read> Read for Interruptible<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        check_interrupt().map_err(|error| io::Error::other(error.message))?;
+        self.0.read(buffer)
+    }
+}
+
+/// Calls `work` for each item, in up to so many threads, and `tick` meanwhile. After an error no item begins.
+pub(crate) fn in_parallel<T: Sync>(
+    items: &[T],
+    threads: usize,
+    work: impl Fn(&T) -> Result<()> + Sync,
+    tick: impl Fn(),
+) -> Result<()> {
+    let (next, caller) = (AtomicUsize::new(0), thread::current());
+    let take_items = || {
+        let mut taken = std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed)));
+        let result = taken.try_for_each(|item| check_interrupt().and_then(|()| work(item)));
+        next.fetch_max(items.len(), Ordering::Relaxed);
+        caller.unpark();
+        result
+    };
+    thread::scope(|scope| {
+        // Where the number of threads is limited, fewer do the work.
+        let spawn = |_| thread::Builder::new().spawn_scoped(scope, take_items).ok();
+        let workers = Vec::from_iter((0..threads.min(items.len())).map_while(spawn));
+        while workers.iter().any(|worker| !worker.is_finished()) {
+            thread::park_timeout(Duration::from_millis(10));
+            tick();
+        }
+        let panicked = |_| Err(Error::new("a thread has failed"));
+        let results = Vec::from_iter(
+            workers
+                .into_iter()
+                .map(|worker| worker.join().unwrap_or_else(panicked)),
+        );
+        results
+            .into_iter()
+            .collect::<Result<()>>()
+            .and_then(|()| take_items())
+    })
 }
 
 /// Microseconds since 1970.
@@ -216,12 +263,10 @@ impl Output {
     }
 }
 
-fn collect(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
-    thread::spawn(|| {
-        let mut bytes = Vec::new();
-        let _keep_what_was_read = pipe.map(|mut pipe| pipe.read_to_end(&mut bytes));
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+fn read_all(mut pipe: impl Read) -> String {
+    let mut bytes = Vec::new();
+    let _keep_what_was_read = pipe.read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Runs a child to its end, and calls `tick` meanwhile.
@@ -233,29 +278,61 @@ pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Ou
 }
 
 /// Runs a child to its end, and calls `check` meanwhile. If that fails, the child is killed.
-pub(crate) fn watch(command: &mut Command, mut check: impl FnMut() -> Result<()>) -> Result<Output> {
+pub(crate) fn watch(command: &mut Command, check: impl FnMut() -> Result<()>) -> Result<Output> {
+    let (output, stdout) = supervise(command, read_all, check)?;
+    Ok(Output { stdout, ..output })
+}
+
+/// Runs a child to its end, while another thread gives its standard output to `consume`.
+pub(crate) fn stream<T: Send>(
+    command: &mut Command,
+    consume: impl FnOnce(ChildStdout) -> T + Send,
+    mut tick: impl FnMut(),
+) -> Result<(Output, T)> {
+    let consume = |pipe: ChildStdout| {
+        // The two processes then wake each other less often.
+        let _only_faster = fcntl(&pipe, FcntlArg::F_SETPIPE_SZ(1 << 20));
+        consume(pipe)
+    };
+    supervise(command, consume, || {
+        tick();
+        Ok(())
+    })
+}
+
+fn supervise<T: Send>(
+    command: &mut Command,
+    consume: impl FnOnce(ChildStdout) -> T + Send,
+    mut check: impl FnMut() -> Result<()>,
+) -> Result<(Output, T)> {
     let program = Path::new(command.get_program())
         .file_name()
         .unwrap_or_default()
         .display()
         .to_string();
-    let mut guard = Guard::program(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-    let (stdout, stderr) = (
-        collect(guard.child.stdout.take()),
-        collect(guard.child.stderr.take()),
-    );
-    let mut verdict = Ok(());
-    let status = guard.wait_until(|| {
-        verdict = check();
-        verdict.is_err()
-    })?;
-    // A process that waits for a network file system takes no signal that it could catch.
-    verdict.inspect_err(|_| guard.send(Signal::SIGKILL))?;
-    Ok(Output {
-        program,
-        status: status.unwrap_or_default(),
-        stdout: stdout.join().unwrap_or_default(),
-        stderr: stderr.join().unwrap_or_default(),
+    thread::scope(|scope| {
+        // Dropped before the scope waits for the readers.
+        let mut guard = Guard::program(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        let (stdout, stderr) = (guard.child.stdout.take(), guard.child.stderr.take());
+        let (stdout, stderr) = (
+            scope.spawn(|| stdout.map(consume)),
+            scope.spawn(|| stderr.map(read_all)),
+        );
+        let mut verdict = Ok(());
+        let status = guard.wait_until(|| {
+            verdict = check();
+            verdict.is_err()
+        })?;
+        // A process that waits for a network file system takes no signal that it could catch.
+        verdict.inspect_err(|_| guard.send(Signal::SIGKILL))?;
+        let output = Output {
+            program,
+            status: status.unwrap_or_default(),
+            stdout: String::new(),
+            stderr: stderr.join().ok().flatten().unwrap_or_default(),
+        };
+        let consumed = stdout.join().ok().flatten();
+        Ok((output, consumed.ok_or_else(|| Error::new("a thread has failed"))?))
     })
 }
 

@@ -73,6 +73,8 @@ pub(crate) struct Recovered {
 /// What a repository offers to a recovery.
 struct Source {
     backups: Vec<Backup>,
+    /// The labels of those that verifications speak against.
+    suspects: Vec<String>,
     history: History,
     /// The name of the archive's last segment, if the driver can tell.
     newest: Option<String>,
@@ -219,6 +221,7 @@ impl Recovery<'_> {
         let (backups, newest) = (self.candidates(label)?, self.store.newest_segment()?);
         Ok(Source {
             history: timeline::history(self.store, &backups, timeline, newest.as_deref())?,
+            suspects: survey::suspects(self.store).unwrap_or_default(),
             backups,
             newest,
             closed_at: None,
@@ -244,8 +247,16 @@ impl Recovery<'_> {
 
     /// Chooses the backup for a target, and unpacks it unless the destination has it.
     fn provide<'a>(&self, source: &'a Source, target: Target) -> Result<&'a Backup> {
-        let backup = plan::choose(&source.backups, &source.history, target).map_err(no_backup)?;
+        let newest = plan::choose(&source.backups, &source.history, target).map_err(no_backup)?;
+        let is_trusted =
+            |backup: &&Backup| !source.suspects.contains(&backup.label) && target.follows(backup);
+        let all = plan::on_history(&source.backups, &source.history).map_err(no_backup)?;
+        let backup = all.into_iter().find(is_trusted).unwrap_or(newest);
         if source.unpacked.replace(Some(backup.label.clone())).as_ref() != Some(&backup.label) {
+            if !self.is_trial && source.suspects.contains(&newest.label) {
+                self.progress
+                    .step(&format!("warning: backup {} {}", newest.label, survey::SUSPECT));
+            }
             self.unpack(backup)?;
         }
         Ok(backup)
@@ -447,6 +458,9 @@ impl Recovery<'_> {
                 let describe = || Journal::load(private.path()).map(|journal| journal.describe(newest));
                 self.progress.update(|| describe().unwrap_or_default());
             });
+            let spool = private.path().join(fetch::SPOOL);
+            self.store.end_fetching(&spool);
+            files::remove(&spool)?;
             journal = Journal::load(private.path())?;
             process::check_interrupt()?;
             if journal.has_label {
@@ -498,7 +512,7 @@ impl Recovery<'_> {
         Ok(format!(
             "{} wal-fetch {} %f %p --recovery {}",
             config::command_word(&std::env::current_exe()?.to_string_lossy()),
-            self.repository.words(),
+            self.repository.reading_words(),
             config::command_word(&private.to_string_lossy()),
         ))
     }

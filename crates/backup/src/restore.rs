@@ -67,6 +67,9 @@ pub(crate) struct Options {
     /// The repository of pgBackRest to restore from [default: the one that suits the target]
     #[arg(long, value_name = "NUMBER", value_parser = driver::parse_repo)]
     repo: Option<u32>,
+    /// The file with the secret keys of an encrypted directory
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<String>,
     /// The new server's port [default: that of the backup, or the next free one]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -116,9 +119,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     {
         options.from.clone()
     } else {
-        locate::run(&options.from, options.target_time, options.backup.as_deref())?
+        locate::run(
+            &options.from,
+            options.target_time,
+            options.backup.as_deref(),
+            options.key_file.as_deref(),
+        )?
     };
-    let repository = driver::recognize(&from, options.driver, options.repo)?;
+    let repository = driver::recognize(&from, options.driver, options.repo, options.key_file.as_deref())?;
     let data: PathBuf = std::path::absolute(&options.data)?.components().collect();
     // pg_ctl puts the path between double quotes and gives it to a shell.
     if (data.to_string_lossy()).contains(|c: char| c.is_control() || "\"$`\\".contains(c)) {

@@ -3,13 +3,16 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::sys::statvfs::statvfs;
 use pg_ha_backup_policy::room::floor;
 
 use crate::error::{Error, Result};
 use crate::progress::megabytes;
+
+/// More would outrun most storage, and each needs up to 16 MB.
+const MAX_THREADS: usize = 8;
 
 struct Watch {
     /// The directories that this process fills. One that does not exist is not looked at.
@@ -81,6 +84,20 @@ impl Watch {
             megabytes(floor)
         )))
     }
+}
+
+/// The threads that may compress or unpack: one for each core, or for every second one on a host whose server runs.
+pub(crate) fn threads() -> usize {
+    static FOUND: OnceLock<usize> = OnceLock::new();
+    *FOUND.get_or_init(|| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let share = if Watch::new().wal.is_empty() {
+            cores
+        } else {
+            cores / 2
+        };
+        share.clamp(1, MAX_THREADS)
+    })
 }
 
 /// Fails unless a directory has room for so many bytes, and watches it from now on.

@@ -1,6 +1,6 @@
 //! The store: one interface to the tools that keep backups and WAL, and what its drivers share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
@@ -10,6 +10,7 @@ use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::wal;
 
 use crate::error::{Error, Result};
+use crate::evidence::Evidence;
 use crate::files::{self, Temporary};
 use crate::owner::Owner;
 use crate::progress::Progress;
@@ -29,6 +30,8 @@ pub(crate) struct Order<'a> {
     pub(crate) parent: Option<&'a Backup>,
     /// The archive may lack the WAL before this position.
     pub(crate) wal_start: u64,
+    /// A directory on the member that the backup may create for a while.
+    pub(crate) scratch: &'a Path,
 }
 
 /// A repository, through its driver. All paths are absolute.
@@ -64,6 +67,14 @@ pub(crate) trait Store {
     /// Writes a WAL file to `path`, for the server in `data`. False: it is not archived.
     fn fetch(&self, data: &Path, name: &str, path: &Path) -> Result<bool>;
 
+    /// Like [`Store::fetch`], for a recovery that will ask for the next segments. The driver may keep those in `spool`.
+    fn fetch_in_turn(&self, _spool: &Path, data: &Path, name: &str, path: &Path) -> Result<bool> {
+        self.fetch(data, name, path)
+    }
+
+    /// Ends what [`Store::fetch_in_turn`] has left running.
+    fn end_fetching(&self, _spool: &Path) {}
+
     /// The content of an archived file. Needs no data directory.
     fn content(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let directory = Temporary::new()?;
@@ -96,10 +107,29 @@ pub(crate) trait Store {
         Ok(Vec::new())
     }
 
-    /// Whether a backup is incremental, and may come from a server whose [WAL summaries](pg_ha_backup_policy::incremental)
-    /// bring deleted rows back.
+    /// Whether PostgreSQL has made a backup incremental, perhaps in a release whose WAL summaries bring deleted rows back.
     fn is_unsound(&self, _backup: &Backup) -> bool {
         false
+    }
+
+    /// Stores the record of a backup's last verification, if the driver can.
+    fn record(&self, _label: &str, _evidence: &Evidence) -> Result<()> {
+        Ok(())
+    }
+
+    /// Those records, by label.
+    fn evidence(&self) -> Result<BTreeMap<String, Evidence>> {
+        Ok(BTreeMap::new())
+    }
+
+    /// The public keys whose secret ones a restore from this backup needs, if pg_ha has encrypted it.
+    fn needed_keys(&self, _backup: &Backup) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// See [`Survey::clear_files`](pg_ha_backup_policy::job::Survey::clear_files).
+    fn clear_files(&self) -> Result<Option<String>> {
+        Ok(None)
     }
 
     /// The finished backups.

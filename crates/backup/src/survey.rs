@@ -4,14 +4,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use pg_ha_backup_policy::config::shown_key;
 use pg_ha_backup_policy::job::Survey;
-use pg_ha_backup_policy::plan::Backup;
+use pg_ha_backup_policy::plan::{self, Backup};
 use pg_ha_backup_policy::time;
 use pg_ha_backup_policy::wal::{self, History, Segment};
 use pg_ha_model::Lsn;
 use serde_json::{Value, json};
 
 use crate::error::Result;
+use crate::evidence::Evidence;
 use crate::files::Temporary;
 use crate::store::Store;
 use crate::timeline;
@@ -19,6 +21,9 @@ use crate::timeline;
 /// What is wrong with a backup that [`Store::is_unsound`].
 pub(crate) const UNSOUND: &str =
     "is incremental, and its server may have had the fault that restores deleted rows";
+
+/// What is wrong with one of the [`suspects`].
+pub(crate) const SUSPECT: &str = "has failed its verification, or shares its full backup with one that has";
 
 /// The part of the archive that must be there.
 pub(crate) struct Archive<'a> {
@@ -44,11 +49,25 @@ pub(crate) fn damaged(store: &dyn Store, backups: &[Backup]) -> Result<Vec<Strin
         .collect())
 }
 
-/// The labels of the listed backups that neither replace another nor serve as a parent: the [`damaged`], the unsound, and
-/// those from before [`known_since`](pg_ha_backup_policy::registry::known_since).
+/// The labels of the backups that the repository's records of verifications speak against.
+pub(crate) fn suspects(store: &dyn Store) -> Result<Vec<String>> {
+    let evidence = store.evidence()?;
+    if evidence.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(plan::suspects(&store.list()?, |label| {
+        Some(evidence.get(label)?.verdict)
+    }))
+}
+
+/// The labels of the listed backups that neither replace another nor serve as a parent: the [`damaged`], the [`suspects`],
+/// the unsound, and those from before [`known_since`](pg_ha_backup_policy::registry::known_since) that have no record.
 pub(crate) fn untrusted(store: &dyn Store, backups: &[Backup], known_since: i64) -> Result<Vec<String>> {
-    let is_doubtful = |backup: &&Backup| backup.finished_at < known_since || store.is_unsound(backup);
-    let mut labels = damaged(store, backups)?;
+    let evidence = store.evidence()?;
+    let is_unknown =
+        |backup: &Backup| backup.finished_at < known_since && !evidence.contains_key(&backup.label);
+    let is_doubtful = |backup: &&Backup| is_unknown(backup) || store.is_unsound(backup);
+    let mut labels = [damaged(store, backups)?, suspects(store)?].concat();
     labels.extend(
         backups
             .iter()
@@ -68,6 +87,7 @@ pub(crate) fn run(store: &dyn Store, backups: &[Backup], archive: Option<&Archiv
     let mut survey = Survey {
         intact: labels(&intact),
         repos: store.repos(),
+        clear_files: store.clear_files()?,
         ..Survey::default()
     };
     let Some(archive) = archive else { return Ok(survey) };
@@ -132,13 +152,25 @@ pub(crate) struct Listed {
     /// None if the driver cannot tell.
     pub(crate) reaches_end: Option<bool>,
     error: Option<String>,
+    evidence: Option<Evidence>,
+    /// See [`Store::needed_keys`].
+    keys: Vec<String>,
 }
 
 impl Listed {
     /// A row of `pg_ha backup list --from`, with the column names of `ha.backups`.
     pub(crate) fn row(&self, repository: Option<&str>) -> Value {
-        let backup = &self.backup;
+        let (backup, evidence) = (&self.backup, self.evidence.as_ref());
+        let names = evidence.and_then(|it| it.names.as_ref());
         json!({
+            "verification": evidence.map(|it| if it.verdict.has_passed { "passed" } else { "failed" }),
+            "verified_at": evidence.map(|it| time::format(it.verdict.at)),
+            "verified_by": names.map(|it| &it.member),
+            "verified_timeline": evidence.and_then(|it| it.timeline),
+            "verified_lsn": evidence.and_then(|it| it.lsn.as_ref()),
+            "verified_databases": names.map(|it| &it.databases),
+            "verified_with": evidence.map(|it| &it.checks),
+            "keys": Vec::from_iter(self.keys.iter().map(|key| shown_key(key))),
             "label": backup.label,
             "kind": if backup.parent.is_some() { "incremental" } else { "full" },
             "state": if self.is_intact { "completed" } else { "missing" },
@@ -165,10 +197,11 @@ pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
     backups.sort_by_key(|backup| backup.finished_at);
     let (restorable, private) = (store.restorable()?, Temporary::new()?);
     let history = timeline::history(store, &backups, None, newest.as_deref());
+    let lacks_key = history.as_ref().is_err_and(|error| error.lacks_key);
     // If only its history file is missing, the last timeline still says which backups lead to it.
     let last = newest.as_deref().and_then(wal::timeline_of).unwrap_or(1);
     let history = history.unwrap_or_else(|_| History::parse(last, ""));
-    let archive = store.segment_size()?.map(|size| Archive {
+    let archive = store.segment_size()?.filter(|_| !lacks_key).map(|size| Archive {
         history: &history,
         segment_size: size,
         end: (newest.as_deref().and_then(|name| Segment::parse(name, size)))
@@ -176,7 +209,11 @@ pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
         data: private.path(),
     });
     let survey = run(store, &backups, archive.as_ref())?;
+    let (evidence, suspects) = (store.evidence()?, suspects(store)?);
     let listed = |backup: &Backup| {
+        let evidence = evidence.get(&backup.label).cloned();
+        let failure = evidence.as_ref().and_then(|it| it.names.as_ref()?.error.clone());
+        let suspicion = suspects.contains(&backup.label).then(|| format!("it {SUSPECT}"));
         let (is_intact, is_cut_off) = (
             survey.intact.contains(&backup.label),
             survey.cut_off.contains(&backup.label),
@@ -194,7 +231,10 @@ pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
             backup: backup.clone(),
             is_intact,
             reaches_end: archive.as_ref().map(|_| error.is_none() && !backup.has_wal),
-            error: error.or_else(|| store.is_unsound(backup).then(|| format!("it {UNSOUND}"))),
+            error: (error.or(failure).or(suspicion))
+                .or_else(|| store.is_unsound(backup).then(|| format!("it {UNSOUND}"))),
+            evidence,
+            keys: store.needed_keys(backup).unwrap_or_default(),
         }
     };
     Ok(Contents {

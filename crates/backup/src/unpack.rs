@@ -18,6 +18,8 @@ pub(crate) struct Options {
     driver: Driver,
     #[arg(long)]
     from: String,
+    #[arg(long)]
+    key_file: Option<String>,
     /// A new directory
     #[arg(long)]
     pgdata: PathBuf,
@@ -32,6 +34,7 @@ pub(crate) fn run(options: Options) -> Result<String> {
         driver: options.driver,
         location: options.from,
         repo: None,
+        key_file: options.key_file,
     };
     let repository = choice::choose(repository, Target::End, None)?.repository;
     let store = driver::open(&repository)?;

@@ -3,16 +3,29 @@
 use std::path::Path;
 
 use pg_ha_backup_policy::job::{Outcome, Request};
-use pg_ha_backup_policy::plan::Target;
+use pg_ha_backup_policy::plan::{Target, Verdict};
 use pg_ha_backup_policy::restore_point::SHARDED_FILE;
+use pg_ha_model::Lsn;
 
 use crate::error::{Context, Error, Result};
+use crate::evidence::{Evidence, Names};
 use crate::files::{self, Temporary};
 use crate::progress::Progress;
 use crate::recovery::server::Server;
 use crate::recovery::{Goal, Recovery};
 use crate::store::{Destination, Store};
 use crate::{driver, process, room};
+
+const DATABASES: &str =
+    "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
+
+/// How far a verification has come.
+#[derive(Default)]
+struct Passed {
+    lsn: Option<u64>,
+    checks: Vec<&'static str>,
+    databases: Vec<String>,
+}
 
 /// Without a target it replays to the backup's end.
 pub(crate) fn run(
@@ -36,22 +49,46 @@ pub(crate) fn run(
         Ok(directory) => directory,
         Err(error) => return Ok(prevented(error)),
     };
+    let mut passed = Passed::default();
     let checked = room::claim(scratch, size + size / 4 + extra)
-        .and_then(|()| check(request, &*store, label, target, scratch, progress));
-    // Nor does a lack of room.
-    match room::release() {
-        Err(shortage) if checked.is_err() => Ok(prevented(shortage)),
-        _ => checked,
+        .and_then(|()| check(request, &*store, (label, target), scratch, progress, &mut passed));
+    // Nor does a lack of room or of the key.
+    match (room::release(), &checked) {
+        (Err(shortage), Err(_)) => return Ok(prevented(shortage)),
+        (_, Err(error)) if error.lacks_key => return Ok(Outcome::Prevented(error.message.clone())),
+        _ => process::check_interrupt()?,
     }
+    let evidence = Evidence {
+        verdict: Verdict {
+            at: process::now(),
+            has_passed: checked.is_ok(),
+        },
+        timeline: passed.lsn.and(target).map(|(timeline, _)| timeline),
+        lsn: passed.lsn.map(|lsn| Lsn(lsn).to_string()),
+        checks: passed.checks.into_iter().map(str::to_owned).collect(),
+        names: Some(Names {
+            member: request.member.name.clone(),
+            databases: passed.databases,
+            error: checked.as_ref().err().map(|error| error.message.clone()),
+        }),
+    };
+    // The group has the verdict regardless.
+    if let Err(error) = store.record(label, &evidence) {
+        eprintln!(
+            "pg_ha: could not record the verification of backup {label}: {}",
+            error.message
+        );
+    }
+    checked
 }
 
 fn check(
     request: &Request,
     store: &dyn Store,
-    label: &str,
-    target: Option<(u32, u64)>,
+    (label, target): (&str, Option<(u32, u64)>),
     scratch: &Path,
     progress: &Progress,
+    passed: &mut Passed,
 ) -> Result<Outcome> {
     let destination = Destination {
         data: scratch.join("data"),
@@ -71,6 +108,10 @@ fn check(
     };
     let goal = Goal::Target(target.map_or(Target::End, |(_, lsn)| Target::Lsn(lsn)));
     let recovered = recovery.run(&goal, target.map(|(timeline, _)| timeline), Some(label))?;
+    passed.lsn = Some(recovered.lsn);
+    passed
+        .checks
+        .extend(["checksums of the files", "replay of the WAL"]);
     // As a restore does.
     files::sync_tree(&destination.data)?;
     let restore_time = process::now() - started;
@@ -78,6 +119,7 @@ fn check(
         roll_back_prepared(&recovered.server)?;
     }
     progress.step("checking tables and indexes with pg_amcheck");
+    let databases = recovered.server.query("template1", DATABASES)?;
     let mut command = recovered.server.client("pg_amcheck");
     command.args([
         "--all",
@@ -91,6 +133,8 @@ fn check(
     output
         .success()
         .context(|| "the restored server did not pass its check".to_owned())?;
+    passed.checks.push("pg_amcheck");
+    passed.databases = databases.split_terminator('\0').map(str::to_owned).collect();
     Ok(Outcome::Verified { restore_time })
 }
 

@@ -41,6 +41,9 @@ pub const SAVED_CONFIGURATION: &str = "pg_ha_configuration";
 /// The `archive_command` after `ha.backup_disable()`. With an empty one the server would keep all WAL.
 pub const DISCARD_COMMAND: &str = "true # pg_ha: backups are disabled";
 
+/// The newest version of the layout of the driver `directory`. Version 2 has backups of changed pages, and encryption.
+pub const DIRECTORY_FORMAT: u32 = 2;
+
 /// The tool that stores backups and WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -105,6 +108,9 @@ pub struct Repository {
     /// One of the location's repositories. None: the location as a whole.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repo: Option<u32>,
+    /// The file with the secret keys, if the driver `directory` encrypts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<String>,
 }
 
 /// `text` as one word of `archive_command` or `restore_command`, safe from the shell and from the server's `%`.
@@ -137,6 +143,19 @@ impl Repository {
         format!("{} {}{repo}", self.driver.name(), command_word(&self.location))
     }
 
+    /// Whether both store in the same place, whatever their keys.
+    #[must_use]
+    pub fn is_at(&self, other: &Repository) -> bool {
+        (self.driver, &self.location) == (other.driver, &other.location)
+    }
+
+    /// [`Repository::words`], and the option for the key, which only a command that reads needs.
+    #[must_use]
+    pub fn reading_words(&self) -> String {
+        let key = (self.key_file.as_deref()).map(|path| format!(" --key-file={}", command_word(path)));
+        self.words() + &key.unwrap_or_default()
+    }
+
     /// The `archive_command` that stores WAL here.
     #[must_use]
     pub fn archive_command(&self) -> String {
@@ -146,7 +165,7 @@ impl Repository {
     /// The `restore_command` with which a member reads WAL from here.
     #[must_use]
     pub fn restore_command(&self) -> String {
-        format!("{}{} %f %p", invocation("wal-fetch"), self.words())
+        format!("{}{} %f %p", invocation("wal-fetch"), self.reading_words())
     }
 
     /// A command like it that finds a file only if every repository of the location has it.
@@ -214,6 +233,9 @@ pub struct Config {
     /// The location's repositories at that time.
     #[serde(default = "only_first_repo")]
     pub repos: Vec<u32>,
+    /// The key to which new files are encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<String>,
 }
 
 impl Config {
@@ -234,6 +256,15 @@ impl Config {
     }
 }
 
+/// A public key for a person. A post-quantum one has two thousand characters.
+#[must_use]
+pub fn shown_key(public_key: &str) -> String {
+    match public_key.get(..62).filter(|start| *start != public_key) {
+        Some(start) => format!("{start}…"),
+        None => public_key.to_owned(),
+    }
+}
+
 /// The first time of a schedule after `time`; None without a schedule.
 #[must_use]
 pub fn next_run(schedule: Option<&str>, time: i64) -> Option<i64> {
@@ -250,6 +281,7 @@ mod tests {
             driver: Driver::Directory,
             location: location.to_owned(),
             repo: None,
+            key_file: None,
         };
         let appended = format!("cp %p /other/%f && {}", at("/b/shop2").archive_command());
         for command in [
@@ -267,6 +299,7 @@ mod tests {
             driver: Driver::Directory,
             location: "/b/it's 100%p $(x)".to_owned(),
             repo: None,
+            key_file: None,
         };
         let command = repository.archive_command();
         assert_eq!(

@@ -118,6 +118,8 @@ pub struct Choice {
     pub from: Option<String>,
     pub driver: Option<Driver>,
     pub repo: Option<String>,
+    #[serde(default)]
+    pub key_file: Option<String>,
     pub backup: Option<String>,
     pub target_time: Option<String>,
     pub target_lsn: Option<String>,

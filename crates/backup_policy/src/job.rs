@@ -23,9 +23,18 @@ pub struct Member {
     pub history: History,
     /// Whether `archive_command` stores WAL in the repository.
     pub archives_here: bool,
-    /// Whether this minor release's [incremental backups](crate::incremental::is_sound) restore the right rows.
     #[serde(default)]
-    pub has_sound_summaries: bool,
+    pub name: String,
+    /// Whether the driver `directory` may write [`DIRECTORY_FORMAT`](crate::config::DIRECTORY_FORMAT), which the programs of
+    /// `Release::PREVIOUS` refuse.
+    #[serde(default)]
+    pub allows_new_format: bool,
+    /// The key to which files are encrypted from now on. Only for [`Action::Initialize`].
+    #[serde(default)]
+    pub public_key: Option<String>,
+    /// The user has asked for no key, and has not just left it out. Only for [`Action::Initialize`].
+    #[serde(default)]
+    pub drops_key: bool,
     /// Whether the archiver is the user's. Only for [`Action::Initialize`].
     #[serde(default)]
     pub has_own_archiver: bool,
@@ -77,6 +86,12 @@ pub enum Action {
         /// See [`known_since`](crate::registry::known_since).
         #[serde(default)]
         known_since: i64,
+        /// It builds on no other.
+        #[serde(default)]
+        is_full: bool,
+        /// Where it may be staged on the member.
+        #[serde(default)]
+        scratch: String,
     },
     /// Removes what the retention no longer needs.
     Expire {
@@ -104,6 +119,8 @@ pub enum Action {
     ListRepos,
     /// Checks that this member finds the group's repository, and changes nothing.
     Reach,
+    /// Reads the repository's key file on this member.
+    ListKeys,
 }
 
 /// What a repository has.
@@ -118,6 +135,9 @@ pub struct Survey {
     /// All repositories that its location has now.
     #[serde(default)]
     pub repos: Vec<u32>,
+    /// The files that are not encrypted although the repository has a key, in words.
+    #[serde(default)]
+    pub clear_files: Option<String>,
 }
 
 /// A job.
@@ -153,6 +173,8 @@ pub enum Outcome {
     Surveyed(Survey),
     /// Never stored either.
     Repos(Vec<u32>),
+    /// The public keys of a key file. Never stored either.
+    Keys(Vec<String>),
     Failed {
         message: String,
         hint: Option<String>,

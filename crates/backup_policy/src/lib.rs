@@ -20,7 +20,6 @@
 pub mod backlog;
 pub mod config;
 pub mod group_restore;
-pub mod incremental;
 pub mod job;
 pub mod objects;
 pub mod plan;

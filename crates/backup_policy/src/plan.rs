@@ -87,6 +87,46 @@ pub fn choose<'a>(backups: &'a [Backup], history: &History, target: Target) -> R
         })
 }
 
+/// The last verification of a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub at: i64,
+    pub has_passed: bool,
+}
+
+/// The labels of the backups that verifications speak against. A failure may be the fault of the full backup, so it counts
+/// against that and all that build on it, until one of them passes.
+#[must_use]
+pub fn suspects(backups: &[Backup], verdict: impl Fn(&str) -> Option<Verdict>) -> Vec<String> {
+    let full = |backup: &Backup| backup.parent.clone().unwrap_or_else(|| backup.label.clone());
+    let has_failed = |verdict: Option<Verdict>| verdict.is_some_and(|it| !it.has_passed);
+    let is_suspect = |backup: &&Backup| {
+        let chain = backups.iter().filter(|other| full(other) == full(backup));
+        let last = chain
+            .filter_map(|other| verdict(&other.label))
+            .max_by_key(|it| it.at);
+        has_failed(last) || has_failed(verdict(&backup.label))
+    };
+    Vec::from_iter(
+        backups
+            .iter()
+            .filter(is_suspect)
+            .map(|backup| backup.label.clone()),
+    )
+}
+
+/// Whether the newest backup that builds on `full` has half its size, so that a new full one pays.
+#[must_use]
+pub fn has_outgrown(full: &Backup, backups: &[Backup]) -> bool {
+    let later = backups
+        .iter()
+        .filter(|it| it.parent.as_ref() == Some(&full.label));
+    let newest = later.max_by_key(|it| it.finished_at).and_then(|it| it.bytes);
+    newest
+        .zip(full.bytes)
+        .is_some_and(|(newest, full)| newest >= full / 2)
+}
+
 /// The backups of a repository, and what the group knows about them.
 #[derive(Debug, Clone, Copy)]
 pub struct Inventory<'a> {
@@ -257,6 +297,43 @@ pub(crate) mod tests {
         assert_eq!(superfluous(21, &["20", "22"]), [20]);
         assert_eq!(superfluous(99, &["20", "22"]), [20, 22]);
         assert_eq!(superfluous(99, &["10", "20", "22"]), [0; 0]);
+    }
+
+    #[test]
+    fn a_failed_verification_counts_against_its_chain_until_one_passes() {
+        let backups = [
+            backup(1, 5, None),
+            backup(1, 10, None),
+            backup(1, 20, Some(10)),
+            backup(1, 30, Some(10)),
+        ];
+        let suspects = |verdicts: &[(&str, i64, bool)]| {
+            suspects(&backups, |label| {
+                let &(_, at, has_passed) = verdicts.iter().find(|it| it.0 == label)?;
+                Some(Verdict { at, has_passed })
+            })
+        };
+        assert_eq!(suspects(&[]), [""; 0]);
+        assert_eq!(suspects(&[("10", 1, true), ("20", 2, false)]), ["10", "20", "30"]);
+        assert_eq!(suspects(&[("20", 2, false), ("30", 3, true)]), ["20"]);
+        assert_eq!(suspects(&[("20", 2, false), ("5", 3, true)]), ["10", "20", "30"]);
+    }
+
+    #[test]
+    fn a_difference_of_half_the_size_asks_for_a_full_backup() {
+        let sized = |at, parent, bytes| Backup {
+            bytes: Some(bytes),
+            ..backup(1, at, parent)
+        };
+        let backups = [
+            sized(10, None, 100),
+            sized(20, Some(10), 49),
+            sized(30, Some(10), 50),
+        ];
+        assert_eq!(
+            [1, 2, 3].map(|count| has_outgrown(&backups[0], &backups[..count])),
+            [false, false, true]
+        );
     }
 
     #[test]

@@ -60,6 +60,9 @@ pub struct Job {
     /// The backups in other repositories that the same request is about, if it has returned this one's id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<i64>,
+    /// The backup is to build on no other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_full: bool,
     /// The member that runs it, and since when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runner: Option<(String, i64)>,
@@ -81,6 +84,7 @@ impl Job {
             backup_id,
             repo,
             companions: Vec::new(),
+            is_full: false,
             runner: None,
             failures: Vec::new(),
             mark: None,
@@ -159,6 +163,17 @@ impl Queue {
         }
         let id = self.request(Task::Backup, &backups)?;
         self.last_id = last_id;
+        Some(id)
+    }
+
+    /// Like [`Queue::request_backup`], for full backups.
+    pub fn request_full_backup(&mut self, repos: &[u32]) -> Option<i64> {
+        let id = self.request_backup(repos)?;
+        let is_waiting = |job: &&mut Job| job.task == Task::Backup && job.runner.is_none();
+        self.jobs
+            .iter_mut()
+            .filter(is_waiting)
+            .for_each(|job| job.is_full = true);
         Some(id)
     }
 

@@ -107,10 +107,9 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         ),
         row("Bulk load, until its WAL is archived", "s", load),
     ];
-    let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 in one \
-                  process. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
-                  pgBackRest's own and a start of the server, and ends when that accepts writes. On PostgreSQL 15 every \
-                  backup of `directory` is full.";
+    let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 on one \
+                  core. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
+                  pgBackRest's own and a start of the server, and ends when that accepts writes.";
     Ok(section(
         Page::Backup,
         "backup",

@@ -288,6 +288,9 @@ pub(crate) enum ClientCommand {
     Backup {
         #[command(subcommand)]
         action: Option<backup::BackupAction>,
+        /// Take a full backup, not one of the changes since the last
+        #[arg(long)]
+        full: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -307,7 +310,7 @@ impl ClientCommand {
     pub(crate) fn targets(&self) -> Vec<&Target> {
         use ClientCommand::*;
         match self {
-            Backup { action, target } => action
+            Backup { action, target, .. } => action
                 .iter()
                 .map(backup::BackupAction::target)
                 .chain([target])

@@ -223,7 +223,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             None => shard::run(session, action)?,
         },
         ClientCommand::RestorePoint { name, .. } => restore_point::run(session()?, name.as_deref())?,
-        ClientCommand::Backup { action, .. } => return backup::run(session, action.as_ref()),
+        ClientCommand::Backup { action, full, .. } => return backup::run(session, action.as_ref(), *full),
     }
     Ok(true)
 }

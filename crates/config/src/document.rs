@@ -13,8 +13,9 @@ use crate::settings;
 pub const NO_SCHEDULE: &str = "off";
 
 /// The names in `[backup]`, with their defaults.
-pub const BACKUP_OPTIONS: [(&str, Option<&str>); 5] = [
+pub const BACKUP_OPTIONS: [(&str, Option<&str>); 6] = [
     ("driver", Some("directory")),
+    ("key_file", None),
     ("location", None),
     ("retention", Some("7 days")),
     ("schedule", Some("@daily")),

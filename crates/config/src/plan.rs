@@ -243,6 +243,7 @@ fn loss(present: &Document, key: &Key, to: Option<&str>) -> Option<String> {
         }
         "backup.location" if to.is_none() => "the group takes no more backups, and archives no WAL",
         "backup.location" | "backup.driver" if has_backups => "the group forgets its present backups",
+        "backup.key_file" if to.is_none() => "new backups and WAL are not encrypted",
         "backup.retention" if to.and_then(value::micros) < from.and_then(value::micros) => {
             "older backups are removed at once"
         }

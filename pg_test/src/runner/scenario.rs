@@ -79,7 +79,7 @@ pub(crate) enum Need {
     Debian,
     /// The source of PostgreSQL's test suites: given, or Debian's for the host's server.
     Suites,
-    /// pgBackRest and Barman. Those of the host know only the host's versions of PostgreSQL.
+    /// pgBackRest, Barman and age. Those of the host know only the host's versions of PostgreSQL.
     BackupTools,
     /// SeaweedFS, see [`weed`].
     S3Server,
@@ -178,7 +178,10 @@ impl Need {
             Need::Debian => install.is_packaged() && Path::new(PG_CTLCLUSTER).exists(),
             Need::Suites => install.is_packaged() || testkit::given_suites().is_some(),
             Need::BackupTools => {
-                install.is_packaged() && answers("pgbackrest", "version") && answers("barman", "--version")
+                install.is_packaged()
+                    && answers("pgbackrest", "version")
+                    && answers("barman", "--version")
+                    && answers("age", "--version")
             }
             Need::S3Server => std::process::Command::new(weed()).arg("version").output().is_ok(),
             Need::Packages => install.is_root() && std::env::var_os("PG_HA_DEBIAN").is_some(),
@@ -239,7 +242,9 @@ impl Need {
             Need::Release(_) => "needs an earlier release in PG_HA_RELEASES (see cargo xtask old-release)",
             Need::Debian => "needs Debian's pg_ctlcluster and its PostgreSQL of this version",
             Need::Suites => "needs Debian's PostgreSQL of this version, or its test suites in PG_HA_SUITES",
-            Need::BackupTools => "needs the host's pgbackrest and barman, and its PostgreSQL of this version",
+            Need::BackupTools => {
+                "needs the host's pgbackrest, barman and age, and its PostgreSQL of this version"
+            }
             Need::S3Server => "needs weed in the path or in PG_HA_WEED (conda-forge package: seaweedfs)",
             Need::Packages => "needs root, and the packages and a Debian system in PG_HA_DEBIAN",
             Need::Rpms => "needs root, and a system with the RPMs in PG_HA_PGDG (see cargo verify --rpm)",

@@ -46,7 +46,13 @@ pub(super) fn rejoin_source(state: &GroupState, me: MemberId, node: NodeId) -> O
             && !member.dsn.is_empty()
     };
     let others = state.members.values().filter(is_other);
+    let region = state.members.get(&me.node).map(|own| &own.region);
+    let remote = state
+        .members
+        .values()
+        .filter(|member| Some(&member.region) != region);
     Some(Source {
+        remote: remote.map(|member| member.name.clone()).collect(),
         name: source.name.clone(),
         dsn: source.dsn.clone(),
         others: others

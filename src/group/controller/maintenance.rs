@@ -24,7 +24,6 @@ use super::transport::packet::Packet;
 use crate::group::archive::state::ArchiveReport;
 use crate::group::rejoin::journal;
 use crate::group::slot_sync::physical::SlotReport;
-use crate::group::summaries::SummaryTask;
 use crate::pg::error::SqlResult;
 use crate::pg::wal;
 
@@ -48,7 +47,6 @@ pub(super) struct Maintenance {
     physical_slots: physical_slots::PhysicalSlotTask,
     position: position::PositionTask,
     reserve: crate::group::wal_reserve::Keeper,
-    summaries: SummaryTask,
     torn_record: torn_record::TornRecordTask,
     upstream: upstream::UpstreamTask,
 }
@@ -72,7 +70,6 @@ impl Maintenance {
         *self = Maintenance {
             position: core::mem::take(&mut self.position),
             archive: core::mem::take(&mut self.archive),
-            summaries: core::mem::take(&mut self.summaries),
             ..Maintenance::default()
         };
     }
@@ -166,7 +163,6 @@ impl Controller {
             .step(&self.view, &mut self.observer);
         if due(&mut self.maintenance.backup_worker, BACKUP_WORKER_INTERVAL) {
             crate::group::backup_launcher::launch_if_missing();
-            self.maintain_summaries();
         }
         if due(&mut self.maintenance.view, VIEW_INTERVAL) {
             self.publish_status();
@@ -178,17 +174,6 @@ impl Controller {
         self.maintenance
             .member_slots
             .maintain(&self.view, &self.observer, &mut self.slots);
-    }
-
-    fn maintain_summaries(&mut self) {
-        let end = match self.view.status.role {
-            ServerRole::Primary => self.view.status.end.lsn,
-            ServerRole::Standby => self.view.status.replayed,
-            _ => return,
-        };
-        if let Err(error) = self.maintenance.summaries.step(super::now(), end) {
-            log_once(error.to_string());
-        }
     }
 
     fn maintain_checkpoint(&mut self) {

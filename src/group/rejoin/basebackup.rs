@@ -15,11 +15,15 @@ use crate::pg::server;
 /// What `pg_basebackup` says of a damaged page. It has no code for that, and runs in the C locale.
 pub(super) const CHECKSUM_ERROR: &str = "checksum error";
 
-/// Takes the backup of the member `name`. Returns the program's output, or the reason for the failure.
+/// What it says if it or the source was built without LZ4.
+const NO_COMPRESSION: &str = "does not support compression";
+
+/// Takes the backup of the member `name`, compressed on its way if that is in another region. Returns the program's output, or the reason for the failure.
 pub(super) fn take_backup(
     supervisor: &mut Supervisor,
     name: &str,
     dsn: &str,
+    is_remote: bool,
 ) -> Result<String, ProgramError> {
     CLONE.discard()?;
     let own = pgdata::tablespaces(&server::data_directory())?;
@@ -40,6 +44,9 @@ pub(super) fn take_backup(
     // The source knows of its damage by now, so it is the source again only if there is no sound one.
     if supervisor.has_failed_with(name, CHECKSUM_ERROR) {
         command.arg("--no-verify-checksums");
+    }
+    if is_remote && !supervisor.has_failed_with(name, NO_COMPRESSION) {
+        command.arg("--compress=server-lz4");
     }
     let source = subprocess::without_secrets(dsn, &mut command)?;
     command

@@ -180,6 +180,9 @@ pub(crate) struct Source {
     /// Names and connection strings of the other members with data, from which a base backup can be taken as well.
     #[serde(default)]
     pub(crate) others: Vec<(String, String)>,
+    /// The names of the members in other regions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) remote: Vec<String>,
     /// The settings with which the server follows it afterwards.
     pub(crate) settings: Vec<(String, Option<String>)>,
 }

@@ -23,6 +23,8 @@ pub(crate) enum Topic {
     Tablespace,
     /// The pages that it lacks.
     MissingPages,
+    /// The public keys of its file for encrypted backups.
+    BackupKeys,
 }
 
 pub(crate) enum Exchange {
@@ -38,6 +40,7 @@ impl Exchange {
             Topic::Profile,
             Topic::Tablespace,
             Topic::MissingPages,
+            Topic::BackupKeys,
         ]
         .into_iter()
         .find_map(question);
@@ -52,6 +55,7 @@ impl Topic {
             Topic::Profile => "profile",
             Topic::Tablespace => "tablespace",
             Topic::MissingPages => "missing_pages",
+            Topic::BackupKeys => "backup_keys",
         }
     }
 

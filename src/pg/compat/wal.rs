@@ -63,9 +63,6 @@ pub(crate) unsafe fn find_next_record(reader: *mut pg_sys::XLogReaderState, star
     }
 }
 
-/// Whether the server has a WAL summarizer, as from 17 on.
-pub(crate) const HAS_SUMMARIES: bool = cfg!(not(any(feature = "pg15", feature = "pg16")));
-
 /// How far the WAL summarizer has read; 0 if there has been none.
 pub(crate) fn summarizer_position() -> Lsn {
     #[cfg(any(feature = "pg15", feature = "pg16"))]

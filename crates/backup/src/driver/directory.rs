@@ -3,20 +3,28 @@
 //! ```text
 //! pg_ha_backup.json                       whose repository this is
 //! pg_ha_config.toml                       the group's configuration
-//! base/LABEL/                             pg_basebackup's files, and backup.json
+//! base/LABEL/                             backup.json, base.tar.zst, base.2.tar.zst, backup_manifest.zst, hashes
+//! verified/LABEL.json                     the backup's last verification
+//! verified/LABEL.names.json               the names in it
 //! wal/0000000100000000/SEGMENT.zst
 //! wal/00000002.history.zst
 //! ```
+//!
+//! With a key, all files are encrypted and end in `.age`, except the marker, `backup.json` and `LABEL.json`.
 
 mod archive;
 mod base;
 mod combine;
+mod encryption;
+mod extract;
+mod take;
+mod verified;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
-use pg_ha_backup_policy::config::DOCUMENT_FILE;
+use pg_ha_backup_policy::config::{DIRECTORY_FORMAT, DOCUMENT_FILE, Repository};
 use pg_ha_backup_policy::job::Member;
 use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::wal::Segment;
@@ -24,22 +32,25 @@ use serde::{Deserialize, Serialize};
 
 use super::signs::{MARKER, is_pgbackrest};
 use crate::error::{Context, Error, Result};
+use crate::evidence::Evidence;
+use crate::keys::Keys;
 use crate::owner::{self, Owner};
 use crate::progress::Progress;
 use crate::store::{self, Destination, Order, Store};
 use crate::{files, process};
 
-/// The version of the layout and of its JSON files.
-const FORMAT: u32 = 1;
-
 /// The content of [`MARKER`].
 #[derive(Debug, Serialize, Deserialize)]
 struct Marker {
+    /// The version of the layout and of its JSON files. It is raised before the first file that needs that.
     format: u32,
     system_identifier: u64,
     group: String,
     major_version: u32,
     segment_size: u64,
+    /// Each change of the key, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<encryption::KeyChange>,
 }
 
 impl Marker {
@@ -53,13 +64,25 @@ impl Marker {
 
 pub(super) struct Directory {
     root: PathBuf,
+    keys: Keys,
+    /// The key of the server's group, in a server's commands. Whoever can write the marker cannot change that one.
+    group_key: Option<String>,
 }
 
 impl Directory {
-    pub(super) fn new(location: &str) -> Directory {
+    pub(super) fn new(repository: &Repository) -> Directory {
+        let config = owner::config().filter(|config| config.repository.is_at(repository));
+        let (key_file, group_key) = config.map_or((None, None), |it| (it.repository.key_file, it.public_key));
         Directory {
-            root: location.into(),
+            root: repository.location.as_str().into(),
+            keys: Keys::new(repository.key_file.clone().or(key_file)),
+            group_key,
         }
+    }
+
+    fn store_marker(&self, marker: &Marker) -> Result<()> {
+        files::write_durably(&self.root.join(MARKER), &serde_json::to_vec_pretty(marker)?)
+            .context(|| format!("could not write to location \"{}\"", self.root.display()))
     }
 
     fn marker(&self) -> Result<Marker> {
@@ -74,7 +97,7 @@ impl Directory {
         })?;
         let marker: Marker =
             serde_json::from_slice(&content).context(|| format!("file \"{}\" is damaged", path.display()))?;
-        if marker.format != FORMAT {
+        if !(1..=DIRECTORY_FORMAT).contains(&marker.format) {
             let message = format!(
                 "repository \"{}\" has format {}",
                 self.root.display(),
@@ -100,11 +123,18 @@ impl Store for Directory {
             );
             return Err(Error::new(message).hint("Use storage that survives the loss of this server."));
         }
-        let marker = self.root.join(MARKER);
-        if marker.exists() {
-            self.marker()?
-                .owner()
-                .admit(&self.root.to_string_lossy(), member)?;
+        let mut marker = Marker {
+            format: 1,
+            system_identifier: member.system_identifier,
+            group: member.group.clone(),
+            major_version: process::major_version()?,
+            segment_size: member.segment_size,
+            keys: Vec::new(),
+        };
+        if self.root.join(MARKER).exists() {
+            let found = self.marker()?;
+            (marker.format, marker.keys) = (found.format, found.keys.clone());
+            found.owner().admit(&self.root.to_string_lossy(), member)?;
         } else if is_pgbackrest(&self.root) {
             // A restore would take it for this driver's from then on.
             return Err(self.foreign("pgBackRest"));
@@ -114,16 +144,8 @@ impl Store for Directory {
                 "something else: it has an entry \"{name}\" but no \"{MARKER}\""
             )));
         }
-        let content = serde_json::to_vec_pretty(&Marker {
-            format: FORMAT,
-            system_identifier: member.system_identifier,
-            group: member.group.clone(),
-            major_version: process::major_version()?,
-            segment_size: member.segment_size,
-        })?;
-        // Written also if it exists, to show that the location is writable.
-        files::write_durably(&marker, &content)
-            .context(|| format!("could not write to location \"{}\"", self.root.display()))?;
+        // The marker is written also if it exists, to show that the location is writable.
+        encryption::configure(self, marker, member)?;
         files::ensure_directory(&self.root.join("base"))?;
         files::ensure_directory(&self.root.join("wal"))?;
         Ok(true)
@@ -138,11 +160,13 @@ impl Store for Directory {
     }
 
     fn document(&self) -> Result<Option<String>> {
-        files::if_exists(fs::read_to_string(self.root.join(DOCUMENT_FILE)))
+        let content = self.load(&self.root.join(DOCUMENT_FILE))?;
+        Ok(content.map(String::from_utf8).transpose()?)
     }
 
     fn store_document(&self, text: &str, _member: &Member) -> Result<()> {
-        files::write_durably(&self.root.join(DOCUMENT_FILE), text.as_bytes())
+        let path = self.root.join(DOCUMENT_FILE);
+        encryption::store(&path, text.as_bytes(), self.public_key()?.as_deref(), None)
     }
 
     fn push(&self, path: &Path) -> Result<()> {
@@ -179,6 +203,22 @@ impl Store for Directory {
         base::is_unsound(self, backup)
     }
 
+    fn record(&self, label: &str, evidence: &Evidence) -> Result<()> {
+        verified::store(self, label, evidence)
+    }
+
+    fn evidence(&self) -> Result<BTreeMap<String, Evidence>> {
+        verified::load(self)
+    }
+
+    fn needed_keys(&self, backup: &Backup) -> Result<Vec<String>> {
+        encryption::needed_keys(self, backup)
+    }
+
+    fn clear_files(&self) -> Result<Option<String>> {
+        encryption::clear_files(self)
+    }
+
     fn list(&self) -> Result<Vec<Backup>> {
         self.marker()?;
         base::list(self)
@@ -196,16 +236,16 @@ impl Store for Directory {
     }
 
     fn backup(&self, order: &Order<'_>, progress: &Progress) -> Result<()> {
-        base::take(self, order, progress)
+        take::run(self, order, progress)
     }
 
     fn extract(&self, backup: &Backup, destination: &Destination, progress: &Progress) -> Result<()> {
         process::require_major_version(self.marker()?.major_version)?;
-        base::extract(self, backup, destination, progress)
+        extract::run(self, backup, destination, progress)
     }
 
     fn scratch_bytes(&self, label: &str) -> Result<u64> {
-        base::incremental_bytes(self, label)
+        extract::scratch_bytes(self, label)
     }
 
     fn expire(&self, expired: &[&Backup]) -> Result<()> {

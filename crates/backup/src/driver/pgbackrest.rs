@@ -14,7 +14,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use pg_ha_backup_policy::config::first_repo;
 use pg_ha_backup_policy::job::Member;
@@ -381,6 +381,25 @@ impl Store for PgBackRest {
             None => process::output(&mut command, || ())?,
         };
         Ok(unless_missing(output)?.is_some())
+    }
+
+    /// pgBackRest then fetches ahead in a process of its own, so that replay does not wait for each request to S3.
+    fn fetch_in_turn(&self, spool: &Path, data: &Path, name: &str, path: &Path) -> Result<bool> {
+        let mut command = self.command("archive-get");
+        command.args(["spool", "lock"].map(|option| format!("--{option}-path={}", spool.display())));
+        command
+            .arg("--archive-async")
+            .arg(format!("--pg1-path={}", data.display()));
+        Ok(unless_missing(self.output(command.arg(name).arg(path), || ())?)?.is_some())
+    }
+
+    /// `stop` ends the processes that hold a lock in its directory, and only this recovery's have one in the spool.
+    fn end_fetching(&self, spool: &Path) {
+        let mut command = self.for_all("stop");
+        command
+            .arg(format!("--lock-path={}", spool.display()))
+            .arg("--force");
+        let _ends_by_itself_too = command.stdin(Stdio::null()).output();
     }
 
     /// `archive-get` needs a data directory, so this reads only the segments of a location that is a directory.

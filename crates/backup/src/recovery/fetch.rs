@@ -18,6 +18,9 @@ use crate::error::{Error, Result};
 use crate::files;
 use crate::store::Store;
 
+/// The subdirectory of the private one in which a driver keeps the segments that it has fetched ahead.
+pub(super) const SPOOL: &str = "spool";
+
 /// The file through which a recovery and its `restore_command` communicate.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Journal {
@@ -87,13 +90,20 @@ impl Journal {
 /// Fetches a file for the recovery in `data`. False: it is not archived.
 pub(crate) fn run(store: &dyn Store, private: &Path, data: &Path, name: &str, path: &Path) -> Result<bool> {
     let mut journal = Journal::load(private)?;
-    let result = fetch(store, &mut journal, data, name, path);
+    let result = fetch(store, &mut journal, private, data, name, path);
     journal.error = result.as_ref().err().cloned();
     journal.save(private)?;
     result
 }
 
-fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path: &Path) -> Result<bool> {
+fn fetch(
+    store: &dyn Store,
+    journal: &mut Journal,
+    private: &Path,
+    data: &Path,
+    name: &str,
+    path: &Path,
+) -> Result<bool> {
     // PostgreSQL itself replays CREATE TABLESPACE at the original location, where a running server may have its files.
     if std::env::var_os(CONFINED_VARIABLE).is_none() {
         return Err(Error::new("the recovery's server has loaded another release of pg_ha")
@@ -105,7 +115,7 @@ fn fetch(store: &dyn Store, journal: &mut Journal, data: &Path, name: &str, path
     };
     // If a segment is missing, the server tries the older timelines, whose files have discarded WAL after the fork.
     let is_discarded = journal.is_history_complete && !journal.history.reads(segment, size);
-    if is_discarded || !store.fetch(data, name, path)? {
+    if is_discarded || !store.fetch_in_turn(&private.join(SPOOL), data, name, path)? {
         return Ok(false);
     }
     let (content, ahead) = (fs::read(path)?, files::with_suffix(path, ".next"));

@@ -195,10 +195,13 @@ impl Site {
         let repo = choice.repo.as_deref().map(driver::parse_repo).transpose();
         let repo = repo.map_err(Error::new)?;
         let location = match (&choice.from, &self.repository) {
-            (Some(from), Some(own)) if *from == own.location => Repository { repo, ..own.clone() },
-            (Some(from), _) => driver::recognize(from, choice.driver, repo)?,
-            (None, Some(own)) => Repository { repo, ..own.clone() },
-            (None, None) => {
+            (from, Some(own)) if from.as_ref().is_none_or(|from| *from == own.location) => Repository {
+                repo,
+                key_file: choice.key_file.clone().or_else(|| own.key_file.clone()),
+                ..own.clone()
+            },
+            (Some(from), _) => driver::recognize(from, choice.driver, repo, choice.key_file.as_deref())?,
+            (None, _) => {
                 return Err(Error::new("the group has no backups").hint("Name a location with --from."));
             }
         };

@@ -33,6 +33,9 @@ pub struct Audit {
     /// The repositories that were added to the location after backups were configured.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub new_repos: Vec<u32>,
+    /// See [`Survey::clear_files`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clear_files: Option<String>,
 }
 
 impl Audit {
@@ -63,6 +66,7 @@ impl Audit {
             new_repos: (survey.repos.into_iter())
                 .filter(|repo| !repos.contains(repo))
                 .collect(),
+            clear_files: survey.clear_files,
             error,
             missing,
             cut_off,
@@ -120,6 +124,7 @@ mod tests {
             cut_off: owned(cut_off),
             absent_wal: Some("S".to_owned()),
             repos: vec![1],
+            clear_files: None,
         })
     }
 

@@ -240,7 +240,15 @@ fn assign(config: &Config, job: &mut Job, records: &[Record], facts: &Facts, que
         Task::Expire => false,
     };
     let is_untried = |name: &&String| job.failures.iter().all(|(failed, _)| failed != *name);
-    let standby = facts.healthy.iter().find(is_untried).filter(|_| on_standby);
+    // Members differ in their hint bits, so another than the full backup's would store more pages.
+    let is_full =
+        |record: &&Record| record.is_good() && record.backup.as_ref().is_some_and(|it| it.parent.is_none());
+    let of_full = records.iter().rfind(is_full).filter(|_| job.task == Task::Backup);
+    let preferred = (facts.healthy.iter()).filter(|name| of_full.is_some_and(|full| full.node == **name));
+    let standby = preferred
+        .chain(&facts.healthy)
+        .find(is_untried)
+        .filter(|_| on_standby);
     job.runner = Some((standby.unwrap_or(&facts.primary).clone(), facts.now));
 }
 

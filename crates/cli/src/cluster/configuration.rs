@@ -37,16 +37,32 @@ fn change_backups(primary: &Connection, plan: &Plan) -> Result<()> {
     }
     let value = |name: &str| plan.backup.get(name).map(String::as_str);
     let schedule = |name| Some(value(name).unwrap_or("unchanged")).filter(|it| *it != NO_SCHEDULE);
-    primary.execute(
-        "SELECT ha.backup_configure($1, $2, $3, $4::interval, $5)",
-        &[
-            &value("driver"),
-            &value("location"),
-            &schedule("schedule"),
-            &value("retention"),
-            &schedule("verify_schedule"),
-        ],
-    )
+    let (driver, location, retention) = (&value("driver"), &value("location"), &value("retention"));
+    let (backups, verifications) = (&schedule("schedule"), &schedule("verify_schedule"));
+    // The catalog of Release::PREVIOUS has no such argument, and its plan no such change.
+    match plan.change_of(&key_file_key()) {
+        Some(change) => primary.execute(
+            "SELECT ha.backup_configure($1, $2, $3, $4::interval, $5, $6)",
+            &[driver, location, backups, retention, verifications, &change.to],
+        ),
+        None => primary.execute(
+            "SELECT ha.backup_configure($1, $2, $3, $4::interval, $5)",
+            &[driver, location, backups, retention, verifications],
+        ),
+    }
+}
+
+fn key_file_key() -> Key {
+    Key::Backup("key_file".to_owned())
+}
+
+/// The key file of the group's backups.
+pub(crate) fn key_file(connection: &Connection) -> Result<Option<String>> {
+    let items = file::parse(&document(connection)?)?.items;
+    Ok(items
+        .into_iter()
+        .find(|item| item.key == key_file_key())
+        .and_then(|item| item.value))
 }
 
 fn make(primary: &Connection, change: &Change) -> Result<()> {

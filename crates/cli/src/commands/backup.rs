@@ -29,6 +29,9 @@ pub(crate) enum BackupAction {
         /// Driver of the location [default: recognized from the location]
         #[arg(long, requires = "from", value_parser = backup_program::DRIVERS)]
         driver: Option<String>,
+        /// File with the secret keys, to show what is encrypted of a verification
+        #[arg(long, requires = "from", value_name = "FILE", value_parser = backup_program::parse_key_file)]
+        key_file: Option<String>,
         /// Directory of PostgreSQL's programs [default: the first installation that has pg_ha]
         #[arg(long, requires = "from", value_name = "DIR")]
         bindir: Option<PathBuf>,
@@ -52,16 +55,26 @@ impl BackupAction {
 }
 
 /// Runs the subcommand. Returns false if a failure was reported already.
-pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&BackupAction>) -> Result<bool> {
+pub(crate) fn run(
+    session: impl FnOnce() -> Result<Session>,
+    action: Option<&BackupAction>,
+    is_full: bool,
+) -> Result<bool> {
+    if is_full && action.is_some() {
+        return Err(Error::new("--full is for taking a backup").hint("Run \"pg_ha backup --full\" alone."));
+    }
     match action {
         Some(BackupAction::List {
             json,
             from: Some(location),
             driver,
+            key_file,
             bindir,
             ..
         }) => {
-            return list_repository(location, driver.as_deref(), bindir.as_deref(), *json);
+            let options = [("driver", driver), ("key-file", key_file)].into_iter();
+            let options = options.filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)));
+            return list_repository(location, options.collect(), bindir.as_deref(), *json);
         }
         Some(BackupAction::List { json, .. }) => list(&session()?.connection, *json)?,
         Some(BackupAction::Verify { id, .. }) => {
@@ -78,7 +91,19 @@ pub(crate) fn run(session: impl FnOnce() -> Result<Session>, action: Option<&Bac
         }
         None => {
             let connection = session()?.into_primary()?.connection;
-            let first = wait(&connection, connection.value("SELECT ha.backup_start()", &[])?)?;
+            // The catalog of Release::PREVIOUS lacks the function.
+            if is_full
+                && !connection.exists("SELECT WHERE to_regproc('ha.backup_start_full') IS NOT NULL", &[])?
+            {
+                return Err(Error::new("this group cannot be asked for a full backup yet")
+                    .hint("Finish its upgrade first."));
+            }
+            let sql = if is_full {
+                "SELECT ha.backup_start_full()"
+            } else {
+                "SELECT ha.backup_start()"
+            };
+            let first = wait(&connection, connection.value(sql, &[])?)?;
             for backup in requested_with(&connection, first)? {
                 say!("Backup {backup} is complete.");
             }
@@ -190,7 +215,28 @@ fn restore_points(connection: &Connection) -> Result<String> {
     ))
 }
 
-fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, json: bool) -> Result<bool> {
+/// What the table of a repository has no room for: a backup's last verification, and its keys.
+fn details(row: &Value) -> Option<String> {
+    let list = |key: &str| {
+        let items = Vec::from_iter(row[key].as_array()?.iter().map(output::text));
+        (!items.is_empty()).then(|| items.join(", "))
+    };
+    let parts = [
+        ("verified at", row["verified_at"].as_str().map(str::to_owned)),
+        ("by", row["verified_by"].as_str().map(str::to_owned)),
+        ("up to", row["verified_lsn"].as_str().map(str::to_owned)),
+        ("passed", list("verified_with")),
+        ("databases", list("verified_databases")),
+        ("needs the keys", list("keys")),
+    ];
+    let lines = parts
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+    let lines = Vec::from_iter(lines);
+    (!lines.is_empty()).then(|| format!("{}: {}.", output::text(&row["label"]), lines.join("; ")))
+}
+
+fn list_repository(location: &str, options: Vec<String>, bindir: Option<&Path>, json: bool) -> Result<bool> {
     for later in backup_program::later_locations(location) {
         output::step(&output::printable(&format!(
             "The backups after an upgrade in place are in {later}."
@@ -198,7 +244,7 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
     }
     let (mut command, _) = backup_program::find(location, bindir, None)?;
     command.args(["list", &format!("--from={location}")]);
-    command.args(driver.map(|driver| format!("--driver={driver}")));
+    command.args(options);
     let _watchdog = Watchdog::over(&mut command)?;
     let listed = command.stderr(Stdio::inherit()).output();
     let listed = listed.map_err(|error| backup_program::could_not_run(&command, &error))?;
@@ -218,9 +264,13 @@ fn list_repository(location: &str, driver: Option<&str>, bindir: Option<&Path>, 
         ("finished_at", "Finished"),
         ("timeline", "Timeline"),
         ("size", "Size"),
+        ("verification", "Verification"),
         ("error", "Error"),
     ];
     print_backups(&rows, json, &columns);
+    for line in rows.iter().filter(|_| !json).filter_map(details) {
+        say!("{}", output::printable(&line));
+    }
     let whole = rows.iter().filter(|row| row["reaches_end"] == true && !json);
     if let Some(first) = whole.min_by_key(|row| row["finished_at"].as_str()) {
         let from = output::text(&first["finished_at"]);

@@ -75,6 +75,9 @@ pub(crate) struct RestoreOptions {
     /// Repository of pgBackRest to restore from [default: the one that suits the target]
     #[arg(long, value_name = "NUMBER")]
     repo: Option<String>,
+    /// File with the secret keys of an encrypted location [default with --group: the group's]
+    #[arg(long, value_name = "FILE", value_parser = backup_program::parse_key_file)]
+    key_file: Option<String>,
     /// Port of the new server [default: that of the backup, or the next free one]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -130,6 +133,7 @@ fn locate(options: &RestoreOptions, from: &str) -> Result<String> {
             .iter()
             .map(|time| format!("--target-time={time}")),
     );
+    command.args(options.key_file.iter().map(|path| format!("--key-file={path}")));
     command.args(options.backup.iter().map(|label| format!("--backup={label}")));
     let answer = command.stderr(Stdio::inherit()).output();
     let answer = answer.map_err(|error| backup_program::could_not_run(&command, &error))?;
@@ -164,6 +168,7 @@ fn restore_group(options: &RestoreOptions) -> Result<()> {
             from: options.from.clone(),
             driver: options.driver.as_deref().and_then(Driver::parse),
             repo: options.repo.clone(),
+            key_file: options.key_file.clone(),
             backup: options.backup.clone(),
             target_time: options.target_time.clone(),
             target_lsn: options.target_lsn.clone(),
@@ -231,6 +236,7 @@ fn restore_command(options: &RestoreOptions, path: &Path) -> Result<Command> {
         ("backup", options.backup.as_ref()),
         ("driver", options.driver.as_ref()),
         ("repo", options.repo.as_ref()),
+        ("key-file", options.key_file.as_ref()),
         ("port", port.as_ref()),
         ("debian-cluster", cluster.as_ref()),
     ] {

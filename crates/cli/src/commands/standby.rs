@@ -182,13 +182,22 @@ struct Upstream {
     /// How other nodes reach it, with the link role's password.
     link: Conninfo,
     relay: Option<Connection>,
+    /// It is in another region, and can compress the copy.
+    compresses: bool,
 }
 
 impl Upstream {
     fn find(source: &Source, region: Option<&str>) -> Result<Upstream> {
         let group = GroupView::read(source.connection())?;
         let Some(relay) = region.and_then(|region| group.relay_of(region)) else {
+            let primary = group
+                .members
+                .iter()
+                .find(|member| member.name == source.node.name);
+            let has_lz4 = "SELECT FROM pg_settings WHERE name = 'wal_compression' AND 'lz4' = ANY (enumvals)";
             return Ok(Upstream {
+                compresses: primary.is_some_and(|it| it.region != region.unwrap_or_default())
+                    && source.connection().exists(has_lz4, &[])?,
                 name: source.node.name.clone(),
                 link: source.link.clone(),
                 relay: None,
@@ -198,6 +207,7 @@ impl Upstream {
         let connection = session.login.connect(session.node(&relay.name)?);
         Ok(Upstream {
             name: relay.name.clone(),
+            compresses: false,
             link: node::link(source.connection(), &relay.name)?,
             relay: Some(connection.map_err(|error| error.within(&format!("relay \"{}\"", relay.name)))?),
         })
@@ -317,6 +327,7 @@ fn base_backup(
         "--no-password",
         "--no-manifest",
     ]);
+    command.args(upstream.compresses.then_some("--compress=server-lz4"));
     if local.skips_sync() {
         command.arg("--no-sync");
     }

@@ -53,3 +53,9 @@ pub(crate) fn could_not_run(command: &Command, error: &std::io::Error) -> Error 
     ))
     .hint("The program is installed with the extension.")
 }
+
+/// Reads the option `--key-file`, for clap. The path is made absolute before the command changes its user or directory.
+pub(crate) fn parse_key_file(text: &str) -> std::result::Result<String, String> {
+    let path = std::path::absolute(text).map_err(|error| error.to_string())?;
+    Ok(path.to_string_lossy().into_owned())
+}

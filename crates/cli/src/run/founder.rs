@@ -50,6 +50,7 @@ fn restore(from: &Restore, volume: &Volume) -> Result<()> {
         .arg(&volume.data);
     command.arg(format!("--from={}", from.location));
     command.args(from.driver.iter().map(|driver| format!("--driver={driver}")));
+    command.args(from.key_file.iter().map(|path| format!("--key-file={path}")));
     command.args(from.time.iter().map(|time| format!("--target-time={time}")));
     match Child::spawn(&mut command)?.wait() {
         0 => Ok(()),

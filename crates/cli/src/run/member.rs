@@ -88,6 +88,7 @@ pub(super) struct Restore {
     pub(super) location: String,
     pub(super) driver: Option<String>,
     pub(super) time: Option<String>,
+    pub(super) key_file: Option<String>,
 }
 
 /// A role and its password.

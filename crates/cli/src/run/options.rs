@@ -68,6 +68,9 @@ pub(crate) struct RunOptions {
     /// Driver of that location [env: PG_HA_RESTORE_DRIVER] [default: recognized from the location]
     #[arg(long, value_name = "DRIVER")]
     restore_driver: Option<String>,
+    /// File with the secret keys of that location [env: PG_HA_RESTORE_KEY_FILE]
+    #[arg(long, value_name = "FILE")]
+    restore_key_file: Option<String>,
     /// true: moved or copied volumes become a group of their own [env: PG_HA_DETACH] [default: false]
     #[arg(long, value_name = "BOOLEAN", num_args = 0..=1, default_missing_value = "true")]
     detach: Option<String>,
@@ -363,15 +366,21 @@ impl Input<'_> {
                 Err("expected an absolute path, or a stanza with PG_HA_RESTORE_DRIVER=pgbackrest".to_owned())
             }
         })?;
-        if location.is_none() && (time.is_some() || driver.is_some()) {
+        let key_file = self.parsed(
+            &options.restore_key_file,
+            "PG_HA_RESTORE_KEY_FILE",
+            crate::host::backup_program::parse_key_file,
+        )?;
+        if location.is_none() && (time.is_some() || driver.is_some() || key_file.is_some()) {
             return Err(Error::new("PG_HA_RESTORE_FROM is not set")
-                .detail("PG_HA_RESTORE_TIME and PG_HA_RESTORE_DRIVER need it.")
+                .detail("The other variables that begin with PG_HA_RESTORE_ need it.")
                 .hint("Set it to the location of the backups."));
         }
         Ok(location.map(|location| Restore {
             location,
             driver,
             time,
+            key_file,
         }))
     }
 

@@ -28,6 +28,7 @@ pub(crate) fn check_archiver(location: &Path, local: &Local<'_>) -> Result<()> {
         driver: Driver::Directory,
         location: directory::absolute(location)?.display().to_string(),
         repo: None,
+        key_file: None,
     };
     let command = local.configured("archive_command").unwrap_or_default();
     let library = local.configured("archive_library").unwrap_or_default();

@@ -18,6 +18,7 @@ const MARK: &str = " # until this standby streams";
 pub(crate) struct Repository {
     driver: String,
     pub(crate) location: String,
+    key_file: Option<String>,
 }
 
 impl Repository {
@@ -34,6 +35,7 @@ impl Repository {
             Some(row) => Ok(Repository {
                 driver: row.text("driver").to_owned(),
                 location: row.text("location").to_owned(),
+                key_file: crate::cluster::configuration::key_file(source.connection())?,
             }),
         }
     }
@@ -48,6 +50,7 @@ impl Repository {
             &self.driver,
             &format!("--from={}", self.location),
         ]);
+        command.args(self.key_file.iter().map(|path| format!("--key-file={path}")));
         command.arg("--pgdata").arg(staging);
         command
             .arg("--tablespaces")

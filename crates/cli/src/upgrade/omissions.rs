@@ -142,7 +142,11 @@ fn backups(old: &Group, new: &Group) -> Result<Option<Problem>> {
         }
         return Ok(None);
     };
-    let arguments = had.text("arguments");
+    let key_file = crate::cluster::configuration::key_file(&old.primary)?;
+    let key = key_file
+        .as_ref()
+        .map(|path| format!(", key_file => {}", pg_ha_model::sql::quote_literal(path)));
+    let arguments = had.text("arguments").to_owned() + &key.unwrap_or_default();
     if !new.primary.exists(sql, &[])? {
         let is_off = new
             .primary
@@ -160,6 +164,7 @@ fn backups(old: &Group, new: &Group) -> Result<Option<Problem>> {
             ),
         );
     }
+    const IS_DIRECTORY: &str = "SELECT FROM ha.status_archive WHERE driver = 'directory'";
     let is_less = "SELECT FROM ha.status_archive WHERE retention < $1::interval OR schedule IS NULL AND $2::text IS NOT NULL";
     if new
         .primary
@@ -167,6 +172,15 @@ fn backups(old: &Group, new: &Group) -> Result<Option<Problem>> {
     {
         let advice = format!("On its primary: SELECT ha.backup_configure({arguments});");
         return problem("a shorter retention or no schedule", &advice);
+    }
+    if key_file.is_some()
+        && crate::cluster::configuration::key_file(&new.primary)?.is_none()
+        && new.primary.exists(IS_DIRECTORY, &[])?
+    {
+        let advice = format!(
+            "Give its members the key file. On its primary: SELECT ha.backup_configure({arguments});"
+        );
+        return problem("backups without a key", &advice);
     }
     if new.primary.exists(NO_BACKUP_YET, &[])? && !old.primary.exists(NO_BACKUP_YET, &[])? {
         return problem("no completed backup yet", "Run \"pg_ha backup\" there.");

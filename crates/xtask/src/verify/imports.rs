@@ -288,7 +288,7 @@ const IMPORT_LAYERS: &[&str] = &[
 /// The layers of the backup program from the bottom, each with its modules in order. A module includes those of its
 /// children that are not named.
 const BACKUP_LAYERS: &[&str] = &[
-    "error progress room process files config_files",
+    "error progress room process files config_files keys evidence",
     // A repository, through any driver.
     "owner store timeline claim survey expire",
     "driver::signs driver::command driver::directory driver::pgbackrest driver",

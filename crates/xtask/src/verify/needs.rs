@@ -48,7 +48,11 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
     ("Python", Tier::Full, &[application::PACKAGE]),
     ("Etcd", Tier::Full, &["etcd-server"]),
     ("WebApplications", Tier::Full, application::WEB_PACKAGES),
-    ("BackupTools", Tier::Full, &["pgbackrest", "barman"]),
+    (
+        "BackupTools",
+        Tier::Full,
+        &["pgbackrest", "barman", "age", "zstd"],
+    ),
     (
         "Packages",
         Tier::Full,

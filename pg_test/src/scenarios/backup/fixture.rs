@@ -179,6 +179,38 @@ impl Backed {
         self.wait_for(&id).map(|()| id)
     }
 
+    /// Takes a backup, which must be of this kind, and returns its id and its label.
+    pub(super) fn backup_of_kind(&self, kind: &str) -> Result<(String, String)> {
+        self.checkpoint()?;
+        let id = self.backup()?;
+        let column = |name: &str| self.text(&format!("SELECT {name} FROM ha.backups WHERE backup_id = {id}"));
+        let (found, label) = (column("kind")?, column("label")?);
+        ensure!(
+            kind.is_empty() || found == kind,
+            "backup {id} is {found}, not {kind}"
+        );
+        Ok((id, label))
+    }
+
+    /// A standby's backup begins at the last checkpoint that it has replayed.
+    pub(super) fn checkpoint(&self) -> Result<()> {
+        self.exec("CHECKPOINT")?;
+        let end = self.text("SELECT pg_current_wal_flush_lsn()")?;
+        self.expect(
+            &format!("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn < '{end}'"),
+            "0",
+        )
+    }
+
+    /// The rows of `pg_ha backup list --from`.
+    pub(super) fn listed(&self, options: &[&str]) -> Result<Vec<serde_json::Value>> {
+        let mut command = self.install.command("pg_ha", None);
+        command
+            .args(["backup", "list", "--json", "--from", &self.location])
+            .args(options);
+        Ok(serde_json::from_slice(&command.output()?.stdout)?)
+    }
+
     /// Verifies a backup; `NULL` is the newest.
     pub(super) fn verify(&self, id: &str) -> Result<()> {
         self.wait_for(&self.text(&format!("SELECT ha.backup_verify({id})"))?)

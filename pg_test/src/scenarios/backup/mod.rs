@@ -1,10 +1,12 @@
 //! Backup: the WAL archive of a group, its backups, and restores from them.
 
 pub(crate) mod archive;
+mod changed_pages;
 mod defaults;
+mod encrypted;
 mod failover;
 mod fixture;
-mod incremental;
+mod format_1;
 mod last_wal;
 mod recovery;
 mod remedies;
@@ -22,6 +24,7 @@ use crate::runner::scenario::Scenario;
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
     failover::SCENARIOS,
+    changed_pages::SCENARIOS,
     several::SCENARIOS,
     remedies::SCENARIOS,
     worst_night::SCENARIOS,
@@ -29,7 +32,8 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     trust::SCENARIOS,
     sites::SCENARIOS,
     restore::SCENARIOS,
-    incremental::SCENARIOS,
+    encrypted::SCENARIOS,
+    format_1::SCENARIOS,
     repository::SCENARIOS,
     recovery::SCENARIOS,
     tools::SCENARIOS,

@@ -69,7 +69,7 @@ fn unsound(stage: &Stage) -> Result<()> {
     // As a release that did not know of the fault has described it.
     let path = test.file(&format!("{incremental}/backup.json"))?;
     let mut description: serde_json::Map<String, Value> = serde_json::from_slice(&fs::read(&path)?)?;
-    description.remove("has_sound_summaries");
+    description.remove("parts");
     description.insert("parent".to_owned(), full.as_str().into());
     fs::write(&path, serde_json::to_vec(&description)?)?;
 

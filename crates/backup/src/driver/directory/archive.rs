@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use fs_err as fs;
 use pg_ha_backup_policy::wal::{self, History, Segment};
 
-use super::Directory;
+use super::{Directory, encryption};
 use crate::error::{Context, Error, Result};
-use crate::files;
-use crate::store;
+use crate::{files, keys, store};
 
 /// The fastest level: the archiver is one process, and has to keep up with a bulk load.
 const LEVEL: i32 = 1;
-const SUFFIX: &str = ".zst";
+pub(super) const SUFFIX: &str = ".zst";
 
-fn path_of(directory: &Directory, name: &str) -> PathBuf {
+/// The path of a file in clear.
+pub(super) fn path_of(directory: &Directory, name: &str) -> PathBuf {
     let mut path = directory.root.join("wal");
     path.extend(name.get(..16).filter(|_| !name.ends_with(".history")));
     path.join(format!("{name}{SUFFIX}"))
@@ -33,8 +33,8 @@ fn decompress(path: &Path, compressed: &[u8]) -> Result<Vec<u8>> {
 /// The content of an archived file.
 pub(super) fn read(directory: &Directory, name: &str) -> Result<Option<Vec<u8>>> {
     let path = path_of(directory, name);
-    let compressed = files::if_exists(fs::read(&path))?;
-    compressed
+    directory
+        .load(&path)?
         .map(|compressed| decompress(&path, &compressed))
         .transpose()
 }
@@ -53,28 +53,48 @@ pub(super) fn push(directory: &Directory, source: &Path) -> Result<()> {
                 .past
                 .is_empty()
     };
-    let compressed = files::if_exists(fs::read(&path))?;
-    // A damaged copy is replaced.
-    match compressed.and_then(|compressed| decompress(&path, &compressed).ok()) {
-        // Its writer may have died before it flushed the directory.
-        Some(archived) if archived == content => return files::sync_parent(&path),
-        // Recovery does not depend on these, and two members write different ones under one name.
-        Some(_) if name.ends_with(".partial") || name.ends_with(".backup") || is_placeholder(&content) => {
-            return Ok(());
+    // Recovery does not depend on these, and two members write different ones under one name.
+    let may_differ = name.ends_with(".partial") || name.ends_with(".backup") || is_placeholder(&content);
+    if let Some(found) = encryption::find(&path)? {
+        match directory.keys.open(&found) {
+            Err(_) if may_differ => return Ok(()),
+            // A file that no key opens is never replaced.
+            Err(error) if keys::checksum_of(&found) != Some(pg_ha_pages::checksum(&content)) => {
+                return Err(error);
+            }
+            // Its writer may have died before it flushed the directory.
+            Err(_) => return files::sync_parent(&path),
+            Ok(stored) => match zstd::decode_all(stored)
+                .ok()
+                .filter(|archived| !archived.is_empty())
+            {
+                Some(archived) if archived == content => return files::sync_parent(&path),
+                Some(_) if may_differ => return Ok(()),
+                Some(archived) if !is_placeholder(&archived) => {
+                    let message = format!("archived file \"{}\" exists with other contents", found.display());
+                    let hint = "Check that no server outside the group archives to this location.";
+                    return Err(Error::new(message).hint(hint));
+                }
+                // A damaged copy is replaced.
+                _ => {}
+            },
         }
-        Some(archived) if !is_placeholder(&archived) => {
-            let message = format!("archived file \"{}\" exists with other contents", path.display());
-            return Err(
-                Error::new(message).hint("Check that no server outside the group archives to this location.")
-            );
-        }
-        _ => {}
     }
     let mut encoder = zstd::Encoder::new(Vec::new(), LEVEL)?;
     encoder.include_checksum(true)?;
     encoder.write_all(&content)?;
     files::ensure_directory(path.parent().unwrap_or(&path))?;
-    files::write_durably(&path, &encoder.finish()?)
+    let key = directory.public_key()?;
+    let checksum = key.as_ref().map(|_| pg_ha_pages::checksum(&content));
+    encryption::store(&path, &encoder.finish()?, key.as_deref(), checksum)
+}
+
+/// The name that PostgreSQL knows a stored file by.
+fn wal_name(stored: &str) -> Option<&str> {
+    stored
+        .strip_suffix(keys::SUFFIX)
+        .unwrap_or(stored)
+        .strip_suffix(SUFFIX)
 }
 
 /// The directories that hold segments, oldest first.
@@ -85,28 +105,29 @@ fn subdirectories(directory: &Directory) -> Result<Vec<PathBuf>> {
     Ok(own.map(|name| root.join(name)).collect())
 }
 
+/// The names in all directories of the archive.
+pub(super) fn stored_names(directory: &Directory) -> Result<Vec<String>> {
+    let paths = subdirectories(directory)?
+        .into_iter()
+        .chain([directory.root.join("wal")]);
+    let names: Result<Vec<Vec<String>>> = paths.map(|path| files::names(&path)).collect();
+    Ok(names?.concat())
+}
+
 /// The names of all archived files.
 pub(super) fn names(directory: &Directory) -> Result<BTreeSet<String>> {
-    let mut found = BTreeSet::new();
-    for path in subdirectories(directory)?
-        .into_iter()
-        .chain([directory.root.join("wal")])
-    {
-        let names = files::names(&path)?;
-        found.extend(
-            names
-                .iter()
-                .filter_map(|name| name.strip_suffix(SUFFIX))
-                .map(str::to_owned),
-        );
-    }
-    Ok(found)
+    let stored = stored_names(directory)?;
+    Ok(stored
+        .iter()
+        .filter_map(|name| wal_name(name))
+        .map(str::to_owned)
+        .collect())
 }
 
 pub(super) fn newest(directory: &Directory) -> Result<Option<String>> {
     for subdirectory in subdirectories(directory)?.iter().rev() {
         let names = files::names(subdirectory)?;
-        let mut archived = names.iter().filter_map(|name| name.strip_suffix(SUFFIX));
+        let mut archived = names.iter().filter_map(|name| wal_name(name));
         if let Some(name) = archived.rfind(|name| wal::is_segment_name(name)) {
             return Ok(Some(name.to_owned()));
         }

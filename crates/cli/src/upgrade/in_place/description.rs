@@ -116,7 +116,8 @@ mod tests {
                 is_directory(&Repository {
                     driver,
                     location,
-                    repo: None
+                    repo: None,
+                    key_file: None,
                 }),
                 expected
             );

@@ -229,7 +229,8 @@ pub(super) fn configure_backups(old: &Config, location: &str, primary: &Connecti
     if description::is_directory(&repository) {
         files::create_directory(Path::new(location), 0o700)?;
     }
-    let sql = "SELECT ha.backup_configure($1, $2, schedule => $3, retention => $4::interval, verify_schedule => $5)";
+    let sql = "SELECT ha.backup_configure($1, $2, schedule => $3, retention => $4::interval, verify_schedule => $5, \
+                                          key_file => $6)";
     let (driver, retention) = (
         repository.driver.name(),
         format!("{} microseconds", old.retention),
@@ -242,6 +243,7 @@ pub(super) fn configure_backups(old: &Config, location: &str, primary: &Connecti
             &old.schedule,
             &retention,
             &old.verify_schedule,
+            &repository.key_file,
         ],
     )
 }

@@ -214,6 +214,12 @@ impl<'a> Inheritance<'a> {
             backup_item("driver", repository.driver.name()),
             backup_item("location", &repository.location),
         ];
+        items.extend(
+            repository
+                .key_file
+                .iter()
+                .map(|path| backup_item("key_file", path)),
+        );
         let stored = self.items().filter(|item| matches!(item.key, Key::Backup(_)));
         for item in stored
             .cloned()

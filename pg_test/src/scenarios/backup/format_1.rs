@@ -1,0 +1,69 @@
+//! Failure story: a repository in the first format no longer restores, or new backups do not go on in it.
+
+use anyhow::{Result, ensure};
+
+use super::fixture::{Backed, DIRECTORY, plan};
+use crate::harness::install::run;
+use crate::runner::scenario::{Scenario, Stage};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "backup_format_1",
+    "a backup that pg_basebackup has written, in full or from WAL summaries, does not restore or is built on",
+    restores,
+)
+.full_only()];
+
+/// Stores a backup with the label `$2` as the first format has it. `$3` is the label of its full backup, or empty.
+const TAKE: &str = r#"set -eu; cd "$1/base"; label=$2; parent=$3; bin=$4; shift 4
+"$bin/pg_basebackup" "$@" -Ft -Xnone -cfast --compress=client-zstd -D "$label.new" \
+    ${parent:+--incremental="$parent/backup_manifest"}
+lsn() {
+    found=$(sed -n "s/.*\"$1\": \"\([0-9A-F/]*\).*/\1/p" "$label.new/backup_manifest")
+    echo $(((0x${found%/*} << 32) + 0x${found#*/}))
+}
+printf '{"label": "%s", %s "timeline": 1, "start_lsn": %s, "stop_lsn": %s, "finished_at": %s, "bytes": %s,
+         "checksums": 1, "has_sound_summaries": true}' "$label" "${parent:+\"parent\": \"$parent\",}" \
+    "$(lsn Start-LSN)" "$(lsn End-LSN)" "$(date +%s%6N)" "$(cat "$label.new"/* | wc -c)" >description
+mv description "$label.new/backup.json"; mv "$label.new" "$label""#;
+
+fn take(test: &Backed, label: &str, parent: &str) -> Result<()> {
+    let mut command = test.install.command("/bin/sh", None);
+    command.args(["-c", TAKE, "sh", &test.location, label, parent]);
+    command.arg(test.text("SELECT setting FROM pg_config WHERE name = 'BINDIR'")?);
+    let (socket, port) = (
+        test.text("SHOW unix_socket_directories")?,
+        test.text("SHOW port")?,
+    );
+    run(command.args(["-U", "postgres", "-h", &socket, "-p", &port]))?;
+    test.write(1)?;
+    test.wait_archived()
+}
+
+fn restores(stage: &Stage) -> Result<()> {
+    let test = Backed::start(stage, DIRECTORY, plan(1))?;
+    test.configure("NULL")?;
+    let format = || {
+        let marker: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(test.file("pg_ha_backup.json")?)?)?;
+        Ok::<_, anyhow::Error>(marker["format"].as_u64())
+    };
+    let has_summaries = test.install.has_setting("summarize_wal");
+    if has_summaries {
+        test.exec("SELECT ha.parameter_set('summarize_wal', 'on')")?;
+        test.expect("SHOW summarize_wal", "on")?;
+    }
+    take(&test, "1", "")?;
+    test.expect_rows(&["--backup", "1"], 1)?;
+    test.write(1)?;
+    take(&test, "2", if has_summaries { "1" } else { "" })?;
+    test.expect_rows(&["--backup", "2"], 3)?;
+    ensure!(format()? == Some(1), "the format was raised without a new file");
+    test.backup_of_kind("full")?;
+    ensure!(
+        format()? == Some(2),
+        "the previous release would misread the new backup"
+    );
+    test.backup_of_kind("incremental")?;
+    test.expect_rows(&["--backup", "2"], 3)?;
+    test.expect_rows(&[], 3)
+}
