@@ -26,6 +26,7 @@ static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(600_000);
 static MAX_LAG: GucSetting<i32> = GucSetting::<i32>::new(16 * 1024);
 static SPLIT_READS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static READ_YOUR_WRITES: GucSetting<bool> = GucSetting::<bool>::new(true);
+static KEEP_PLANS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static RETRY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static DRAIN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static HTTP: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -121,6 +122,14 @@ fn define_router() {
         c"Lets the router run read-only statements from its read-write port on standbys.",
         c"Set it for a role or a database.",
         &SPLIT_READS,
+        GucContext::Userset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"ha.router_keep_plans",
+        c"Lets a router's backends reuse the plans of unnamed statements.",
+        c"A plan is kept only if it fits all values of the statement's parameters.",
+        &KEEP_PLANS,
         GucContext::Userset,
         GucFlags::default(),
     );
@@ -368,4 +377,9 @@ pub(crate) fn router_config(server_port: u16) -> Config {
         }),
         ..Config::default()
     }
+}
+
+/// `ha.router_keep_plans`.
+pub(crate) fn router_keeps_plans() -> bool {
+    config::value(&KEEP_PLANS)
 }

@@ -2,7 +2,7 @@
 //!
 //! `ha.setval` keeps a sequence within its group's values; correcting it afterwards would let other sessions draw another
 //! group's values meanwhile. Advisory locks and notifications can reach other groups. The hook also keeps the planner from
-//! running a table owner's functions with the rights of pg_ha or of a subscriber.
+//! running a table owner's functions with the rights of pg_ha or of a subscriber, and lets a router's backend keep plans.
 
 use std::ffi::c_char;
 use std::sync::OnceLock;
@@ -12,13 +12,16 @@ use pgrx::{pg_guard, pg_sys};
 use crate::logical::consistency::redirect as consistency;
 use crate::logical::output::copy_guard;
 use crate::pg::compat::planner::{self, PlannerCall, PlannerHook};
+use crate::pg::process_cell::ProcessCell;
 use crate::pg::query::{self, Dependencies};
 use crate::pg::scope::{self, Author, Scope};
 use crate::pg::{self, sequence};
+use crate::router::session::plans;
 
 /// From this offset on, walking a query costs less than finding its text.
 const FAR_INTO_TEXT: usize = 16 << 10;
 
+static OWN_HOOK: ProcessCell<usize> = ProcessCell::new(0);
 static PREVIOUS: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
 /// Sets the hook. Called once, in `_PG_init`.
@@ -27,6 +30,7 @@ pub(crate) fn register() {
     unsafe {
         if PREVIOUS.set(pg_sys::planner_hook).is_ok() {
             pg_sys::planner_hook = Some(planner::hook::<Redirects>);
+            OWN_HOOK.set({ pg_sys::planner_hook }.map_or(0, |hook| hook as usize));
         }
     }
 }
@@ -50,6 +54,9 @@ impl PlannerHook for Redirects {
                     call.query = query;
                     call.pass_to(previous)
                 });
+            }
+            if plans::is_candidate(&call) {
+                return plans::plan(call, previous, OWN_HOOK.get());
             }
             call.pass_to(previous)
         }

@@ -50,18 +50,51 @@ unsafe fn walk(
     // A list and no recursion, so that an expression may be as deep as the server allows.
     let mut due: Vec<*mut pg_sys::Node> = vec![query.cast()];
     while let Some(node) = due.pop() {
-        let children = (&raw mut due).cast();
-        // SAFETY: a node's tag gives its type; the walkers pass `children` on to `note_child`.
-        unsafe {
-            visit(node);
-            match (*node).type_ {
-                pg_sys::NodeTag::T_Query => {
-                    pg_sys::query_tree_walker(node.cast(), Some(note_child), children, 0)
-                }
-                _ => pg_sys::expression_tree_walker(node, Some(note_child), children),
-            };
-        }
+        visit(node);
+        // SAFETY: the caller's promise.
+        unsafe { add_children(node, note_child, &mut due) };
     }
+}
+
+/// # Safety
+/// The node is a query, or a part of one or of a plan's expression.
+unsafe fn add_children(
+    node: *mut pg_sys::Node,
+    note_child: unsafe extern "C-unwind" fn(*mut pg_sys::Node, *mut c_void) -> bool,
+    list: &mut Vec<*mut pg_sys::Node>,
+) {
+    let list = std::ptr::from_mut(list).cast();
+    // SAFETY: a node's tag gives its type; the walkers pass the list on to `note_child`.
+    unsafe {
+        match (*node).type_ {
+            pg_sys::NodeTag::T_Query => pg_sys::query_tree_walker(node.cast(), Some(note_child), list, 0),
+            _ => pg_sys::expression_tree_walker(node, Some(note_child), list),
+        };
+    }
+}
+
+/// The nodes directly below one, in the server's order.
+///
+/// # Safety
+/// The node is a query, or a part of one or of a plan's expression.
+pub(crate) unsafe fn children(node: *mut pg_sys::Node) -> Vec<*mut pg_sys::Node> {
+    let mut found = Vec::new();
+    // SAFETY: the caller's promise.
+    unsafe { add_children(node, note_child::<true>, &mut found) };
+    found
+}
+
+/// A node and all below it.
+///
+/// # Safety
+/// As for [`children`], or the node is null.
+pub(crate) unsafe fn descendants(node: *mut pg_sys::Node) -> Vec<*mut pg_sys::Node> {
+    let mut found = Vec::new();
+    if !node.is_null() {
+        // SAFETY: the caller's promise; the walk goes by the node's tag.
+        unsafe { walk(node.cast(), note_child::<true>, &mut |it| found.push(it)) };
+    }
+    found
 }
 
 /// Not guarded: it raises nothing.

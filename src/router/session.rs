@@ -12,6 +12,7 @@ mod liveness;
 mod login;
 mod outcome;
 mod pins;
+pub(crate) mod plans;
 pub(crate) mod process_state;
 pub(crate) mod second_attempt;
 mod sequences;
@@ -142,6 +143,7 @@ unsafe extern "C-unwind" fn activate(kind: c_int, _extra: *mut c_void) {
             pg_sys::post_parse_analyze_hook = Some(after_analysis);
             pg_sys::ExecutorEnd_hook = Some(on_executor_end);
             wrap_functions();
+            plans::activate();
             match kind - c_int::from(STANDALONE) {
                 ..0 => {}
                 0 => standalone::activate(standalone::Purpose::Check),
@@ -248,6 +250,7 @@ unsafe extern "C-unwind" fn put_message(tag: c_char, body: *const c_char, length
                 directive::hold_flush();
             }
             b'1' if directive::is_carrier(client_statement()) => directive::receive(),
+            b'1' => plans::after_parse(),
             b'T' | b'n' if statements::take_preparing() => statements::end_prepare(&bytes()),
             b'E' => {
                 statements::take_preparing();

@@ -11,6 +11,7 @@ pub mod listen;
 pub mod login;
 pub mod message;
 pub mod outcome;
+pub mod plan_policy;
 pub mod sequences;
 pub mod standalone;
 pub mod statistics;

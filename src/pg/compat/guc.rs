@@ -105,3 +105,63 @@ pub(crate) fn has_conforming_strings() -> bool {
     #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
     true
 }
+
+/// The place of a setting's present value. It hashes as that value.
+#[derive(Clone, Copy)]
+pub(crate) enum Variable {
+    Boolean(*const bool),
+    Integer(*const i32),
+    Real(*const f64),
+    Text(*const *mut std::ffi::c_char),
+}
+
+impl std::hash::Hash for Variable {
+    #[inline]
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        // SAFETY: only `variables` makes one, from a variable that lives as long as the process. A text is null or ends with
+        // a zero byte.
+        unsafe {
+            match *self {
+                Variable::Boolean(value) => (*value).hash(state),
+                Variable::Integer(value) => (*value).hash(state),
+                Variable::Real(value) => (*value).to_bits().hash(state),
+                Variable::Text(text) => (*text).as_ref().map(|text| CStr::from_ptr(text)).hash(state),
+            }
+        }
+    }
+}
+
+/// The variables of the settings that are `wanted`, by their name and flags.
+pub(crate) fn variables(wanted: impl Fn(&CStr, u32) -> bool) -> Vec<Variable> {
+    use pg_sys::config_type::{PGC_BOOL, PGC_ENUM, PGC_INT, PGC_REAL};
+
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    macro_rules! variable {
+        ($record:ident, $kind:ident, $member:ident) => {
+            (*std::ptr::from_ref($record).cast::<pg_sys::$kind>()).variable
+        };
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+    macro_rules! variable {
+        ($record:ident, $kind:ident, $member:ident) => {
+            $record.__bindgen_anon_1.$member.variable
+        };
+    }
+    let found = std::cell::RefCell::new(Vec::new());
+    any(|record| {
+        // SAFETY: the record is the server's own, and its kind says which fields it has.
+        unsafe {
+            if wanted(CStr::from_ptr(record.name), record.flags.cast_unsigned()) {
+                found.borrow_mut().push(match record.vartype {
+                    PGC_BOOL => Variable::Boolean(variable!(record, config_bool, _bool)),
+                    PGC_INT => Variable::Integer(variable!(record, config_int, _int)),
+                    PGC_ENUM => Variable::Integer(variable!(record, config_enum, _enum)),
+                    PGC_REAL => Variable::Real(variable!(record, config_real, _real)),
+                    _ => Variable::Text(variable!(record, config_string, _string)),
+                });
+            }
+        }
+        false
+    });
+    found.into_inner()
+}

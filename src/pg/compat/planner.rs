@@ -39,7 +39,7 @@ pub(crate) struct PlannerCall {
     pub(crate) query: *mut pg_sys::Query,
     pub(crate) text: *const c_char,
     pub(crate) options: c_int,
-    parameters: pg_sys::ParamListInfo,
+    pub(crate) parameters: pg_sys::ParamListInfo,
     #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
     explain: *mut pg_sys::ExplainState,
 }

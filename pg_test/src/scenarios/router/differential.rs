@@ -11,6 +11,7 @@
 
 mod generator;
 mod notifications;
+mod plans;
 
 use anyhow::{Context, Result, ensure};
 
@@ -45,6 +46,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         },
     )
     .full_only(),
+    Scenario::new(
+        "router_differential_plans",
+        "an unnamed statement whose plan is kept gets another answer than from a plain server",
+        plans::answers,
+    )
+    .full_only(),
+    Scenario::new(
+        "router_differential_pages",
+        "a kept plan reads more than twice the pages of one for the values, or no plan is kept at all",
+        plans::pages,
+    ),
     Scenario::new(
         "router_differential_notifications",
         "listeners get other notifications through the router than on a direct connection, or at other times",
