@@ -18,7 +18,7 @@ static MAX_CLIENTS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static MAX_BACKENDS: GucSetting<i32> = GucSetting::<i32>::new(0);
 static PROXY_NETWORKS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static PIN: GucSetting<bool> = GucSetting::<bool>::new(false);
-static THREADS: GucSetting<i32> = GucSetting::<i32>::new(1);
+static THREADS: GucSetting<i32> = GucSetting::<i32>::new(0);
 static DEFER_BEGIN: GucSetting<i32> = GucSetting::<i32>::new(2);
 static WAIT_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(120_000);
 static REFUSE_AFTER: GucSetting<i32> = GucSetting::<i32>::new(10_000);
@@ -100,9 +100,9 @@ fn define_router() {
     GucRegistry::define_int_guc(
         c"ha.router_threads",
         c"Sets the number of router threads that serve clients.",
-        c"Each thread can use one processor core.",
+        c"Each thread can use one processor core. 0 means a quarter of the usable cores, from one to eight.",
         &THREADS,
-        1,
+        0,
         64,
         GucContext::Postmaster,
         GucFlags::default(),

@@ -53,6 +53,8 @@ pub struct Options {
     pub tls: Option<(PathBuf, PathBuf)>,
     /// As `ha.router_defer_begin`.
     pub defer_begin_ms: u64,
+    /// As `ha.router_threads`.
+    pub threads: u32,
 }
 
 /// Reads `--from`. Of libpq's variables only those count that say how to verify a server.
@@ -98,7 +100,7 @@ fn config(options: &Options) -> Config {
         pool_size: 10,
         idle_timeout_ms: 30_000,
         max_clients: 10_000,
-        threads: 1,
+        threads: options.threads,
         wait_timeout_ms: 120_000,
         defer_begin_ms: options.defer_begin_ms,
         authentication_timeout_ms: 60_000,

@@ -126,9 +126,35 @@ pub struct Config {
 }
 
 impl Config {
+    /// How many threads serve clients on a host with this many usable cores.
+    pub fn threads_on(&self, cores: usize) -> usize {
+        match self.threads {
+            0 => (cores / 4).clamp(1, 8),
+            given => given as usize,
+        }
+    }
+
     /// The connections of a server that all routers share.
     pub fn available_connections(&self) -> u32 {
         let available = self.max_connections.saturating_sub(self.reserved_connections);
         available - SPARE_CONNECTIONS.min(available / 2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_threads_are_a_quarter_of_the_cores_unless_they_are_given() {
+        let threads = |threads, cores| {
+            Config {
+                threads,
+                ..Config::default()
+            }
+            .threads_on(cores)
+        };
+        assert_eq!([2, 7, 16, 64].map(|cores| threads(0, cores)), [1, 1, 4, 8]);
+        assert_eq!(threads(3, 64), 3);
     }
 }

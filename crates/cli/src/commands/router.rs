@@ -27,6 +27,9 @@ pub(crate) struct RouterOptions {
     /// How long a BEGIN that the router has answered waits for the next request; 0 turns that off
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(..=1000))]
     defer_begin: u64,
+    /// How many threads serve clients; 0 means a quarter of the cores, from one to eight
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=64))]
+    threads: u32,
 }
 
 pub(crate) fn run(options: &RouterOptions) -> Result<()> {
@@ -35,6 +38,7 @@ pub(crate) fn run(options: &RouterOptions) -> Result<()> {
         listen: options.listen.clone(),
         http: options.http.clone(),
         defer_begin_ms: options.defer_begin,
+        threads: options.threads,
         tls: options.ssl_cert_file.clone().zip(options.ssl_key_file.clone()),
     })
     .map_err(Error::new)

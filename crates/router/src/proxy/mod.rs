@@ -75,7 +75,9 @@ impl Proxy {
         host: Arc<Host>,
         authority: impl FnOnce(Arc<Shared>) -> A,
     ) -> io::Result<(Proxy, Arc<A>)> {
-        let polls = (0..host.config().threads.max(1))
+        let polls = (0..host
+            .config()
+            .threads_on(std::thread::available_parallelism()?.get()))
             .map(|_| mio::Poll::new())
             .collect::<io::Result<Vec<_>>>()?;
         let shared = Arc::new(Shared::new(host, &polls)?);
