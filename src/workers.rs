@@ -59,6 +59,13 @@ pub extern "C-unwind" fn pg_ha_wal_fetch_main(_argument: pg_sys::Datum) {
 
 #[pg_guard]
 #[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_ha_warming_main(argument: pg_sys::Datum) {
+    initialize();
+    crate::group::warming::run(argument.value() as u32);
+}
+
+#[pg_guard]
+#[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_ha_scrub_main(_argument: pg_sys::Datum) {
     initialize();
     crate::group::scrub::run();

@@ -93,6 +93,7 @@ fn node_exchange(nodes: Option<Json>) -> Json {
             Topic::Findings => reads::for_diagnosis(|| doctor::group::respond(&question)),
             Topic::Profile => doctor::takeover::respond(),
             Topic::Tablespace => tablespace::respond(&question),
+            Topic::Memory => crate::group::warming::respond(question),
             Topic::MissingPages => Ok(crate::group::scrub::successor::missing_here().into()),
             Topic::BackupKeys => crate::backup::keys::respond(&question),
         }

@@ -33,3 +33,4 @@ pub(crate) mod trial;
 mod upkeep;
 pub(crate) mod wal_reserve;
 pub(crate) mod wal_space;
+pub(crate) mod warming;

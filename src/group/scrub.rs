@@ -95,6 +95,13 @@ fn files((tablespace, database): (u32, u32)) -> Vec<Page> {
     files
 }
 
+/// The first page of each file, in order, from the directory of this page on.
+pub(super) fn files_from(start: Page) -> impl Iterator<Item = Page> {
+    let directories = directories().into_iter();
+    let later = directories.filter(move |directory| *directory >= (start.tablespace, start.database));
+    later.flat_map(files)
+}
+
 fn size(file: Page) -> u64 {
     bgworker::handle_interrupts(0);
     fs::metadata(server::data_directory().join(pages::path(file))).map_or(0, |found| found.len())
@@ -265,9 +272,7 @@ impl Round {
     fn read_slice(&mut self, bytes: u64) {
         let start = self.record.next;
         let mut left = (bytes / PAGE_BYTES as u64).max(1);
-        let directories = directories().into_iter();
-        let later = directories.filter(|directory| *directory >= (start.tablespace, start.database));
-        for file in later.flat_map(files) {
+        for file in files_from(start) {
             let end = Page {
                 block: file.block.saturating_add(FILE_PAGES),
                 ..file

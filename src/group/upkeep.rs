@@ -36,9 +36,49 @@ pub(super) struct Upkeep {
     proposed_at: Option<Instant>,
     needs_worker: Option<StandbyWorker>,
     needs_due_at: Option<Instant>,
+    warming: Warming,
     /// Whether [`gave_way_path`] exists, once that is known.
     has_given_way: Option<bool>,
     promotion: Option<Promotion>,
+}
+
+/// The rounds of the [warming worker](super::warming).
+#[derive(Default)]
+struct Warming {
+    worker: Option<StandbyWorker>,
+    /// When the last round began, or else when this member became a candidate.
+    began: Option<Instant>,
+    /// The epoch whose switchover has had a round.
+    prepared: Option<Epoch>,
+}
+
+impl Warming {
+    fn step(&mut self, view: &MemberView, state: &GroupState) {
+        let is_candidate = view.server_role() == ServerRole::Standby
+            && state
+                .members
+                .get(&view.node())
+                .is_some_and(|own| state.is_electable(own));
+        let Some((interval, primary)) = guc::warm_interval()
+            .filter(|_| is_candidate)
+            .zip(state.confirmed())
+        else {
+            return;
+        };
+        let is_prepared_for = self.prepared != Some(state.epoch)
+            && (state.switchover.as_ref()).is_some_and(|plan| {
+                plan.fenced.is_none() && plan.target.is_none_or(|node| node == view.node())
+            });
+        if !is_prepared_for && self.began.get_or_insert_with(Instant::now).elapsed() < interval {
+            return;
+        }
+        self.began = Some(Instant::now());
+        self.prepared = Some(state.epoch).filter(|_| is_prepared_for).or(self.prepared);
+        self.worker.take_if(|worker| !worker.is_alive());
+        if self.worker.is_none() {
+            self.worker = StandbyWorker::start("pg_ha warming", "pg_ha_warming_main", primary.get().into());
+        }
+    }
 }
 
 /// This server as the primary of an epoch.
@@ -84,6 +124,7 @@ impl Upkeep {
                 self.analyze(state);
             }
         }
+        self.warming.step(view, state);
         self.give_way(view, state)
     }
 

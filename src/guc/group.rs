@@ -21,6 +21,7 @@ static HOLD_BACK_SUBSCRIBERS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static MAX_ARCHIVE_RETAINED: GucSetting<i32> = GucSetting::<i32>::new(4096);
 static MIN_FREE_SPACE: GucSetting<i32> = GucSetting::<i32>::new(0);
 static SCRUB_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(7 * 86_400);
+static WARM_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(60);
 static DISCARDED_WAL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(1024);
 
 /// The values of `ha.restart_method`.
@@ -35,6 +36,7 @@ pub(super) fn define() {
     define_local_parameters();
     define_failover_only();
     define_scrub_interval();
+    define_warm_interval();
     GucRegistry::define_bool_guc(
         c"ha.fence_reads",
         c"Rejects reads of user tables on a primary that the other members may have replaced.",
@@ -165,6 +167,24 @@ fn define_scrub_interval() {
 /// `ha.scrub_interval`; None: there are no passes.
 pub(crate) fn scrub_interval() -> Option<Duration> {
     Some(Duration::from_secs(SCRUB_INTERVAL.get().unsigned_abs().into())).filter(|time| !time.is_zero())
+}
+
+fn define_warm_interval() {
+    GucRegistry::define_int_guc(
+        c"ha.warm_interval",
+        c"Sets how often a standby that could be promoted reads ahead what the primary has in memory.",
+        c"0 turns that off.",
+        &WARM_INTERVAL,
+        0,
+        i32::MAX,
+        GucContext::Sighup,
+        GucFlags::UNIT_S,
+    );
+}
+
+/// `ha.warm_interval`; None: nothing is read ahead.
+pub(crate) fn warm_interval() -> Option<Duration> {
+    Some(Duration::from_secs(WARM_INTERVAL.get().unsigned_abs().into())).filter(|time| !time.is_zero())
 }
 
 /// `ha.failover_only`.

@@ -42,6 +42,7 @@ pub(crate) mod message_encoding;
 pub(crate) mod notify;
 pub(crate) mod origin;
 pub(crate) mod own_snapshot;
+pub(crate) mod page_cache;
 pub(crate) mod pages;
 pub(crate) mod parallel;
 pub(crate) mod parameter;

@@ -114,3 +114,23 @@ pub(crate) fn is_dirty(page: Page) -> bool {
         })
     }
 }
+
+/// The pages of main forks that the server has in its buffers, in order.
+pub(crate) fn buffered() -> Vec<Page> {
+    // SAFETY: as in `is_dirty`. A descriptor that is changing names a wrong page, which is read in vain.
+    let tags = (0..unsafe { pg_sys::NBuffers } as usize).map(|index| unsafe {
+        let descriptor = &raw const (*pg_sys::BufferDescriptors.add(index)).bufferdesc;
+        descriptor.cast::<[u32; 5]>().read_volatile()
+    });
+    let of_main_forks = tags.filter(|[_, _, relation, fork, _]| *relation != 0 && *fork == 0);
+    let mut pages = Vec::from_iter(
+        of_main_forks.map(|[tablespace, database, relation, _, block]| Page {
+            tablespace,
+            database,
+            relation,
+            block,
+        }),
+    );
+    pages.sort_unstable();
+    pages
+}

@@ -76,6 +76,7 @@ mod takeover;
 mod turn;
 mod view;
 pub mod wal_space;
+pub mod warming;
 
 pub use blocked_port::{BLOCKED_PORT, PortProbe};
 pub use candidate::{Explanation, Obstacle};

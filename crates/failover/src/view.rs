@@ -196,6 +196,11 @@ impl MemberView {
         }
     }
 
+    /// This member.
+    pub fn node(&self) -> NodeId {
+        self.me
+    }
+
     /// The role of the local server.
     pub fn server_role(&self) -> ServerRole {
         self.server.role

@@ -25,6 +25,8 @@ pub(crate) enum Topic {
     MissingPages,
     /// The public keys of its file for encrypted backups.
     BackupKeys,
+    /// The pages that it has in memory.
+    Memory,
 }
 
 pub(crate) enum Exchange {
@@ -41,6 +43,7 @@ impl Exchange {
             Topic::Tablespace,
             Topic::MissingPages,
             Topic::BackupKeys,
+            Topic::Memory,
         ]
         .into_iter()
         .find_map(question);
@@ -56,6 +59,7 @@ impl Topic {
             Topic::Tablespace => "tablespace",
             Topic::MissingPages => "missing_pages",
             Topic::BackupKeys => "backup_keys",
+            Topic::Memory => "memory",
         }
     }
 

@@ -282,7 +282,7 @@ const IMPORT_LAYERS: &[&str] = &[
      copy::remainder copy::small_tables copy::model copy::rehearsal copy::realign copy::database copy",
     "checks::role_names checks::existing checks::members checks::survey checks",
     // What the options ask for.
-    "status start cancel cutover::pause cutover::opening cutover::finish cutover",
+    "status start cancel cutover::early cutover::pause cutover::opening cutover::finish cutover",
 ];
 
 /// The layers of the backup program from the bottom, each with its modules in order. A module includes those of its
@@ -324,7 +324,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
 const FAILOVER_LAYERS: &[&str] = &[
     // Rules and values that know no view.
     "health state_table lease adaptive_lease start_delay retirement strictness sync_set clone_detection stream_owner \
-     recovery_commands profile scrub diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
+     recovery_commands profile scrub warming diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
     // Observations, and the view that holds them.
     "slots::bridge progress blocked_port announcements impairment event fence candidate view",
     // Questions about the view.

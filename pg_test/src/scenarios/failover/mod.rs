@@ -47,6 +47,7 @@ pub(crate) mod stale_data;
 pub(crate) mod stalls;
 pub(crate) mod torn_record;
 pub(crate) mod unlike_members;
+mod warming;
 
 use crate::runner::scenario::Scenario;
 
@@ -73,6 +74,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     other_region::SCENARIOS,
     failing_primary::SCENARIOS,
     damage::SCENARIOS,
+    warming::SCENARIOS,
     frozen_store::SCENARIOS,
     fence::SCENARIOS,
     feedback::SCENARIOS,
