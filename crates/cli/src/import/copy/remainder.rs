@@ -150,30 +150,39 @@ fn digest(columns: &str, rows: &str) -> String {
 /// The names of what has other contents here, each with how it differs.
 pub(crate) type Differences = BTreeMap<String, String>;
 
-/// Compares all tables and large objects.
+/// Compares tables, in whatever transactions the sessions have.
+pub(crate) fn compare_tables(copiers: &mut [Copier], tables: &[&Relation]) -> Result<Differences> {
+    let (sender, found) = mpsc::channel();
+    jobs::run(
+        "comparing",
+        copiers,
+        tables,
+        |Copier { reader, writer }, table| {
+            // On the source, an owner's function would run as the import's role.
+            let digests = if table.has_planned_code {
+                unplanned_digests([reader, writer], table)
+            } else if table.role_column().is_some() {
+                renamed_digests([reader, writer], table)
+            } else {
+                reader.value_beside(writer, &digest(&table.columns, &table.rows()))
+            };
+            let digests = digests.map_err(|error| error.within(&format!("table {}", table.name)))?;
+            sender
+                .send(difference(&digests).map(|how| (table.name.clone(), how)))
+                .context(|| "could not compare".to_owned())
+        },
+    )?;
+    Ok(found.try_iter().flatten().collect())
+}
+
+/// Compares these tables, and the large objects.
 pub(crate) fn compare(
     there: &Connection,
     here: &Connection,
     copiers: &mut [Copier],
-    relations: &[Relation],
+    tables: &[&Relation],
 ) -> Result<Differences> {
-    let all: Vec<&Relation> = tables::of_kind(relations, Kind::Table).collect();
-    let (sender, found) = mpsc::channel();
-    jobs::run("comparing", copiers, &all, |Copier { reader, writer }, table| {
-        // On the source, an owner's function would run as the import's role.
-        let digests = if table.has_planned_code {
-            unplanned_digests([reader, writer], table)
-        } else if table.role_column().is_some() {
-            renamed_digests([reader, writer], table)
-        } else {
-            reader.value_beside(writer, &digest(&table.columns, &table.rows()))
-        };
-        let digests = digests.map_err(|error| error.within(&format!("table {}", table.name)))?;
-        sender
-            .send(difference(&digests).map(|how| (table.name.clone(), how)))
-            .context(|| "could not compare".to_owned())
-    })?;
-    let mut differing: Differences = found.try_iter().flatten().collect();
+    let mut differing = compare_tables(copiers, tables)?;
     let digests = there.value_beside(
         here,
         &digest("oid, start, data", &format!("FROM ({PIECES}) pieces")),

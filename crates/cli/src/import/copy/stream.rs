@@ -299,6 +299,14 @@ pub(crate) fn mark(publication: &Publication) -> Result<i64> {
     position.ok_or_else(|| Error::new("could not read the source's WAL position"))
 }
 
+/// Whether all changes of the copied tables up to a [`mark`] are durable here.
+pub(crate) fn has_reached(publication: &Publication, mark: i64) -> Result<bool> {
+    let query = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND confirmed_flush_lsn - '0/0' >= $2";
+    publication
+        .there
+        .exists(query, &[&publication.slot, &mark.to_string()])
+}
+
 /// Waits until all tables are copied, and all changes up to a [`mark`] are durable here. It gives up when nothing advances:
 /// with a `limit`, after that time.
 pub(crate) fn await_mark(

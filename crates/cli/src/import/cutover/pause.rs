@@ -3,6 +3,7 @@
 use std::slice;
 use std::time::{Duration, Instant};
 
+use super::early::{self, Compared};
 use crate::cluster::access_rules;
 use crate::cluster::connection::Connection;
 use crate::import::checks::{role_names, survey};
@@ -39,6 +40,7 @@ pub(crate) struct Move<'a> {
     copiers: Vec<Copier>,
     /// A superuser's session with the database's own time zone, which a view's rows may depend on.
     refresher: Connection,
+    compared: Compared,
 }
 
 pub(crate) fn incomplete() -> Error {
@@ -54,6 +56,22 @@ fn require_current(database: &Database<'_>, copy: &CopyState, history: History) 
     Err(Error::new(output::printable(&staleness.to_string()))
         .detail(now.changed_objects(&copy.entries).join("\n"))
         .hint(format!("{} Then run this command again.", staleness.cure())))
+}
+
+fn catch_up(group: &Group<'_>, databases: &[Database<'_>]) -> Result<()> {
+    for _ in 0..ROUNDS {
+        let began = Instant::now();
+        for database in databases {
+            let caught_up = database
+                .copy_extension_rows(group)
+                .and_then(|()| database.catch_up());
+            sql::in_database(&database.name, caught_up)?;
+        }
+        if began.elapsed() < SHORT_ROUND {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// All that can be checked or done while the application runs.
@@ -84,18 +102,7 @@ pub(crate) fn prepare<'a>(
     report.require_none("cut over", STAYS_OPEN)?;
 
     output::step("- catch up");
-    for _ in 0..ROUNDS {
-        let began = Instant::now();
-        for database in databases {
-            let caught_up = database
-                .copy_extension_rows(group)
-                .and_then(|()| database.catch_up());
-            sql::in_database(&database.name, caught_up)?;
-        }
-        if began.elapsed() < SHORT_ROUND {
-            break;
-        }
-    }
+    catch_up(group, databases)?;
 
     let there = source.connect_first()?;
     Passwords::collect(&there, &group.first, options.passwords.as_deref(), record)?.report(&report)?;
@@ -107,6 +114,14 @@ pub(crate) fn prepare<'a>(
     }
     report.subject = None;
     report.require_none("cut over", STAYS_OPEN)?;
+    if !options.no_compare {
+        for it in &mut moves {
+            let compared = it.compare_early(source, group.history()?);
+            sql::in_database(&it.database.name, compared)?;
+        }
+        // The stream may have fallen behind meanwhile.
+        catch_up(group, databases)?;
+    }
     let mut changes = vec![
         format!("only role {} keeps CONNECT", there.user()),
         "default_transaction_read_only is on".to_owned(),
@@ -186,7 +201,16 @@ impl<'a> Move<'a> {
             relations,
             copiers,
             refresher,
+            compared: Compared::default(),
         })
+    }
+
+    fn compare_early(&mut self, source: &Source, history: History) -> Result<()> {
+        let tables = (&self.relations[..], &self.copy.followed);
+        let (compared, differences) =
+            early::compare((source, self.database), &mut self.copiers, tables, history)?;
+        self.compared = compared;
+        self.require_equal(&differences)
     }
 
     fn copy_rest(&mut self, history: History, options: &ImportOptions) -> Result<()> {
@@ -218,7 +242,10 @@ impl<'a> Move<'a> {
             return Ok(());
         }
         database.step("compare the contents");
-        let differences = remainder::compare(there, &database.here, &mut self.copiers, &relations)?;
+        let equal = self.compared.still_equal(database, history)?;
+        let rest =
+            Vec::from_iter(tables::of_kind(&relations, Kind::Table).filter(|it| !equal.contains(&it.name)));
+        let differences = remainder::compare(there, &database.here, &mut self.copiers, &rest)?;
         self.require_equal(&differences)
     }
 

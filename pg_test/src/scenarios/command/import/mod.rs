@@ -2,6 +2,7 @@
 
 mod attempts;
 mod closing;
+mod early;
 mod guide;
 mod inputs;
 mod interruptions;
@@ -22,6 +23,12 @@ use testkit::account::POSTGRES;
 use crate::runner::scenario::{Need, Scenario};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "import_early_comparison",
+        "a row that differs passes the cut-over, or the pause compares the large tables although the application has run on",
+        early::run,
+    )
+    .full_only(),
     Scenario::new(
         "import_killed",
         "an import that was killed at some step neither goes on nor cancels, or leaves the source closed",
