@@ -36,7 +36,7 @@ struct Bench<'a> {
 }
 
 pub(super) fn run(site: &Site<'_>) -> Result<Section> {
-    apt::install(&["pgbackrest"])?;
+    apt::install(&["pgbackrest", "age"])?;
     let location = MemberLocation {
         user: site.user.clone(),
         address: None,
@@ -81,10 +81,21 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
     let [load] = site.alternate(DRIVERS, |driver, _| {
         bench.with_repository(driver, || bench.load())
     })?;
-    let [backup, restore, megabytes, share, next] = site.alternate(DRIVERS, |driver, round| {
+    let [
+        backup,
+        restore,
+        megabytes,
+        share,
+        next,
+        full_cpu,
+        next_cpu,
+        next_restore,
+    ] = site.alternate(DRIVERS, |driver, round| {
         step.progress(&format!("round {round}, {driver}"));
         bench.with_repository(driver, || bench.back_up_and_restore(driver))
     })?;
+    step.progress("encryption");
+    let encryption = bench.encryption(&site)?;
     step.done("");
     let row = |work, unit, samples| Row::new(work, unit, "pgBackRest", samples);
     let rows = [
@@ -98,6 +109,15 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
             "Size of the next one, after changes in 1% of the pages",
             "MB",
             next,
+        ),
+        row("Restore of that one", "s", next_restore),
+        row("CPU of the full backup, with the server's", "s", full_cpu),
+        row("CPU of the next one", "s", next_cpu),
+        Row::new(
+            "CPU of an encrypted full backup",
+            "s",
+            "without a key",
+            encryption,
         ),
         // pgBackRest's processes are no children of the postmaster, and its backup does not run on a standby.
         row(
@@ -201,18 +221,61 @@ impl Bench<'_> {
         .map(drop)
     }
 
-    /// The seconds of both, the backup's size, the primary's share of a core during the backup, and the size of the next
-    /// backup after scattered changes.
-    fn back_up_and_restore(&self, driver: &str) -> Result<[f64; 5]> {
-        let before = cpu::server(self.primary)?;
-        let backup = timed(|| self.back_up())?;
+    /// The machine's CPU seconds for a backup.
+    fn cpu_of_backup(&self) -> Result<f64> {
+        let before = cpu::machine()?;
+        self.back_up()?;
+        Ok(cpu::machine()? - before)
+    }
+
+    /// The seconds of both, the backup's size, the primary's share of a core during the backup, the size of the next
+    /// backup after scattered changes, the CPU seconds of both backups, and the seconds of the next one's restore.
+    fn back_up_and_restore(&self, driver: &str) -> Result<[f64; 8]> {
+        let (before, started) = (cpu::server(self.primary)?, Instant::now());
+        let (full_cpu, backup) = (self.cpu_of_backup()?, started.elapsed().as_secs_f64());
         let share = (cpu::server(self.primary)? - before) / backup * 100.0;
         let megabytes = self.last_megabytes()?;
         let restore = self.restore(driver)?;
         self.sql(CHANGE)?;
         self.checkpoint()?;
-        self.back_up()?;
-        Ok([backup, restore, megabytes, share, self.last_megabytes()?])
+        self.wait_for_archive()?;
+        let (next_cpu, next) = (self.cpu_of_backup()?, self.last_megabytes()?);
+        Ok([
+            backup,
+            restore,
+            megabytes,
+            share,
+            next,
+            full_cpu,
+            next_cpu,
+            self.restore(driver)?,
+        ])
+    }
+
+    /// The CPU seconds of a full backup without a key and with one.
+    fn encryption(&self, site: &Site<'_>) -> Result<Samples> {
+        run_command(
+            self.site
+                .user
+                .command("age-keygen")
+                .arg("-o")
+                .arg(self.inside("key")),
+        )?;
+        let key = literal(&self.inside("key").to_string_lossy());
+        let [seconds] = site.alternate([false, true], |has_key, _| {
+            self.with_repository("directory", || {
+                let before = cpu::machine()?;
+                // A new key begins a backup.
+                if has_key {
+                    self.sql(&format!("SELECT ha.backup_configure(key_file => {key})"))?;
+                } else {
+                    self.sql("SELECT ha.backup_start()")?;
+                }
+                self.sql("SELECT ha.backup_wait(max(backup_id)) FROM ha.backups")?;
+                Ok([cpu::machine()? - before])
+            })
+        })?;
+        Ok(seconds)
     }
 
     /// The seconds of restoring a backup of the present data, and the WAL of the statements `then`.

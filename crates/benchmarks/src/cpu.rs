@@ -36,6 +36,22 @@ pub(super) fn server(server: &Server) -> Result<f64> {
     Ok(server.processor_time()?.as_secs_f64())
 }
 
+/// The CPU seconds so far of all processes of the machine, also of those that have ended.
+pub(super) fn machine() -> Result<f64> {
+    let stat = fs::read_to_string("/proc/stat")?;
+    let ticks = Vec::from_iter(
+        stat.split_whitespace()
+            .skip(1)
+            .map_while(|word| word.parse::<f64>().ok()),
+    );
+    // All but idle, iowait and steal, in hundredths of a second.
+    Ok([0, 1, 2, 5, 6]
+        .iter()
+        .filter_map(|column| ticks.get(*column))
+        .sum::<f64>()
+        / 100.0)
+}
+
 /// The time that a set of processes has used since it was last looked at.
 pub(super) struct Meter(BTreeMap<u32, f64>);
 

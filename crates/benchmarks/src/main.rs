@@ -95,6 +95,7 @@ const PARTS: &[(&str, Part)] = &[
     ("commands", |site, _| commands::run(site)),
     ("round_trips", |site, _| router::round_trips::run(site)),
     ("router", |site, _| router::run(site)),
+    ("plans", |site, _| router::plans::run(site)),
     ("logins", |site, _| router::logins::run(site)),
     ("backup", |site, _| backup::run(site)),
     ("drain", drain::run),

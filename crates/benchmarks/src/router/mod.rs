@@ -4,6 +4,7 @@
 mod footprint;
 mod load;
 pub(super) mod logins;
+pub(super) mod plans;
 mod poolers;
 pub(super) mod round_trips;
 
