@@ -292,7 +292,7 @@ fn previous_release(stage: &Stage) -> Result<()> {
     // That release also runs on older catalogs, with which it could not replicate after its copy.
     let third = cluster.node(3)?;
     third.on("postgres").exec("CREATE DATABASE stale")?;
-    third.on("stale").exec("CREATE EXTENSION pg_ha VERSION '0.5.0'")?;
+    third.on("stale").exec("CREATE EXTENSION pg_ha VERSION '0.7.0'")?;
     let call = format!(
         "SELECT ha.node_join({}, 'n3', {})",
         literal(&two.dsn()),
@@ -300,7 +300,7 @@ fn previous_release(stage: &Stage) -> Result<()> {
     );
     third
         .on("stale")
-        .rejects(&call, &["55000"], &["\"n3\" runs pg_ha 0.5.0"])?;
+        .rejects(&call, &["55000"], &["\"n3\" runs pg_ha 0.7.0"])?;
     join(&cluster, 3, 2)?;
     let facts = "SELECT datdba::regrole, has_database_privilege('app', oid, 'CREATE'), pg_has_role('app', 'owner', 'MEMBER'),
                         (TABLE t) FROM pg_database WHERE datname = 'demo'";
