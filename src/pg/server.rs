@@ -352,6 +352,12 @@ pub(crate) fn is_backend(process_id: i32) -> bool {
     unsafe { !pg_sys::BackendPidGetProc(process_id).is_null() }
 }
 
+/// Whether a process of this number runs. Unlike [`is_backend`], this counts a worker without a database too.
+pub(crate) fn is_running(process_id: i32) -> bool {
+    // SAFETY: the signal 0 only looks for the process.
+    process_id > 0 && unsafe { libc::kill(process_id, 0) } == 0
+}
+
 /// Whether the backend has exited, or waits for its client outside a transaction. It has then sent all its results.
 pub(crate) fn is_idle_or_gone(process_id: i32) -> bool {
     const CLIENT_READ: u32 = 0x0600_0000;

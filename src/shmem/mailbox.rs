@@ -120,7 +120,7 @@ pub(crate) fn take() -> Vec<(Taken, Vec<u8>)> {
         {
             let length = mailbox.length.load(Relaxed) as usize;
             taken.push((Taken(index), mailbox.content.get(length)));
-        } else if mailbox.state.load(Acquire) == ANSWERED && !server::is_backend(mailbox.pid.load(Relaxed)) {
+        } else if mailbox.state.load(Acquire) == ANSWERED && !server::is_running(mailbox.pid.load(Relaxed)) {
             // If its session has given it back meanwhile, it is not answered any more.
             let _free = mailbox.state.compare_exchange(ANSWERED, FREE, AcqRel, Acquire);
         }
@@ -133,7 +133,7 @@ pub(crate) fn is_awaited(taken: Taken) -> bool {
     super::area()
         .and_then(|area| area.mailboxes.get(taken.0))
         .is_some_and(|mailbox| {
-            mailbox.state.load(Acquire) == TAKEN && server::is_backend(mailbox.pid.load(Relaxed))
+            mailbox.state.load(Acquire) == TAKEN && server::is_running(mailbox.pid.load(Relaxed))
         })
 }
 
