@@ -183,7 +183,10 @@ impl Run {
                 port: server::setting("port")
                     .and_then(|port| port.parse().ok())
                     .unwrap_or_default(),
-                socket_directory: socket.map(str::to_owned),
+                socket_directory: socket.map(|path| match path {
+                    _ if path.starts_with('@') => path.to_owned(),
+                    _ => server::data_directory().join(path).to_string_lossy().into_owned(),
+                }),
                 conninfo,
                 history: archive::position().history,
                 archives_here: archive::feeds(&Repository {

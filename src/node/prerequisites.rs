@@ -208,7 +208,12 @@ impl SettingLookup<'_> {
     fn at_least(&self, name: &'static str, wanted: usize) -> Check {
         let found = self.found(name);
         let ok = found.parse::<usize>().is_ok_and(|found| found >= wanted);
-        let line = line_to_set(name, &wanted.max(10).to_string());
+        // A restored copy has that value in postgresql.auto.conf, which outranks the other file.
+        let line = if (name, found.as_str()) == pg_ha_backup_policy::config::NO_WORKERS {
+            format!("On a restored copy, run ALTER SYSTEM RESET {name}, and restart the server.")
+        } else {
+            line_to_set(name, &wanted.max(10).to_string())
+        };
         Check::new(name, ok, found, format!("at least {wanted}"), line)
     }
 

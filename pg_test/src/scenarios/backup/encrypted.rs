@@ -156,7 +156,7 @@ fn whole_life(stage: &Stage) -> Result<()> {
     )?;
     // The new backup may begin in a segment from before the change.
     test.checkpoint()?;
-    test.wait_for(&test.text("SELECT ha.backup_start_full()")?)?;
+    test.full_backup()?;
     test.expect_rows(&["--key-file", &wrong], 4)?;
 
     test.exec("SELECT ha.backup_disable()")?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::fixture::{Backed, DIRECTORY, PGBACKREST, plan};
+use super::fixture::{Backed, DIRECTORY, PGBACKREST, expect_error, plan};
 use crate::harness::group;
 use crate::harness::install::run;
 use crate::harness::node::Node;
@@ -109,9 +109,23 @@ fn disaster(stage: &Stage, driver: &'static str) -> Result<()> {
         "host=127.0.0.1 port={} dbname={database} user=postgres",
         restored.port
     );
-    restored
-        .session
-        .exec(&format!("SELECT ha.node_create('n1', '{dsn}')"))?;
+    let create = format!("SELECT ha.node_create('n1', '{dsn}')");
+    expect_error(
+        restored.session.exec(&create),
+        "ALTER SYSTEM RESET max_worker_processes",
+    )?;
+    restored.session.exec("ALTER SYSTEM RESET max_worker_processes")?;
+    let (data, mut restart) = (
+        test.install.inside(&restored.data),
+        test.install.command("pg_ctl", None),
+    );
+    run(restart
+        .args(["restart", "-D"])
+        .arg(&data)
+        .arg("-l")
+        .arg(data.with_extension("log")))?;
+    restored.session = test.connect(&restored.data, restored.port)?;
+    restored.session.exec(&create)?;
     let two = cluster.node(2)?;
     restored
         .session

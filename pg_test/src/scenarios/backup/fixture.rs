@@ -179,6 +179,10 @@ impl Backed {
         self.wait_for(&id).map(|()| id)
     }
 
+    pub(super) fn full_backup(&self) -> Result<()> {
+        self.wait_for(&self.text("SELECT ha.backup_start_full()")?)
+    }
+
     /// Takes a backup, which must be of this kind, and returns its id and its label.
     pub(super) fn backup_of_kind(&self, kind: &str) -> Result<(String, String)> {
         self.checkpoint()?;

@@ -162,8 +162,8 @@ fn last_good(stage: &Stage) -> Result<()> {
         test.text("SELECT pg_current_wal_flush_lsn()")?
     );
     test.cluster.node(2)?.eventually(&replayed, "t")?;
-    test.backup()?;
-    test.backup()?;
+    test.full_backup()?;
+    test.full_backup()?;
     let damaged = test.file("base.tar")?;
     fs::write(&damaged, vec![0; usize::try_from(damaged.metadata()?.len())?])?;
     expect_error(test.verify("3"), "failed verification")?;

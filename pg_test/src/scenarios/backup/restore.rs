@@ -92,16 +92,10 @@ fn targets(stage: &Stage, driver: &'static str) -> Result<()> {
     let lsn = test.text("SELECT pg_create_restore_point('here')")?;
     test.write(2)?;
     test.wait_archived()?;
-    let (node, kind) = if driver == DIRECTORY {
-        ("n2", "full")
-    } else {
-        ("n1", "incremental")
-    };
+    let node = if driver == DIRECTORY { "n2" } else { "n1" };
     let row = "SELECT node_name, state, bytes > 0, stop_lsn >= start_lsn FROM ha.backups WHERE backup_id = 2";
     test.expect(row, &format!("{node} | completed | t | t"))?;
-    if test.install.major < 17 {
-        test.expect("SELECT kind FROM ha.backups WHERE backup_id = 2", kind)?;
-    }
+    test.expect("SELECT kind FROM ha.backups WHERE backup_id = 2", "incremental")?;
 
     test.expect_rows(&["--target-name", "before it's late"], 1)?;
     test.expect_rows(&["--target-time", &time], 2)?;
