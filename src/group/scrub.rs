@@ -206,7 +206,9 @@ impl Round {
         let zeros = &mut self.record.zeros;
         let is_full = zeros.len() >= MAX_MARKS;
         match zeros.last_mut() {
-            Some(last) if last.end() == first && first.block % FILE_PAGES != 0 => last.count += count,
+            Some(last) if last.end() == first && !first.block.is_multiple_of(FILE_PAGES) => {
+                last.count += count
+            }
             _ if is_full || !shmem::is_group_of_several() => {}
             _ => zeros.push(Gap { first, count }),
         }

@@ -141,9 +141,11 @@ pub(crate) fn follow() {
         bgworker::read(|| changed.iter().try_for_each(|name| end_sessions(name)))
     });
     match (followed, shmem::area()) {
-        (Ok(()), Some(area)) => area.superusers_followed.fetch_add(1, Relaxed),
-        (followed, _) => return followed.unwrap_or_else(Report::log),
-    };
+        (Ok(()), Some(area)) => {
+            area.superusers_followed.fetch_add(1, Relaxed);
+        }
+        (followed, _) => followed.unwrap_or_else(Report::log),
+    }
 }
 
 /// Returns the names of the roles that it has changed.

@@ -73,7 +73,7 @@ impl Warming {
             return;
         }
         self.began = Some(Instant::now());
-        self.prepared = Some(state.epoch).filter(|_| is_prepared_for).or(self.prepared);
+        self.prepared = is_prepared_for.then_some(state.epoch).or(self.prepared);
         self.worker.take_if(|worker| !worker.is_alive());
         if self.worker.is_none() {
             self.worker = StandbyWorker::start("pg_ha warming", "pg_ha_warming_main", primary.get().into());

@@ -108,6 +108,22 @@ fn store_document(store: &dyn Store, member: &Member) -> Result<()> {
     }
 }
 
+fn reach(request: &Request, store: &dyn Store) -> Result<Outcome> {
+    let location = &request.repository.location;
+    if let Some(owner) = store.owner()? {
+        owner.admit(location, &request.member)?;
+    } else if !store.is_used()? {
+        return Err(Error::new(format!(
+            "location \"{location}\" is empty on this host"
+        )));
+    }
+    if request.repository.driver == Driver::Directory {
+        nix::unistd::access(location.as_str(), nix::unistd::AccessFlags::W_OK)
+            .context(|| format!("could not write to \"{location}\""))?;
+    }
+    Ok(Outcome::Repos(store.repos()))
+}
+
 fn perform(request: &Request) -> Result<Outcome> {
     let (store, member) = (driver::open(&request.repository)?, &request.member);
     let (history, progress) = (&member.history, Progress::new(true));
@@ -117,21 +133,7 @@ fn perform(request: &Request) -> Result<Outcome> {
         Action::Initialize => initialize(request),
         Action::ListRepos => Ok(Outcome::Repos(store.repos())),
         Action::ListKeys => list_keys(request),
-        Action::Reach => {
-            let location = &request.repository.location;
-            if let Some(owner) = store.owner()? {
-                owner.admit(location, member)?;
-            } else if !store.is_used()? {
-                return Err(Error::new(format!(
-                    "location \"{location}\" is empty on this host"
-                )));
-            }
-            if request.repository.driver == Driver::Directory {
-                nix::unistd::access(location.as_str(), nix::unistd::AccessFlags::W_OK)
-                    .context(|| format!("could not write to \"{location}\""))?;
-            }
-            Ok(Outcome::Repos(store.repos()))
-        }
+        Action::Reach => reach(request, &*store),
         Action::Survey { archived } => {
             require_own()?;
             // That says nothing about the backups, and the next survey tries again.

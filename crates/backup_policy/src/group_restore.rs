@@ -151,6 +151,7 @@ pub struct Present {
 
 /// What `pg_ha_backup` does for the command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Work {
     /// Waits until the WAL before a position is archived. Its answer is the name of a file that is missing, if any.
     AwaitWal {

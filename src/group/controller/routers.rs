@@ -352,6 +352,22 @@ impl Controller {
         }
     }
 
+    /// This member alone, while it does not know its group's state.
+    fn status_without_group(&mut self, own: &MemberStatus) -> GroupStatus {
+        let mut group = without_group(own);
+        // A member that awaits the group's state may be returning with commits that the group has lost.
+        for member in &mut group.topology.members {
+            member.noloadbalance |= self.view.local.is_some();
+        }
+        if own.in_recovery && own.state != "streaming" {
+            let since = self.routers.orphaned_at.get_or_insert_with(Instant::now);
+            group.cut_off_ms = since.elapsed().as_millis() as u64;
+        } else {
+            self.routers.orphaned_at = None;
+        }
+        with_clients(group, clients::stored())
+    }
+
     /// The group, for the router.
     pub(super) fn group_status(&mut self) -> GroupStatus {
         self.publish_status();
@@ -363,18 +379,7 @@ impl Controller {
             .as_ref()
             .and_then(|local| Some((local, local.state()?)));
         let (Some((local, state)), Some(area)) = (known, shmem::area()) else {
-            let mut group = without_group(&own);
-            // A member that awaits the group's state may be returning with commits that the group has lost.
-            for member in &mut group.topology.members {
-                member.noloadbalance |= self.view.local.is_some();
-            }
-            if own.in_recovery && own.state != "streaming" {
-                let since = self.routers.orphaned_at.get_or_insert_with(Instant::now);
-                group.cut_off_ms = since.elapsed().as_millis() as u64;
-            } else {
-                self.routers.orphaned_at = None;
-            }
-            return with_clients(group, clients::stored());
+            return self.status_without_group(&own);
         };
         self.routers.orphaned_at = None;
         let views = area.group.read(|group| group.members);

@@ -166,7 +166,7 @@ impl Store {
     fn lend(&mut self, key: &Key, kept: &Rc<Kept>) -> bool {
         self.drop_stale();
         let stage = self.statements.get(key).map(|statement| &statement.stage);
-        self.lent = Some(Rc::clone(kept)).filter(|_| matches!(stage, Some(Stage::Kept(_))));
+        self.lent = matches!(stage, Some(Stage::Kept(_))).then(|| Rc::clone(kept));
         self.lent.is_some()
     }
 }
