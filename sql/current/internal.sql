@@ -125,6 +125,13 @@ CREATE OR REPLACE FUNCTION ha.attaches_partition()
  LANGUAGE c
 AS '$libdir/pg_ha', $function$attaches_partition_wrapper$function$;
 
+CREATE OR REPLACE FUNCTION ha.backup_start_full()
+ RETURNS bigint
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$backup_start_full_wrapper$function$;
+
 CREATE OR REPLACE FUNCTION ha.backups_read()
  RETURNS jsonb
  LANGUAGE c
