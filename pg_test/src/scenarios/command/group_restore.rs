@@ -718,6 +718,8 @@ fn crash_during_installation(
         points.fail("restore_installed")?,
     ];
     shop.start_server(member, points)?;
+    // Until it is reaped, its successors take the lock file of its socket for one in use.
+    let first = testkit::server::postmaster(&shop.user.home.join(member)).context("the server is down")?;
     go_on();
     let mut started = Ok(());
     for crash in &crashes {
@@ -725,7 +727,8 @@ fn crash_during_installation(
         wait::until("the postmaster has exited", TIMEOUT, || {
             let mut status = shop.user.program("pg_ctl");
             let runs = status.args(["status", "-D", member]).output()?.status.success();
-            Ok(Probe::when(!runs, "it runs"))
+            let is_gone = !runs && !fs::exists(format!("/proc/{first}"))?;
+            Ok(Probe::when(is_gone, "it runs"))
         })?;
         started = shop.start_server(member, points);
     }
