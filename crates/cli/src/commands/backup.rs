@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::shard_directory;
 use crate::cluster::target::Target;
+use crate::cluster::{release, shard_directory};
 use crate::host::backup_program;
 use crate::host::programs::Watchdog;
 use crate::terminal::error::{Context, Error, Result};
@@ -92,9 +92,7 @@ pub(crate) fn run(
         None => {
             let connection = session()?.into_primary()?.connection;
             // The catalog of Release::PREVIOUS lacks the function.
-            if is_full
-                && !connection.exists("SELECT WHERE to_regproc('ha.backup_start_full') IS NOT NULL", &[])?
-            {
+            if is_full && !release::stored_catalog_has(&connection, "backup_start_full")? {
                 return Err(Error::new("this group cannot be asked for a full backup yet")
                     .hint("Finish its upgrade first."));
             }

@@ -29,6 +29,8 @@ const PURE_MAY_USE: &[&str] = &[
     "md-5",
     "sha2",
     "stringprep",
+    "tar",
+    "twox-hash",
     "jiff",
     "ipnet",
     "data-encoding",
