@@ -40,7 +40,15 @@ pub enum Key {
     Group(String),
     Parameter(String),
     Backup(String),
-    Member { member: String, option: String },
+    Member {
+        member: String,
+        option: String,
+    },
+    /// A parameter in which one member differs from the group.
+    MemberParameter {
+        member: String,
+        name: String,
+    },
 }
 
 impl Key {
@@ -57,6 +65,12 @@ impl Key {
             Some(("group", rest)) => Key::Group(rest.to_ascii_lowercase()),
             Some(("parameters", rest)) => Key::Parameter(rest.to_ascii_lowercase()),
             Some(("backup", rest)) => Key::Backup(rest.to_ascii_lowercase()),
+            Some(("members", rest)) if let Some((member, name)) = rest.split_once(".parameters.") => {
+                Key::MemberParameter {
+                    member: member.to_owned(),
+                    name: name.to_ascii_lowercase(),
+                }
+            }
             Some(("members", rest)) => {
                 let (name, option) = rest.rsplit_once('.').unwrap_or((rest, ""));
                 member(name, option)
@@ -74,13 +88,17 @@ impl Key {
             Key::Parameter(_) => "parameters".to_owned(),
             Key::Backup(_) => "backup".to_owned(),
             Key::Member { member, .. } => format!("members.{}", bare(member)),
+            Key::MemberParameter { member, .. } => format!("members.{}.parameters", bare(member)),
         }
     }
 
     /// Its name within its section.
     pub fn name(&self) -> &str {
-        let (Key::Group(name) | Key::Parameter(name) | Key::Backup(name) | Key::Member { option: name, .. }) =
-            self;
+        let (Key::Group(name)
+        | Key::Parameter(name)
+        | Key::Backup(name)
+        | Key::Member { option: name, .. }
+        | Key::MemberParameter { name, .. }) = self;
         name
     }
 
@@ -88,7 +106,7 @@ impl Key {
     pub fn default_value(&self) -> Option<&'static str> {
         match self {
             Key::Group(name) => settings::defaults().get(name.as_str()).copied(),
-            Key::Parameter(_) => None,
+            Key::Parameter(_) | Key::MemberParameter { .. } => None,
             Key::Backup(name) => BACKUP_OPTIONS.iter().find(|it| it.0 == name.as_str())?.1,
             Key::Member { option, .. } => Some(MEMBER_OPTIONS.iter().find(|it| it.0 == option.as_str())?.1),
         }

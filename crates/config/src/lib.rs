@@ -6,6 +6,7 @@
 
 pub mod access;
 pub mod document;
+pub mod layout;
 pub mod plan;
 pub mod settings;
 pub mod value;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{Rule, rules};
 use crate::document::{BACKUP_OPTIONS, Document, Key, MEMBER_OPTIONS, REGION};
+use crate::layout::Layout;
 use crate::{settings, value};
 
 /// A value that a file has.
@@ -26,6 +27,8 @@ pub struct Wanted {
     pub rules: Option<Vec<(Option<usize>, Rule)>>,
     /// What it omits returns to its default.
     pub prunes: bool,
+    #[serde(default)]
+    pub layout: Layout,
 }
 
 impl Wanted {
@@ -104,7 +107,7 @@ fn region_key(member: &str) -> Key {
 
 fn check_name(present: &Document, key: &Key) -> Result<(), String> {
     let names = match key {
-        Key::Parameter(_) => return Ok(()),
+        Key::Parameter(_) | Key::MemberParameter { .. } => return Ok(()),
         Key::Group(_) => Vec::from_iter(settings::defaults().into_keys()),
         Key::Backup(_) => BACKUP_OPTIONS.map(|(name, _)| name).to_vec(),
         Key::Member { .. } => MEMBER_OPTIONS.map(|(name, _)| name).to_vec(),
@@ -334,8 +337,8 @@ mod tests {
         };
         let wanted = Wanted {
             items: (1..).zip(pairs(text)).map(item).collect(),
-            rules: None,
             prunes,
+            ..Wanted::default()
         };
         plan(&present, &wanted)
     }

@@ -73,7 +73,7 @@ fn make(primary: &Connection, change: &Change) -> Result<()> {
             "SELECT ha.node_set($1, $2, nullif($3, ''))",
             &[member, option, &change.to],
         ),
-        Key::Backup(_) => Ok(()),
+        Key::Backup(_) | Key::MemberParameter { .. } => Ok(()),
     };
     made.map_err(|error| error.within(&change.key.to_string()))
 }

@@ -1,11 +1,13 @@
 //! A configuration file: what its TOML asks for, with the line of each value.
 
 use pg_ha_config::document::Key;
+use pg_ha_config::layout::{self, Given, Layout, Place};
 use pg_ha_config::plan::{Item, Wanted};
+use pg_ha_config::value;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::host::hba::Rule;
+use crate::host::hba::{Network, Rule};
 use crate::terminal::error::{Error, Result};
 
 type Value<'a> = Spanned<DeValue<'a>>;
@@ -112,9 +114,20 @@ impl Reader<'_> {
                 "members" => {
                     for (name, options) in self.table(section, value)?.iter() {
                         let member = name.get_ref().to_string();
-                        let key = |option| Key::Member {
-                            member: member.clone(),
-                            option,
+                        let place = Place {
+                            line: Some(self.line(name)),
+                            ..Place::default()
+                        };
+                        wanted.layout.members.insert(member.clone(), place);
+                        let key = |option: String| match option.strip_prefix("parameters.") {
+                            Some(name) => Key::MemberParameter {
+                                member: member.clone(),
+                                name: name.to_owned(),
+                            },
+                            None => Key::Member {
+                                member: member.clone(),
+                                option,
+                            },
                         };
                         self.items(self.table(&format!("members.{member}"), options)?, &key, items)?;
                     }
@@ -134,8 +147,87 @@ impl Reader<'_> {
             }
         }
         wanted.items.sort_by_key(|item| item.line);
+        for item in std::mem::take(&mut wanted.items) {
+            let is_taken = take(&mut wanted.layout, &item).map_err(|why| at(item.line, &why))?;
+            wanted.items.extend((!is_taken).then_some(item));
+        }
+        check_places(&wanted.layout)?;
         Ok(wanted)
     }
+}
+
+fn at(line: Option<usize>, message: &str) -> Error {
+    Error::new(format!("line {}: {message}", line.unwrap_or(1)))
+}
+
+fn is_host(text: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        !label.is_empty() && !label.starts_with('-') && label.chars().all(is_letter)
+    };
+    let is_numeric = text.chars().all(|c| c.is_ascii_digit() || c == '.');
+    text.parse::<std::net::IpAddr>().is_ok()
+        || !is_numeric && text.strip_suffix('.').unwrap_or(text).split('.').all(is_label)
+}
+
+/// Puts an item into the layout, if it belongs there. The error is a message.
+fn take(layout: &mut Layout, Item { key, value, line }: &Item) -> std::result::Result<bool, String> {
+    let (text, line) = (value.as_deref().unwrap_or_default().trim(), *line);
+    let invalid = |why: &str| format!("invalid value \"{text}\" for {key}: {why}");
+    let was_given = match (key, key.name()) {
+        (Key::Group(_), layout::DATABASE) if text.is_empty() || text.len() > 63 => {
+            return Err(invalid("a database's name has 1 to 63 bytes"));
+        }
+        (Key::Group(_), layout::DATABASE) => {
+            let value = text.to_owned();
+            layout.database.replace(Given { value, line }).is_some()
+        }
+        (Key::Group(_), layout::NETWORKS) => {
+            let networks = text.split(',').map(|network| Network::parse(network.trim()));
+            let value = networks.collect::<std::result::Result<_, _>>();
+            let value = value.map_err(|why| invalid(&why))?;
+            layout.networks.replace(Given { value, line }).is_some()
+        }
+        (Key::Member { member, .. }, name @ (layout::HOST | layout::PORT | layout::WITNESS)) => {
+            let place = layout.members.entry(member.clone()).or_default();
+            match name {
+                layout::HOST if is_host(text) => place.host.replace(text.to_owned()).is_some(),
+                layout::HOST => return Err(invalid("expected a host name or an IP address, without a port")),
+                layout::PORT => {
+                    let port = text.parse().ok().filter(|port| *port != 0);
+                    let port = port.ok_or_else(|| invalid("expected a number from 1 to 65535"))?;
+                    place.port.replace(port).is_some()
+                }
+                _ => {
+                    let is_witness = value::boolean(text).ok_or_else(|| invalid("expected true or false"))?;
+                    place.witness.replace(is_witness).is_some()
+                }
+            }
+        }
+        _ => return Ok(false),
+    };
+    if was_given {
+        return Err(format!("{key} is given twice"));
+    }
+    Ok(true)
+}
+
+/// Either no member has a host, or each has an address of its own.
+fn check_places(layout: &Layout) -> Result<()> {
+    let mut members = Vec::from_iter(layout.members.iter().filter(|_| layout.has_hosts()));
+    members.sort_by_key(|(_, place)| place.line);
+    let mut taken = std::collections::BTreeMap::new();
+    for (name, place) in members {
+        let Some(host) = &place.host else {
+            return Err(at(place.line, &format!("member \"{name}\" lacks \"host\""))
+                .hint("Give each member its host, or none. A misspelled name makes another member."));
+        };
+        if let Some(other) = taken.insert((host.to_ascii_lowercase(), place.port()), name) {
+            let message = format!("member \"{name}\" has the host and the port of member \"{other}\"");
+            return Err(at(place.line, &message));
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn parse(text: &str) -> Result<Wanted> {
@@ -176,6 +268,23 @@ mod tests {
     }
 
     #[test]
+    fn the_layout_is_apart_from_the_values() {
+        let text = "[group]\ndatabase = 'shop'\nnetworks = ['10.1.0.7/24', '::1']\n[members.n1]\nhost = 'db1'\n\
+                    [members.n1.parameters]\nWork_Mem = '1MB'\n[members.w]\nhost = 'db1'\nport = 5433\nwitness = true";
+        assert_eq!(values(text), ["7 members.n1.parameters.work_mem=1MB"]);
+        let layout = parse(text).unwrap().layout;
+        assert_eq!(layout.database.unwrap().value, "shop");
+        let networks = layout.networks.unwrap().value.into_iter().map(String::from);
+        assert_eq!(Vec::from_iter(networks), ["10.1.0.0/24", "::1/128"]);
+        let places = layout.members.values();
+        let places = places.map(|it| (it.host.as_deref().unwrap(), it.port(), it.is_witness()));
+        assert_eq!(
+            Vec::from_iter(places),
+            [("db1", 5432, false), ("db1", 5433, true)]
+        );
+    }
+
+    #[test]
     fn an_error_names_its_line() {
         for text in [
             "[parameters]\nwork_mem = 4MB",
@@ -185,6 +294,15 @@ mod tests {
             "\n[access]\ntype = 'host'",
             "\n[[access]]\ntype = 'host'",
             "[[access]]\nuser = 'a'",
+            "[group]\nnetworks = ['10.1.0/24']",
+            "[group]\nnetworks = []",
+            "[group]\ndatabase = ''",
+            "[members.n1]\nhost = 'db1:5432'",
+            "[members.n1]\nhost = '10.1.0.256'",
+            "[members.n1]\nport = 70000",
+            "[members.n1]\nwitness = 'ja'",
+            "members.n1.host = 'a'\nmembers.n2.host = 'A'",
+            "members.n1.host = 'a'\nmembers.nl.priority = 1",
         ] {
             let message = parse(text).unwrap_err().message;
             assert!(message.starts_with("line 2: "), "{text}: {message}");
