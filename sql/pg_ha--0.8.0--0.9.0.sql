@@ -45,6 +45,11 @@ BEGIN
 END
 $suspend$;
 
+-- Configuration files -----------------------------------------------------------------------------------------
+
+CREATE TABLE ha.applied_files (number bigint PRIMARY KEY, digest text NOT NULL);
+COMMENT ON TABLE ha.applied_files IS 'internal: the last files that "pg_ha up" has applied to this group; the present one has the highest number';
+
 -- Merge rules and resolvers -----------------------------------------------------------------------------------
 
 COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS

@@ -70,6 +70,12 @@ CREATE TABLE ha.applied_changes (
 );
 CREATE INDEX applied_changes_position ON ha.applied_changes USING btree (origin_id, origin_lsn);
 
+CREATE TABLE ha.applied_files (
+    number bigint NOT NULL,
+    digest text NOT NULL,
+    PRIMARY KEY (number)
+);
+
 CREATE OR REPLACE FUNCTION ha.applied_progress(OUT node_id integer, OUT node_uid uuid, OUT lsn pg_lsn)
  RETURNS SETOF record
  LANGUAGE sql

@@ -33,6 +33,14 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Make this host the member that a file describes, and apply the file to its group
+    Up {
+        /// The group's configuration with its members' hosts, or - for the standard input
+        #[arg(value_parser = config::Input::read)]
+        file: config::Input,
+        #[command(flatten)]
+        options: crate::up::UpOptions,
+    },
     /// Create the first server of a cluster, or adopt an existing server
     Init(init::InitOptions),
     /// Add a physical standby to a group, or adopt an existing standby

@@ -22,7 +22,16 @@ Exit status: 0 done; 1 failed, or something was found; 2 wrong usage.";
 const SECTIONS: [(&str, &[&str]); 7] = [
     (
         "Set up",
-        &["init", "standby", "witness", "join", "run", "import", "uninstall"],
+        &[
+            "up",
+            "init",
+            "standby",
+            "witness",
+            "join",
+            "run",
+            "import",
+            "uninstall",
+        ],
     ),
     (
         "Start and stop",
@@ -50,6 +59,8 @@ const SECTIONS: [(&str, &[&str]); 7] = [
 
 /// A subcommand shows the examples that begin with its name.
 const EXAMPLES: &[&str] = &[
+    "pg_ha up group.toml --password-file /root/postgres.password",
+    "pg_ha up group.toml --prune --dry-run",
     "pg_ha init -D /var/lib/postgresql/15/main --name n1 --host db1.example.com --dbname shop",
     "pg_ha standby -D /var/lib/postgresql/15/main --name n2 --from db1.example.com",
     "pg_ha witness -D /var/lib/postgresql/15/main --name w --from db1.example.com",
@@ -265,7 +276,7 @@ mod tests {
         for line in plain.lines().filter(|line| !["", "Commands:"].contains(line)) {
             assert_eq!(help.lines().filter(|other| *other == line).count(), 1, "{line}");
         }
-        assert!(help.contains("Set up:\n  init "), "{help}");
+        assert!(help.contains("Set up:\n  up "), "{help}");
     }
 
     #[test]

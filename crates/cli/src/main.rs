@@ -12,6 +12,7 @@ mod host;
 mod import;
 mod run;
 mod setup;
+mod up;
 mod upgrade;
 
 use std::io::Write;
@@ -71,6 +72,16 @@ fn run(arguments: &Arguments) -> Result<bool> {
             return run_client(command, &parameters);
         }
         _ if !arguments.target.is_empty() => refuse_connection_options(),
+        Command::Up { file, options } => {
+            let steps = up::Steps {
+                init: init::found,
+                standby: standby::follow,
+                witness: witness::run,
+                service: service::conclude,
+                print_differences: config::print_differences,
+            };
+            return up::run(file.wanted()?, options, &steps);
+        }
         Command::Init(options) => make_server(&options.server, || init::run(options))?,
         Command::Standby(options) => make_server(&options.member.server, || standby::run(options))?,
         Command::Witness(options) => make_server(&options.server, || witness::run(options))?,
@@ -112,6 +123,17 @@ fn make_server(options: &ServerOptions, command: impl FnOnce() -> Result<()>) ->
     options.user.split()?;
     command()?;
     service::conclude(options)
+}
+
+/// A file that `config apply` has applied is the present one for `up`, even if the group had replaced it.
+fn configure(session: impl Fn() -> Result<Session>, action: &config::ConfigAction) -> Result<bool> {
+    let is_done = config::run(&session, action)?;
+    if let config::ConfigAction::Apply { file, options, .. } = action
+        && !options.dry_run
+    {
+        up::note_applied(&file.wanted()?, session)?;
+    }
+    Ok(is_done)
 }
 
 fn refuse_connection_options() -> ! {
@@ -196,7 +218,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         ClientCommand::Rejoin { node, yes, .. } => rejoin::run(session()?, node.as_deref(), *yes)?,
         ClientCommand::Part { options, .. } => part::run(whole()?, options)?,
         ClientCommand::Allow { options, .. } => allow::run(&whole()?, options)?,
-        ClientCommand::Config { action, .. } => return config::run(session, action),
+        ClientCommand::Config { action, .. } => return configure(session, action),
         ClientCommand::Diff { options, .. } => {
             return compare::diff(unsharded("compare tables", no_copies)?, parameters, options);
         }

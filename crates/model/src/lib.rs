@@ -21,6 +21,7 @@ pub mod raw_text;
 pub mod record;
 pub mod redaction;
 pub mod release;
+pub mod roll_call;
 pub mod session;
 pub mod slot_name;
 pub mod sql;

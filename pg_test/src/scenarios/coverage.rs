@@ -20,6 +20,7 @@ const COVERED: &[(&str, &str)] = &[
     ("command_run_plain", "run"),
     ("command_service", "service"),
     ("command_small_sites", "stop promote start rejoin"),
+    ("command_up_one", "up"),
     ("command_upgrade_plain", "join diff repair upgrade"),
     ("import_plain", "import"),
     ("in_place_pair", "upgrade"),

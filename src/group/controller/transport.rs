@@ -126,6 +126,11 @@ impl Peer {
         (socket >= 0).then(|| (socket, link.wants()))
     }
 
+    /// Whether the last attempt was answered at once with an error, as a host does that listens for the roll call.
+    pub(super) fn was_greeted(&self) -> bool {
+        self.greeting == Some(ERROR_RESPONSE)
+    }
+
     /// Whether a request can be sent.
     pub(super) fn is_idle(&self) -> bool {
         self.connected && self.link.as_ref().is_some_and(NonblockingConnection::is_idle)

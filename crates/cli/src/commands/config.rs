@@ -46,7 +46,7 @@ pub(crate) enum ConfigAction {
 pub(crate) struct ChangeOptions {
     /// Print the differences, change nothing, and exit with 1 if there are any
     #[arg(long)]
-    dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Do not ask before a change that gives up data
     #[arg(short, long)]
     yes: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    fn read(name: &str) -> std::result::Result<Input, Infallible> {
+    pub(crate) fn read(name: &str) -> std::result::Result<Input, Infallible> {
         let text = if name == "-" {
             std::io::read_to_string(std::io::stdin())
         } else {
@@ -74,7 +74,7 @@ impl Input {
         })
     }
 
-    fn wanted(&self) -> Result<Wanted> {
+    pub(crate) fn wanted(&self) -> Result<Wanted> {
         let wanted = file::parse(&self.text.clone()?)?;
         // As after a "show" that has failed. Pruning would turn everything off.
         if wanted == Wanted::default() {
@@ -167,7 +167,7 @@ fn print_rules(change: &RuleChange) {
     }
 }
 
-fn print_differences(plan: &Plan) {
+pub(crate) fn print_differences(plan: &Plan) {
     for change in &plan.changes {
         let to = change.to.as_ref().map(|to| change.key.shown(to));
         let [from, to] = [&change.from, &to].map(|value| value.as_deref().unwrap_or("(not set)"));

@@ -18,7 +18,7 @@ use crate::setup::destination::{self, Destination};
 use crate::setup::local::Local;
 use crate::setup::options::{ServerOptions, parse_object_name};
 use crate::setup::sharded::coordinator;
-use crate::setup::{backups, checksums, member, preflight};
+use crate::setup::{backups, checksums, member, preflight, roll_call};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 
@@ -53,6 +53,12 @@ pub(crate) struct InitOptions {
     /// Leave out the settings that only multi-master needs, which slow writes down; the first join restarts the group
     #[arg(long, conflicts_with_all = ["manual_schema", "consistency", "sharded"])]
     failover_only: bool,
+    /// Do not listen whether a running group has a member at this address
+    #[arg(long)]
+    new_cluster: bool,
+    /// The superuser's password, in place of PGPASSWORD.
+    #[arg(skip)]
+    password: Option<String>,
 }
 
 pub(crate) fn run(options: &InitOptions) -> Result<()> {
@@ -104,9 +110,14 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
     preflight::check(&local, &Settings::default())?;
     let requires_tls = local.has_tls() && !has_workers;
     let networks = hba::first_networks(&local.host, &common.allow)?;
+    let listener = (!options.new_cluster).then(|| roll_call::begin(&local));
+    let listener = listener.transpose()?.flatten();
     local.prepare(
         "create a server",
-        |directory| local.initdb(&directory.staging()),
+        |directory| {
+            local.initdb(&directory.staging())?;
+            listener.map_or(Ok(()), roll_call::Listener::require_silence)
+        },
         |text| {
             let text = match std::env::var_os(container::SETTINGS_VARIABLE) {
                 Some(_) => hba::with_founders_lines_marked(text),
@@ -157,17 +168,35 @@ pub(crate) fn run(options: &InitOptions) -> Result<()> {
 /// Makes a restored server the first member of a group. Its pages stay as they are, since it goes on with its backups.
 pub(crate) fn adopt_restored(server: ServerOptions, database: &str, manual_schema: bool) -> Result<()> {
     run(&InitOptions {
+        manual_schema,
+        no_checksums: true,
+        ..new_cluster(server, database)
+    })
+}
+
+/// Makes the first member for `pg_ha up`, which has listened for the roll call.
+pub(crate) fn found(server: ServerOptions, database: &str, password: Option<String>) -> Result<()> {
+    run(&InitOptions {
+        password,
+        ..new_cluster(server, database)
+    })
+}
+
+fn new_cluster(server: ServerOptions, database: &str) -> InitOptions {
+    InitOptions {
         server,
         dbname: database.to_owned(),
         owner: None,
-        manual_schema,
+        manual_schema: false,
         consistency: None,
         backup_to: None,
         no_tls: false,
-        no_checksums: true,
+        no_checksums: false,
         sharded: false,
         failover_only: false,
-    })
+        new_cluster: true,
+        password: None,
+    }
 }
 
 /// Always a new one: nobody trusts that of an interrupted run yet, and any other is another cluster's.
@@ -272,8 +301,9 @@ fn create_logins(options: &InitOptions, local: &Local<'_>) -> Result<()> {
             local.save_passwords(&[(superuser, entry.password)])?;
         }
     } else {
-        let given = std::env::var("PGPASSWORD")
-            .ok()
+        let given = options.password.clone();
+        let given = given
+            .or(std::env::var("PGPASSWORD").ok())
             .filter(|password| !password.is_empty());
         if given
             .as_ref()

@@ -105,6 +105,7 @@ impl RestoreOptions {
             bindir: self.bindir.clone(),
             user: self.user.clone(),
             dry_run: self.dry_run,
+            parameters: Vec::new(),
         })
     }
 }

@@ -153,6 +153,17 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     member::require_no_lack(source.connection(), &common.name)
 }
 
+/// Makes a standby for `pg_ha up`.
+pub(crate) fn follow(member: MemberOptions, priority: Option<u16>, reporting: bool, yes: bool) -> Result<()> {
+    run(&StandbyOptions {
+        member,
+        priority,
+        from_backup: false,
+        reporting,
+        yes,
+    })
+}
+
 /// Names the options that an existing member does not have.
 fn report_ignored(destination: &Destination, options: &StandbyOptions) {
     let server = destination.server.as_ref();

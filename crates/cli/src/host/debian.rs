@@ -107,6 +107,12 @@ impl DebianCluster {
     }
 }
 
+/// Where the package makes its default cluster. `None` on a host without Debian's layout.
+pub(crate) fn default_data_directory(major: u32) -> Option<PathBuf> {
+    let path = format!("{DATA}/{major}/main").into();
+    Path::new(CREATE_CLUSTER).exists().then_some(path)
+}
+
 /// The data directories of all registered clusters.
 pub(crate) fn data_directories() -> Vec<PathBuf> {
     let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();

@@ -67,6 +67,16 @@ pub(crate) fn unknown_to(programs: &Programs) -> Vec<&'static str> {
     recent.filter(|name| !programs.has_setting(name)).collect()
 }
 
+/// Sets or removes parameters in the `postgresql.auto.conf` of a server that does not run.
+pub(crate) fn change_auto_conf(data_directory: &Path, changes: &[(String, Option<String>)]) -> Result<()> {
+    let changes = changes
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_deref()));
+    directory::edit_file(&data_directory.join("postgresql.auto.conf"), |text| {
+        auto_conf::change(text, &Vec::from_iter(changes))
+    })
+}
+
 /// Whether a setting is about a group's WAL archive, which no other group may share.
 pub(crate) fn is_of_archive(name: &str) -> bool {
     name.starts_with("archive_") || name.starts_with("recovery_") || name == "restore_command"

@@ -1,65 +1,21 @@
 //! The member that `pg_ha run` is to run, as its options and variables declare it.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_ha_model::Conninfo;
-use pg_ha_model::conninfo::pasted;
 
+use crate::cluster::connection;
 use crate::cluster::connection::{Connection, INVALID_PASSWORD};
 use crate::cluster::session::Session;
 use crate::cluster::terms::TermOptions;
-use crate::cluster::{connection, node};
 use crate::host::hba::Network;
 use crate::host::settings::Settings;
-use crate::setup::options::parse_host;
+pub(super) use crate::setup::address::{Address, parse_port};
 use crate::terminal::error::{Error, Result};
 
-/// The port of `pg_ha run` itself follows those of the router and of HTTP.
-const OWN_PORT_DISTANCE: u16 = 1003;
 /// The host of a member without peers.
 pub(super) const LONE_HOST: &str = "localhost";
-
-/// Where a member's server listens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Address {
-    pub(super) host: String,
-    pub(super) port: u16,
-}
-
-impl Address {
-    /// Reads `host`, `host:port`, an IPv6 address or `[address]:port`.
-    pub(super) fn parse(text: &str, default_port: u16) -> std::result::Result<Address, String> {
-        let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, parse_port(port)?),
-            _ => (text, default_port),
-        };
-        let host = parse_host(host.trim_start_matches('[').trim_end_matches(']'));
-        let host = host.map_err(|_| format!("\"{}\" is not HOST or HOST:PORT", pasted::shown(text)))?;
-        Ok(Address { host, port })
-    }
-
-    /// Where a connection string leads.
-    pub(super) fn of(dsn: &Conninfo) -> Option<Address> {
-        let first = |keyword| dsn.get(keyword)?.split(',').next();
-        Some(Address {
-            host: first("host")?.to_owned(),
-            port: first("port").unwrap_or("5432").parse().ok()?,
-        })
-    }
-
-    /// The port of that member's `pg_ha run`.
-    pub(super) fn own_port(&self) -> u16 {
-        self.port + OWN_PORT_DISTANCE
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&node::address(&self.host, &self.port.to_string()))
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -257,10 +213,4 @@ pub(super) fn all_networks() -> Vec<Network> {
 pub(super) fn list(addresses: &[Address]) -> String {
     let texts: Vec<String> = addresses.iter().map(Address::to_string).collect();
     texts.join(", ")
-}
-
-pub(super) fn parse_port(text: &str) -> std::result::Result<u16, String> {
-    let highest = u16::MAX - OWN_PORT_DISTANCE;
-    let port = text.parse().ok().filter(|port| (1..=highest).contains(port));
-    port.ok_or_else(|| format!("expected a port from 1 to {highest}"))
 }

@@ -8,7 +8,6 @@ mod children;
 mod command;
 mod configuration;
 mod copy;
-mod decision;
 mod founder;
 mod log;
 mod logins;
@@ -41,7 +40,6 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 
 use self::children::Child;
-use self::decision::{PeerState, Stage};
 use self::log::log;
 use self::member::{Address, Member};
 use self::monitor::Verdict;
@@ -50,6 +48,7 @@ use self::peers::SharedState;
 use self::volume::Volume;
 use crate::cluster::citus;
 use crate::host::{container, directory, machine};
+use crate::setup::decision::{self, PeerState, Stage};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::interrupt;
 

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::decision::{Answer, PeerState, Stage};
 use super::member::Address;
+use crate::setup::decision::{Answer, PeerState, Stage};
 use crate::terminal::error::{Context, Result};
 
 /// The limit for one request, including the lookup of the name.
@@ -237,8 +237,8 @@ pub(super) fn ask(peers: &[Address]) -> Vec<Answer> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::decision::tests::report;
     use super::*;
+    use crate::setup::decision::tests::report;
 
     #[test]
     fn a_report_keeps_its_form_and_an_unknown_stage_is_not_empty() {

@@ -1,8 +1,8 @@
 //! `pg_ha run --check-restart`: whether the group would keep its majority during a rolling restart.
 
-use super::decision::{self, Answer};
 use super::member::{self, Address};
 use super::peers;
+use crate::setup::decision::{self, Answer};
 use crate::terminal::error::{Error, Result};
 
 pub(super) fn run(peers: &[Address], order: &[Address]) -> Result<()> {
@@ -54,9 +54,9 @@ fn first_loss<'a>(answers: &[Answer], order: &'a [Address]) -> Option<(&'a Addre
 
 #[cfg(test)]
 mod tests {
-    use super::super::decision::tests::report;
-    use super::super::decision::{PeerState, Stage};
     use super::*;
+    use crate::setup::decision::tests::report;
+    use crate::setup::decision::{PeerState, Stage};
 
     /// `states` has a letter for each member from "a" on: primary, ready or down.
     fn loss(states: &str, order: &str) -> Option<String> {

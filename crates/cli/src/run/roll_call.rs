@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use pg_ha_model::roll_call::{CALL, GREETING};
+
 use super::log::log;
 use super::member::{Address, Member};
 use super::volume::Volume;
@@ -19,10 +21,6 @@ use crate::cluster::session;
 use crate::host::directory;
 use crate::terminal::error::{Context, Error, Result};
 
-/// An error of PostgreSQL's protocol, since applications may connect too.
-const GREETING: &[u8] = b"E\0\0\0\x37SFATAL\0C57P03\0Mthe database system is starting up\0\0";
-/// The caller's address follows.
-const CALL: &str = "pg_ha member ";
 const LONGEST_CALL: u64 = 512;
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,7 +4,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::children::{self, Child};
-use super::decision::{self, Answer, Decision, PeerState, Stage};
 use super::log::{self, log};
 use super::member::{Address, Founding, Member, Role};
 use super::peers::{self, SharedState};
@@ -12,6 +11,7 @@ use super::volume::{self, Volume};
 use super::{certificate, configuration, copy, founder, notices, record, remains, roll_call, sites};
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::host::{container, machine, password};
+use crate::setup::decision::{self, Answer, Decision, PeerState, Stage};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
 

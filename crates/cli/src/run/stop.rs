@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use super::children::{self, Child};
-use super::decision::PeerState;
 use super::log::log;
 use super::member::Member;
 use super::volume::Volume;
 use super::{peers, router};
 use crate::cluster::planned_stop;
+use crate::setup::decision::PeerState;
 use crate::terminal::output;
 
 /// Lets the router's clients finish, and has the member hand over its work. Each step is cut short by its timeout, by a

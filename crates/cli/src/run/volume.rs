@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use super::children::Child;
 use super::copy;
-use super::decision::Stage;
 use super::member::{Member, Role};
 use super::record::{self, Record};
 use crate::host::directory::{self, Contents};
 use crate::host::programs::Programs;
 use crate::host::server::Server;
 use crate::host::{machine, password, settings};
+use crate::setup::decision::Stage;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
 

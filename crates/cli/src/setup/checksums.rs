@@ -18,7 +18,7 @@ use crate::terminal::output;
 /// `pg_checksums` rewrites so many bytes in seconds.
 const QUICK_BYTES: u64 = 1 << 30;
 /// Begins the state of a primary or a standby in `pg_controldata`, which runs without translations.
-const SHUT_DOWN: &str = "shut down";
+pub(super) const SHUT_DOWN: &str = "shut down";
 
 /// Turns them on for the first server of a group, or says how to.
 pub(crate) fn enable_if_quick(local: &Local<'_>) -> Result<()> {
@@ -65,7 +65,7 @@ fn lacking<'a>(local: &'a Local<'_>) -> Result<Option<&'a Server>> {
     Ok((control_field(server, "Data page checksum version:")? == "0").then_some(server))
 }
 
-fn control_field(server: &Server, label: &str) -> Result<String> {
+pub(super) fn control_field(server: &Server, label: &str) -> Result<String> {
     let mut controldata = server.programs.command("pg_controldata");
     let text = programs::run(programs::in_english(&mut controldata).arg(&server.data_directory))?;
     let value = text.lines().find_map(|line| line.strip_prefix(label));

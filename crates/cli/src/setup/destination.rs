@@ -240,7 +240,7 @@ pub(super) fn when_settled<T>(
 }
 
 /// Whether a state directory has a member's identity.
-pub(super) fn has_member(state: &Path) -> bool {
+pub(crate) fn has_member(state: &Path) -> bool {
     ["identity", "member"]
         .iter()
         .any(|file| state.join(file).exists())

@@ -139,7 +139,8 @@ impl<'a> Local<'a> {
 
     /// The value that a setting would have without this command's defaults.
     pub(super) fn configured(&self, name: &str) -> Option<String> {
-        let known = self.chosen.get(name).map(str::to_owned);
+        let known = self.chosen.get(name).or(self.options.parameter(name));
+        let known = known.map(str::to_owned);
         known.or_else(|| match &self.destination.server {
             Some(server) => server.setting(name),
             None => self.inherited.get(name).map(str::to_owned),
@@ -475,6 +476,7 @@ impl<'a> Local<'a> {
             };
             self.with_authority(|| {
                 fill(&mut directory)?;
+                settings::change_auto_conf(&staged.data_directory, &self.options.parameters)?;
                 let (mut inherited, unknown) = (self.inherited.clone(), settings::unknown_to(&self.programs));
                 inherited.retain(|name| !unknown.contains(&name));
                 settings::remove_from_auto_conf(&staged.data_directory, unknown.into_iter())?;

@@ -43,6 +43,10 @@ pub(crate) struct ServerOptions {
     /// Check everything and print the steps, but change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// What a new server has, or lacks, in `postgresql.auto.conf` from its first start on. The group keeps its parameters
+    /// there, so it needs no restart when it gets the same.
+    #[arg(skip)]
+    pub(crate) parameters: Vec<(String, Option<String>)>,
 }
 
 /// The options of the commands that add a server to a cluster.
@@ -59,6 +63,12 @@ impl ServerOptions {
     /// Whether `--set` names this setting.
     pub(crate) fn sets(&self, name: &str) -> bool {
         self.settings.iter().any(|(given, _)| given == name)
+    }
+
+    /// The value of one of its `parameters`.
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
+        let found = self.parameters.iter().find(|(given, _)| given == name);
+        found?.1.as_deref()
     }
 
     /// Announces a step and performs it, or only prints it in a dry run.

@@ -27,7 +27,7 @@ const TLS_FILES: [&str; 5] = [
     "ssl_dh_params_file",
 ];
 /// A standby does not start with less of these than its primary has.
-const LIMITS: [&str; 5] = [
+pub(crate) const LIMITS: [&str; 5] = [
     "max_connections",
     "max_locks_per_transaction",
     "max_prepared_transactions",
@@ -49,6 +49,12 @@ pub(crate) fn check(local: &Local<'_>, inherited: &Settings) -> Result<()> {
         let unknown = settings::unknown_to(&local.programs);
         planned.retain(|name| !unknown.contains(&name));
     }
+    for (name, value) in &local.options.parameters {
+        match value {
+            Some(value) => planned.set(name, value),
+            None => planned.retain(|other| other != name),
+        }
+    }
     for (name, value) in &local.options.settings {
         planned.set(name, value);
     }
@@ -63,7 +69,7 @@ pub(crate) fn check(local: &Local<'_>, inherited: &Settings) -> Result<()> {
 }
 
 /// Has the server read these settings. That needs no data directory.
-fn try_settings(programs: &Programs, settings: &Settings) -> Result<()> {
+pub(crate) fn try_settings(programs: &Programs, settings: &Settings) -> Result<()> {
     let temporary = tempfile::tempdir().context(|| "could not create a temporary directory".to_owned())?;
     directory::write_file(&temporary.path().join("postgresql.conf"), settings.text())?;
     let mut postgres = programs.command("postgres");

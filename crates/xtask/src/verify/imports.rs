@@ -251,12 +251,16 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
         "setup",
         &[
             "options",
+            "address",
+            "decision",
             "adoption",
             "destination",
             "local",
             "scratch",
             "preflight",
             "checksums",
+            "unused",
+            "roll_call",
             "backups",
             "source",
             "failover_only",
@@ -269,7 +273,7 @@ const COMMAND_LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// The subcommands that are programs of their own, beside the layers.
-const PROGRAMS: [&str; 3] = ["import", "run", "upgrade"];
+const PROGRAMS: [&str; 4] = ["import", "run", "up", "upgrade"];
 
 /// The stages of an import from the bottom, each with its modules in order.
 const IMPORT_LAYERS: &[&str] = &[

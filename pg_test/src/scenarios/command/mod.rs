@@ -52,6 +52,7 @@ mod suites;
 mod tls;
 mod unfinished;
 mod uninstall;
+mod up;
 mod upgrade;
 mod withdrawal;
 
@@ -71,6 +72,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     restore_copies::SCENARIOS,
     in_place::SCENARIOS,
     backup_repositories::SCENARIOS,
+    up::SCENARIOS,
     dormant::SCENARIOS,
     failover_only::SCENARIOS,
     uninstall::SCENARIOS,

@@ -1,14 +1,14 @@
-//! The decision of a starting member: found a group, follow one, start, wait or refuse. It does no I/O.
+//! The decision of a container or a host: found a group, follow one, start, wait or refuse. It does no I/O.
 //!
 //! There is never a second cluster, because only the first peer founds, and only when each of the others has answered
 //! that it is empty. Silence is no answer. Among copied volumes, the one with the most WAL takes the first peer's part.
 
-use super::member::Address;
+use super::address::Address;
 use crate::terminal::error::Error;
 
 /// What a member's volume holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     Empty,
     /// A server that pg_ha has not set up.
     Plain,
@@ -25,30 +25,30 @@ pub(super) enum Stage {
 
 /// What a member says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct PeerState {
-    pub(super) address: Address,
+pub(crate) struct PeerState {
+    pub(crate) address: Address,
     /// The first of its peers.
-    pub(super) founder: Address,
-    pub(super) stage: Stage,
+    pub(crate) founder: Address,
+    pub(crate) stage: Stage,
     /// The system identifier of its data. A witness has none.
-    pub(super) cluster: Option<String>,
+    pub(crate) cluster: Option<String>,
     /// For an empty member: a data directory elsewhere on its volume.
-    pub(super) remains: Option<String>,
+    pub(crate) remains: Option<String>,
     /// For a copy with usable data: the timeline and the position of its last WAL record.
-    pub(super) wal_end: Option<(u32, u64)>,
+    pub(crate) wal_end: Option<(u32, u64)>,
     /// It belongs to a group that copies have founded.
-    pub(super) is_detached: bool,
+    pub(crate) is_detached: bool,
     /// It accepts commits.
-    pub(super) is_primary: bool,
-    pub(super) is_ready: bool,
-    pub(super) is_stopping: bool,
+    pub(crate) is_primary: bool,
+    pub(crate) is_ready: bool,
+    pub(crate) is_stopping: bool,
 }
 
 /// A peer, with its report or the reason why there is none.
-pub(super) type Answer = (Address, Result<PeerState, String>);
+pub(crate) type Answer = (Address, Result<PeerState, String>);
 
 #[derive(Debug)]
-pub(super) enum Decision {
+pub(crate) enum Decision {
     Start,
     CreateGroup,
     /// Become a standby or witness in the group of this member.
@@ -59,7 +59,7 @@ pub(super) enum Decision {
 }
 
 /// What the member does next. `answers` has one entry for each other peer.
-pub(super) fn decide(own: &PeerState, answers: &[Answer]) -> Decision {
+pub(crate) fn decide(own: &PeerState, answers: &[Answer]) -> Decision {
     let with_data = reports(answers).find(|peer| matches!(peer.stage, Stage::Member | Stage::Founding));
     match (own.stage, with_data) {
         (Stage::Member, _) => foreign_volume(own, answers).map_or(Decision::Start, Decision::Refuse),
@@ -82,7 +82,7 @@ pub(super) fn decide(own: &PeerState, answers: &[Answer]) -> Decision {
 
 /// Like [`decide`], for peers that join the group of another site and never found one. `contact` is asked for a member
 /// of that site. Only the first peer copies from there, so that the data crosses the link once.
-pub(super) fn decide_for_site(
+pub(crate) fn decide_for_site(
     own: &PeerState,
     answers: &[Answer],
     contact: impl FnOnce() -> Option<Address>,
@@ -108,19 +108,19 @@ pub(super) fn decide_for_site(
 }
 
 /// The peers that lead to a working primary: that one, or if it is at another site, the standbys that stream.
-pub(super) fn guides(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
+pub(crate) fn guides(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
     let has_primary = reports(answers).any(|peer| peer.is_primary);
     reports(answers)
         .filter(move |peer| peer.is_primary || !has_primary && peer.is_ready && peer.cluster.is_some())
 }
 
-pub(super) fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
+pub(crate) fn reports(answers: &[Answer]) -> impl Iterator<Item = &PeerState> {
     answers.iter().filter_map(|(_, answer)| answer.as_ref().ok())
 }
 
 /// An error if more peers hold one other cluster than hold this member's. A tie is left to the group, which rejects a
 /// server with another system identifier.
-pub(super) fn foreign_volume(own: &PeerState, answers: &[Answer]) -> Option<Error> {
+pub(crate) fn foreign_volume(own: &PeerState, answers: &[Answer]) -> Option<Error> {
     let cluster = own.cluster.as_ref()?;
     let clusters = || reports(answers).filter_map(|peer| peer.cluster.as_ref());
     let holders = |wanted: &String| clusters().filter(|held| *held == wanted).count();
@@ -181,7 +181,7 @@ fn other_list(own: &PeerState, answers: &[Answer]) -> Option<Decision> {
 }
 
 /// An error if some member's volume has data in another place, beside which an empty database must not be founded.
-pub(super) fn remains(own: &PeerState, answers: &[Answer]) -> Option<Error> {
+pub(crate) fn remains(own: &PeerState, answers: &[Answer]) -> Option<Error> {
     let mut all = std::iter::once(own).chain(reports(answers));
     let (member, path) = all.find_map(|member| Some((&member.address, member.remains.as_ref()?)))?;
     Some(
@@ -264,7 +264,7 @@ fn describe(answers: &[Answer]) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     const STAGES: [Stage; 6] = [
@@ -280,7 +280,7 @@ pub(super) mod tests {
         Address::parse(host, 5432).unwrap()
     }
 
-    pub(in crate::run) fn report(host: &str, stage: Stage) -> PeerState {
+    pub(crate) fn report(host: &str, stage: Stage) -> PeerState {
         PeerState {
             address: address(host),
             founder: address("a"),

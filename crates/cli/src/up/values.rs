@@ -1,0 +1,178 @@
+//! The values of the file that a member needs before its group can be asked for a plan.
+
+use pg_ha_config::document::{Document, Key};
+use pg_ha_config::plan::{self, Wanted, location_key};
+use pg_ha_model::parameter;
+
+use super::decision::Roster;
+use crate::cluster::connection::Connection;
+use crate::host::programs::{self, Programs};
+use crate::host::settings::Settings;
+use crate::host::{backup_program, machine};
+use crate::setup::options::parse_object_name;
+use crate::setup::preflight;
+use crate::terminal::error::{Context, Error, Result};
+
+/// A new server's lines of `postgresql.auto.conf`. A name without a value has none.
+pub(super) type Parameters = Vec<(String, Option<String>)>;
+
+fn value<'a>(wanted: &'a Wanted, key: &Key) -> Option<&'a str> {
+    let item = wanted.items.iter().find(|item| item.key == *key)?;
+    item.value.as_deref().map(str::trim)
+}
+
+fn option_key(member: &str, option: &str) -> Key {
+    Key::Member {
+        member: member.to_owned(),
+        option: option.to_owned(),
+    }
+}
+
+pub(super) fn option<'a>(wanted: &'a Wanted, member: &str, name: &str) -> Option<&'a str> {
+    value(wanted, &option_key(member, name))
+}
+
+pub(super) fn is_reporting(wanted: &Wanted, member: &str) -> bool {
+    option(wanted, member, "reporting").and_then(pg_ha_config::value::boolean) == Some(true)
+}
+
+pub(super) fn database(wanted: &Wanted) -> &str {
+    wanted.layout.database.as_ref().map_or("postgres", |it| &it.value)
+}
+
+/// Whether the backups need `archive_mode`, and the file leaves it to them.
+pub(super) fn implies_archive_mode(wanted: &Wanted) -> bool {
+    let mode = Key::Parameter("archive_mode".to_owned());
+    value(wanted, &location_key()).is_some() && value(wanted, &mode).is_none()
+}
+
+/// The parameters with which a member with data starts. It has none of another member's own.
+pub(super) fn parameters(wanted: &Wanted, own: &str) -> Parameters {
+    let mut all = std::collections::BTreeMap::new();
+    let mut own_values = Vec::new();
+    for item in &wanted.items {
+        match &item.key {
+            Key::Parameter(name) => _ = all.insert(name.clone(), item.value.clone()),
+            Key::MemberParameter { member, name } if member == own => {
+                own_values.push((name.clone(), item.value.clone()));
+            }
+            Key::MemberParameter { name, .. } => _ = all.entry(name.clone()).or_default(),
+            _ => {}
+        }
+    }
+    all.extend(own_values);
+    all.into_iter().collect()
+}
+
+/// A standby does not start with lower limits than its primary has.
+pub(super) fn raise_limits(parameters: &mut Parameters, primary: &Connection) -> Result<()> {
+    let limits = parameters.iter_mut();
+    for (name, value) in limits.filter(|(name, _)| preflight::LIMITS.contains(&name.as_str())) {
+        let sql = "SELECT greatest(current_setting($1)::bigint, $2::numeric)";
+        *value = primary.value(sql, &[&*name, &*value])?;
+    }
+    Ok(())
+}
+
+fn at(line: Option<usize>, message: &str) -> Error {
+    Error::new(format!("line {}: {message}", line.unwrap_or(1)))
+}
+
+/// Finds the slips that need no server to be found, before a group is founded with them.
+pub(super) fn check(wanted: &Wanted, roster: &Roster, programs: &Programs) -> Result<()> {
+    let founder = &roster.founder().name;
+    if let Some(database) = &wanted.layout.database {
+        parse_object_name(&database.value).map_err(|why| at(database.line, &why))?;
+    }
+    if is_reporting(wanted, founder) {
+        let line = wanted.line_of(&option_key(founder, "reporting"));
+        return Err(at(
+            line,
+            "the member that founds the group cannot be a reporting standby",
+        )
+        .hint("Give it a name that does not sort first."));
+    }
+    let items = Wanted {
+        items: wanted.items.clone(),
+        ..Wanted::default()
+    };
+    plan::plan(&Document::default(), &items).map_err(|problem| at(problem.line, &problem.message))?;
+    for (line, rule) in wanted.rules.iter().flatten() {
+        rule.checked().map_err(|why| at(*line, &why))?;
+    }
+    for item in &wanted.items {
+        let (Key::Parameter(name) | Key::MemberParameter { name, .. }) = &item.key else {
+            continue;
+        };
+        let is_fixed = [
+            "port",
+            "data_directory",
+            "config_file",
+            "hba_file",
+            "ha.node_name",
+            "ha.state_directory",
+        ];
+        if is_fixed.contains(&name.as_str())
+            || name.starts_with("include")
+            || parameter::excluded(name) == Some(parameter::Excluded::Owned)
+        {
+            return Err(at(
+                item.line,
+                &format!("cannot set parameter \"{name}\", because pg_ha sets it"),
+            ));
+        }
+        // Another member's value may name a locale that only its host has.
+        if matches!(&item.key, Key::MemberParameter { member, .. } if *member != roster.own.name) {
+            continue;
+        }
+        let mut setting = Settings::default();
+        setting.set(name, item.value.as_deref().unwrap_or_default());
+        preflight::try_settings(programs, &setting).map_err(|error| {
+            at(item.line, &format!("invalid parameter \"{name}\""))
+                .detail(error.detail.unwrap_or(error.message))
+        })?;
+    }
+    Ok(())
+}
+
+/// Fails unless the file's backup location is there and unused. A lost group must not be replaced by an empty one.
+pub(super) fn require_unused_backups(wanted: &Wanted, programs: &Programs) -> Result<()> {
+    let Some(location) = value(wanted, &location_key()) else {
+        return Ok(());
+    };
+    let driver = value(wanted, &Key::Backup("driver".to_owned())).unwrap_or("directory");
+    let path = std::path::Path::new(location);
+    if driver == "directory" && !(path.is_absolute() && path.is_dir() && machine::is_writable(path)) {
+        let message =
+            format!("backup location \"{location}\" is not a directory that this user can write to");
+        return Err(at(wanted.line_of(&location_key()), &message)
+            .detail("It may hold the backups of a lost group, so no new one is founded without it.")
+            .hint("Create or mount it on every member, writable by the server's user."));
+    }
+    let mut command = backup_program::of(programs);
+    let answer = programs::run(command.args(["is-used", "--", driver, location]));
+    let answer = answer.map_err(|error| error.detail.unwrap_or(error.message));
+    if answer.context(|| format!("could not read backup location \"{location}\""))? == "false" {
+        return Ok(());
+    }
+    Err(Error::new("cannot found a group, because the backup location belongs to another")
+        .detail(format!("No member has data, and \"{location}\" is not empty."))
+        .hint(
+            "To get that group back, use \"pg_ha restore\": with --group while members of it run, else with --name. For a \
+             new, empty group, name another location.",
+        ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::configuration::file;
+
+    #[test]
+    fn a_member_starts_with_its_own_parameters_and_none_of_another() {
+        let text = "[members.a.parameters]\nwork_mem = '1MB'\njit = 'off'\n[parameters]\nwork_mem = '2MB'";
+        let of = |member| format!("{:?}", parameters(&file::parse(text).unwrap(), member));
+        assert_eq!(of("a"), r#"[("jit", Some("off")), ("work_mem", Some("1MB"))]"#);
+        assert_eq!(of("b"), r#"[("jit", None), ("work_mem", Some("2MB"))]"#);
+    }
+}
