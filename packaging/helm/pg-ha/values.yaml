@@ -38,6 +38,10 @@ initScripts: {}
 # PostgreSQL's settings. A change restarts the members, one at a time.
 settings: {}
 
+# The group's configuration as TOML, as with --set-file config=group.toml. It cannot have hosts or the database, nor what
+# another value sets. Running members apply a change.
+config: ""
+
 # RollingUpdate: an upgrade restarts the members. OnDelete: you delete their pods, as for a repair.
 updateStrategy: RollingUpdate
 

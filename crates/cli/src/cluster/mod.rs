@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod access_rules;
+pub(crate) mod applied_files;
 pub(crate) mod binding;
 pub(crate) mod certificates;
 pub(crate) mod citus;

@@ -42,7 +42,8 @@ fn former_networks(member: &Member, record: &Record) -> Option<Vec<Network>> {
     let former = recorded
         .as_ref()
         .map(|list| list.split(", ").flat_map(Network::parse).collect());
-    (recorded != declared(member)).then(|| former.unwrap_or_else(member::all_networks))
+    let has_changed = recorded != declared(member) && !member.has_in_file("PG_HA_ALLOW");
+    has_changed.then(|| former.unwrap_or_else(member::all_networks))
 }
 
 /// Prepares the file for a start. A group that has rules gets new networks only once the server runs, and until then the

@@ -93,6 +93,11 @@ fn configure(connection: &Connection, backups: &Backups) -> Result<()> {
     Ok(())
 }
 
+/// Leaves the backups to a document, so that they do not end with the variables.
+pub(super) fn forget(record: &Record) -> Result<()> {
+    record.set(LOCATION, None)
+}
+
 /// Ends the backups that the variables have set up, but none that were configured in SQL.
 fn turn_off(record: &Record, connection: &Connection, is_primary: bool) -> Result<()> {
     let Some(location) = record.get(LOCATION) else {

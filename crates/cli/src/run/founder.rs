@@ -17,8 +17,9 @@ use super::{access, certificate, logins, private_server};
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::roles;
 use crate::host::directory::{self, NewDirectory};
-use crate::host::programs;
 use crate::host::server::Server;
+use crate::host::{programs, settings};
+use crate::setup::document;
 use crate::terminal::error::{Context, Error, Result};
 
 const PSQL: &str = "psql --no-psqlrc --no-password --set ON_ERROR_STOP=1";
@@ -107,6 +108,10 @@ fn create_data_directory(member: &Member, volume: &Volume) -> Result<()> {
     initdb.arg(format!("--username={}", member.superuser.name));
     initdb.args(&member.initdb_arguments);
     programs::run(initdb.arg("-D").arg(&server.data_directory))?;
+    if let Some(file) = &member.file {
+        let parameters = document::parameters(&file.wanted, &member.name);
+        settings::change_auto_conf(&server.data_directory, &parameters)?;
+    }
     directory::edit_file(&server.data_directory.join("pg_hba.conf"), |text| {
         text.to_owned()
             + &member

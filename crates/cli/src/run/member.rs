@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pg_ha_model::Conninfo;
 
+use super::document::ConfigFile;
 use crate::cluster::connection;
 use crate::cluster::connection::{Connection, INVALID_PASSWORD};
 use crate::cluster::session::Session;
@@ -173,6 +174,7 @@ pub(super) struct Member {
     pub(super) stop_delay: Duration,
     pub(super) stop_timeout: Duration,
     pub(super) bindir: Option<PathBuf>,
+    pub(super) file: Option<ConfigFile>,
 }
 
 impl Member {
@@ -188,6 +190,13 @@ impl Member {
     /// The networks that may log in.
     pub(super) fn networks(&self) -> Vec<Network> {
         self.allowed.clone().unwrap_or_else(all_networks)
+    }
+
+    /// Whether its document takes the place of this variable.
+    pub(super) fn has_in_file(&self, variable: &str) -> bool {
+        self.file
+            .as_ref()
+            .is_some_and(|file| file.variables.contains_key(variable))
     }
 
     pub(super) fn loads_citus(&self) -> bool {

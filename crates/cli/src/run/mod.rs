@@ -8,6 +8,7 @@ mod children;
 mod command;
 mod configuration;
 mod copy;
+mod document;
 mod founder;
 mod log;
 mod logins;
@@ -55,12 +56,24 @@ use crate::terminal::interrupt;
 /// Runs the member until it is stopped. Returns false if `--check` finds it not ready.
 pub(crate) fn run(options: &RunOptions) -> Result<bool> {
     command::exec_unless_server(&options.command)?;
-    let input = Input {
+    let host_name = nix::unistd::gethostname().unwrap_or_default();
+    let host_name = host_name.to_string_lossy();
+    let given = Input {
         options,
         environment: &|name| std::env::var(name).ok(),
     };
-    let host_name = nix::unistd::gethostname().unwrap_or_default();
-    let host_name = host_name.to_string_lossy();
+    // A slip in a file that was edited since the start must not fail the health check.
+    let file = given
+        .config_file(&host_name)
+        .or_else(|error| options.check.then_some(None).ok_or(error))?;
+    let supplied = file
+        .as_ref()
+        .map(|file| file.variables.clone())
+        .unwrap_or_default();
+    let input = Input {
+        options,
+        environment: &|name| supplied.get(name).cloned().or_else(|| std::env::var(name).ok()),
+    };
     if options.prune {
         return prune::run(&input.superuser()?, &input.peers()?, input.leaving()?.as_deref()).map(|()| true);
     }
@@ -70,7 +83,12 @@ pub(crate) fn run(options: &RunOptions) -> Result<bool> {
     if options.check {
         return check(&input.local_address()?);
     }
-    let member = Arc::new(input.member(&host_name)?);
+    file.iter()
+        .try_for_each(document::ConfigFile::require_own_member)?;
+    let member = Arc::new(Member {
+        file,
+        ..input.member(&host_name)?
+    });
     machine::refuse_root()
         .map_err(|error| error.hint("Run the container as another user, such as the image's own."))?;
     let run_directory = volume::run_directory(&member)?;

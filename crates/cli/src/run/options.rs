@@ -8,6 +8,7 @@ use pg_ha_join::terms::{LEVELS, UNLOGGED_CHOICES};
 use pg_ha_model::conninfo::pasted::{self, Bare};
 use pg_ha_model::conninfo::{Conninfo, Protection};
 
+use super::document::{self, ConfigFile};
 use super::member::{
     self, Address, Backups, Founding, LONE_HOST, Login, Member, Restore, Role, list, parse_port,
 };
@@ -32,6 +33,9 @@ pub(crate) struct RunOptions {
     /// Name of the node [env: PG_HA_NAME] [default: the host name up to its first dot]
     #[arg(long)]
     name: Option<String>,
+    /// The group's configuration, as "pg_ha config show" prints it [env: PG_HA_CONFIG]
+    #[arg(long, value_name = "FILE")]
+    config: Option<String>,
     /// HOST[:PORT] of all members, separated by commas; the first founds the group [env: PG_HA_PEERS]
     #[arg(long, value_name = "LIST")]
     peers: Option<String>,
@@ -174,6 +178,40 @@ impl Input<'_> {
             (None, Some(path)) => member::read_value(Path::new(&path))
                 .context(|| format!("could not read {name}_FILE \"{path}\"")),
         }
+    }
+
+    /// The document, if one is named. Fails if an option or a variable says what it says.
+    pub(super) fn config_file(&self, host_name: &str) -> Result<Option<ConfigFile>> {
+        let options = self.options;
+        let Some(path) = self.text(&options.config, document::VARIABLE) else {
+            return Ok(None);
+        };
+        let name = self.text(&options.name, "PG_HA_NAME");
+        let file = ConfigFile::open(&path, name.as_deref().unwrap_or(first_label(host_name)))?;
+        let database_file = self.variable("POSTGRES_DB_FILE");
+        for (option, variable) in [
+            (&database_file, "POSTGRES_DB"),
+            (&options.peers, "PG_HA_PEERS"),
+            (&options.host, "PG_HA_HOST"),
+            (&options.port, "PG_HA_PORT"),
+            (&options.role, "PG_HA_ROLE"),
+            (&options.region, "PG_HA_REGION"),
+            (&options.allow, "PG_HA_ALLOW"),
+            (&options.failover_scope, "PG_HA_FAILOVER_SCOPE"),
+            (&options.sync_region, "PG_HA_SYNC_REGION"),
+            (&options.backup_to, "PG_HA_BACKUP_TO"),
+            (&options.backup_driver, "PG_HA_BACKUP_DRIVER"),
+            (&options.backup_schedule, "PG_HA_BACKUP_SCHEDULE"),
+            (&options.backup_retention, "PG_HA_BACKUP_RETENTION"),
+        ] {
+            if file.variables.contains_key(variable) && self.text(option, variable).is_some() {
+                return Err(
+                    Error::new(format!("both {variable} and {} say the same", document::VARIABLE))
+                        .hint(format!("Take it out of the environment, or out of \"{path}\".")),
+                );
+            }
+        }
+        Ok(Some(file))
     }
 
     fn object_name(&self, variable: &str, default: &str) -> Result<String> {
@@ -532,6 +570,7 @@ impl Input<'_> {
             stop_timeout: seconds(&options.stop_timeout, "PG_HA_STOP_TIMEOUT", 20)?,
             bindir: self.text(&options.bindir, "PG_HA_BINDIR").map(PathBuf::from),
             superuser,
+            file: None,
         };
         check_standby_of(&member)?;
         refuse_combinations(&member).map(|()| member)

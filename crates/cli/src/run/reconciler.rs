@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::backups::BackupTask;
+use super::backups::{self, BackupTask};
+use super::document::{self, DocumentTask};
 use super::log::{self, log};
 use super::logins::{self, LoginTask};
 use super::member::{Member, Role};
@@ -38,6 +39,7 @@ pub(super) fn start(member: &Arc<Member>, volume: &Volume) {
         superuser: LoginTask::default(),
         owner: LoginTask::default(),
         backups: BackupTask::default(),
+        document: DocumentTask::default(),
         settled: BTreeSet::new(),
         failures: BTreeMap::new(),
         reported: BTreeSet::new(),
@@ -54,6 +56,7 @@ struct Reconciler {
     superuser: LoginTask,
     owner: LoginTask,
     backups: BackupTask,
+    document: DocumentTask,
     /// The variables that need no further look until the next start.
     settled: BTreeSet<&'static str>,
     /// The variables that were not in effect in the last round.
@@ -88,7 +91,7 @@ impl Reconciler {
             .step(member, &member.superuser, record, own, is_primary || is_witness);
         let mut results = vec![("POSTGRES_PASSWORD", password)];
         let mut once = |variable, step: &dyn Fn() -> Result<()>| {
-            if !self.settled.contains(variable) {
+            if !self.settled.contains(variable) && !(is_groups(variable) && member.has_in_file(variable)) {
                 let result = step();
                 self.settled.extend(result.is_ok().then_some(variable));
                 results.push((variable, result));
@@ -111,10 +114,20 @@ impl Reconciler {
         once("PG_HA_PEERS", &|| notices::unlisted_members(member, own));
         if !is_witness {
             once("POSTGRES_DB", &|| require_database(member, own));
-            let backups = self
+        }
+        if member.has_in_file("PG_HA_BACKUP_TO") {
+            results.push(("PG_HA_BACKUP_TO", backups::forget(record)));
+        } else if !is_witness {
+            let outcome = self
                 .backups
                 .step(member.backups.as_ref(), record, own, is_primary);
-            results.push(("PG_HA_BACKUP_TO", backups));
+            results.push(("PG_HA_BACKUP_TO", outcome));
+        }
+        if let Some(file) = member.file.as_ref().filter(|_| !is_witness) {
+            results.push((
+                document::VARIABLE,
+                self.document.step(file, record, || primary(member)),
+            ));
         }
         if let Some(owner) = member.owner.as_ref().filter(|_| !is_witness) {
             results.push((
@@ -151,6 +164,11 @@ impl Reconciler {
         (self.failures, self.reported) = (failures, warnings);
         directory::edit_file(&self.file, |_| json!(findings).to_string())
     }
+}
+
+/// Whether a variable changes what the group stores, as a document's plan does.
+fn is_groups(variable: &str) -> bool {
+    variable == "PG_HA_REGION" || sites::SETTINGS.iter().any(|setting| setting.variable == variable)
 }
 
 /// A session with the group's primary. A new password may not be in effect yet.

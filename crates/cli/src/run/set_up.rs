@@ -12,6 +12,7 @@ use super::{certificate, configuration, copy, founder, notices, record, remains,
 use crate::cluster::certificates::{self, CertificateKind};
 use crate::host::{container, machine, password};
 use crate::setup::decision::{self, Answer, Decision, PeerState, Stage};
+use crate::setup::document;
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output;
 
@@ -179,6 +180,11 @@ fn found_on_empty_volumes(member: &Member, volume: &Volume, own: &PeerState, ans
             return Decision::Refuse(error);
         }
     }
+    if let Some(file) = &member.file
+        && let Err(error) = document::check(&file.wanted, &member.name, &member.name, &volume.programs)
+    {
+        return Decision::Refuse(error.within(super::document::VARIABLE));
+    }
     if let Some(backups) = &member.backups {
         match remains::in_backups(volume, backups) {
             Ok(false) => {}
@@ -267,12 +273,11 @@ fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result
         format!("--port={}", member.address.port),
     ]);
     command.args(member.region.iter().map(|region| format!("--region={region}")));
-    command.args(
-        member
-            .networks()
-            .iter()
-            .map(|network| format!("--allow={network}")),
-    );
+    // A document's rules admit a follower, and nobody else with it.
+    if primary.is_none() || !member.has_in_file("PG_HA_ALLOW") {
+        let networks = member.networks();
+        command.args(networks.iter().map(|network| format!("--allow={network}")));
+    }
     let mut settings = configuration::settings(member, &volume.sockets());
     // That group would refuse another certificate. The member changes to its own afterwards, as a running one does.
     if member.settings.names().any(certificate::replaces_managed)

@@ -9,6 +9,7 @@ pub(crate) mod backups;
 pub(crate) mod checksums;
 pub(crate) mod decision;
 pub(crate) mod destination;
+pub(crate) mod document;
 pub(crate) mod failover_only;
 pub(crate) mod from_backup;
 pub(crate) mod join;

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use pg_ha_config::document::Key;
-use pg_ha_config::plan::{Item, Wanted};
-
 use super::job::Job;
-use super::{history, record};
+use super::record;
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
-use crate::cluster::{configuration, operations, primary};
+use crate::cluster::{applied_files, configuration, operations, primary};
+use crate::setup::document;
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output;
 use crate::terminal::poll::Poll;
@@ -36,7 +34,7 @@ pub(super) fn take_turn(
     let lock = match purpose {
         Purpose::SetUp => "pg_try_advisory_lock_shared(hashtext('pg_ha up'), 1)",
         Purpose::Restart => "pg_try_advisory_lock(hashtext('pg_ha up'), 1)",
-        Purpose::Apply => "pg_try_advisory_lock(hashtext('pg_ha up'), 0)",
+        Purpose::Apply => applied_files::TRY_LOCK,
     };
     let sql = &format!(
         "SELECT WHERE CASE WHEN EXISTS (SELECT FROM ha.status_restart WHERE state IN ('waiting', 'restarting')) \
@@ -94,9 +92,9 @@ pub(super) fn apply(job: &Job<'_>, is_new_member: bool) -> Result<bool> {
         configuration::carry_out(primary, &plan)?;
     }
     if is_new_member {
-        store_parameters(primary, &job.wanted)?;
+        document::store_parameters(primary, &job.wanted)?;
     }
-    history::record(primary, &job.digest)?;
+    applied_files::record(primary, &job.digest)?;
     job.record.set(record::SEEN, &job.digest)?;
     // A group of one that has just started has these values.
     let has_started_with_them = is_new_member && session.members().count() == 1;
@@ -104,17 +102,6 @@ pub(super) fn apply(job: &Job<'_>, is_new_member: bool) -> Result<bool> {
         Poll::within(REPORT_TIMEOUT).until(|| Ok(are_all_pending(primary)?.then_some(())))?;
     }
     Ok(!plan.is_empty())
-}
-
-/// Makes the parameters with which a new member has started the group's. For a file's plan they are in effect already, and
-/// would stay the member's own.
-fn store_parameters(primary: &Connection, file: &Wanted) -> Result<()> {
-    let mut values = Wanted::default();
-    let is_parameter = |item: &&Item| matches!(item.key, Key::Parameter(_) | Key::MemberParameter { .. });
-    values
-        .items
-        .extend(file.items.iter().filter(is_parameter).cloned());
-    configuration::carry_out(primary, &configuration::plan(primary, &values)?)
 }
 
 /// With `--restart`, restarts the members that need it; else names them. Returns whether it has restarted any, or in a dry

@@ -6,13 +6,15 @@ use std::time::Duration;
 use pg_ha_config::plan::{Plan, Wanted};
 
 use super::decision::Roster;
+use super::peers;
 use super::place::Place;
 use super::record::{self, Record};
-use super::{history, peers, values};
+use crate::cluster::applied_files;
 use crate::cluster::connection;
 use crate::cluster::local_login::LocalLogin;
 use crate::cluster::session::Session;
 use crate::host::systemd::split::UserOption;
+use crate::setup::document;
 use crate::setup::options::{MemberOptions, ServerOptions};
 use crate::terminal::error::Cause::{NotAdmitted, PasswordNeeded, Rejected, Unbound};
 use crate::terminal::error::{Error, Result};
@@ -84,7 +86,7 @@ impl Job<'_> {
     /// The options that name this host's server to the other subcommands.
     pub(super) fn server_options(&self) -> ServerOptions {
         let own = &self.roster.own;
-        let region = values::option(&self.wanted, &own.name, "region");
+        let region = document::option(&self.wanted, &own.name, "region");
         ServerOptions {
             data_directory: self.place.path.clone(),
             name: own.name.clone(),
@@ -102,7 +104,7 @@ impl Job<'_> {
 
     pub(super) fn refuse_old_file(&self, primary: &Session) -> Result<()> {
         let seen: Option<String> = self.record.get(record::SEEN)?;
-        history::refuse_old(&primary.connection, &self.digest, seen.as_deref())
+        applied_files::refuse_old(&primary.connection, &self.digest, seen.as_deref())
     }
 
     fn local_session(&self) -> Result<Session> {

@@ -3,14 +3,12 @@
 
 mod apply;
 mod decision;
-mod history;
 mod job;
 mod peers;
 mod place;
 mod question;
 mod record;
 mod set_up;
-mod values;
 
 use std::path::Path;
 
@@ -22,6 +20,7 @@ pub(crate) use self::job::{Steps, UpOptions};
 use self::place::Place;
 use self::record::Record;
 use crate::cluster::session::Session;
+use crate::cluster::{applied_files, superuser};
 use crate::host::systemd::split;
 use crate::host::{machine, password, service};
 use crate::terminal::error::{Context, Error, Result};
@@ -37,7 +36,7 @@ pub(crate) fn run(wanted: Wanted, options: &UpOptions, steps: &Steps) -> Result<
     let job = Job {
         options,
         steps,
-        digest: history::digest_of(&wanted),
+        digest: applied_files::digest_of(&wanted),
         wanted: Wanted {
             prunes: options.prune,
             ..wanted
@@ -107,9 +106,9 @@ pub(crate) fn note_applied(wanted: &Wanted, session: impl Fn() -> Result<Session
     let primary = session()?.into_primary()?.connection;
     // An operator may change the configuration without being a superuser, but not the catalog.
     let is_superuser = primary.exists("SELECT WHERE current_setting('is_superuser')::boolean", &[])?;
-    if !is_superuser || !history::is_kept(&primary)? {
+    if !is_superuser || !applied_files::is_kept(&primary)? {
         return Ok(());
     }
-    crate::cluster::superuser::require(&primary)?;
-    history::record(&primary, &history::digest_of(wanted))
+    superuser::require(&primary)?;
+    applied_files::record(&primary, &applied_files::digest_of(wanted))
 }

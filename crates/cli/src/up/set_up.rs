@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use super::apply::{self, Purpose};
 use super::decision::{self, Data, Founder, Host, SetUp};
 use super::job::Job;
-use super::{peers, place, record, values};
+use super::{peers, place, record};
 use crate::cluster::configuration;
 use crate::cluster::session::Session;
 use crate::host::{password, service};
 use crate::setup::address::Address;
 use crate::setup::decision::{Decision, Stage, reports};
 use crate::setup::destination::Destination;
+use crate::setup::document;
 use crate::setup::member;
 use crate::setup::options::{MemberOptions, ServerOptions};
 use crate::setup::roll_call::Listener;
@@ -89,7 +90,7 @@ fn resume(job: &Job<'_>, unfinished: Option<SetUp>) -> Result<bool> {
         job.refuse_old_file(&primary)?;
     }
     if unfinished == Some(SetUp::Founding) {
-        (job.steps.init)(options, values::database(&job.wanted), job.password.clone())?;
+        (job.steps.init)(options, document::database(&job.wanted), job.password.clone())?;
     } else {
         if is_down {
             options.step("start the server", || service::start(server))?;
@@ -137,7 +138,12 @@ fn wait(job: &Job<'_>, at_start: &Host, password: &str) -> Result<Option<Address
             ..at_start.clone()
         };
         if !has_group && !std::mem::replace(&mut is_checked, true) {
-            values::check(&job.wanted, roster, &job.place.programs)?;
+            document::check(
+                &job.wanted,
+                &roster.founder().name,
+                &roster.own.name,
+                &job.place.programs,
+            )?;
         }
         if !has_group && !job.options.dry_run && decision::asks(&host, roster) {
             answers = peers::ask(roster, &keys, &own_token(job)?, &answers);
@@ -221,7 +227,7 @@ fn end(job: &Job<'_>) -> Result<()> {
 
 fn found(job: &Job<'_>, host: &Host) -> Result<()> {
     let wanted = &job.wanted;
-    values::require_unused_backups(wanted, &job.place.programs)?;
+    document::require_unused_backups(wanted, &job.place.programs)?;
     if job.options.dry_run {
         say!("would found the group, if all other hosts answer that they are empty");
     }
@@ -236,11 +242,11 @@ fn found(job: &Job<'_>, host: &Host) -> Result<()> {
             .clone()
             .map(|it| it.value)
             .unwrap_or_default(),
-        settings: Vec::from_iter(values::implies_archive_mode(wanted).then_some(archive_mode)),
-        parameters: values::parameters(wanted, &job.roster.own.name),
+        settings: Vec::from_iter(document::implies_archive_mode(wanted).then_some(archive_mode)),
+        parameters: document::parameters(wanted, &job.roster.own.name),
         ..job.server_options()
     };
-    (job.steps.init)(options, values::database(wanted), job.password.clone())?;
+    (job.steps.init)(options, document::database(wanted), job.password.clone())?;
     end(job)
 }
 
@@ -258,8 +264,8 @@ fn follow(job: &Job<'_>, host: &Host, member: &Address, password: &str) -> Resul
     }
     let mut server = job.server_options();
     if !own.is_witness {
-        server.parameters = values::parameters(&job.wanted, &own.name);
-        values::raise_limits(&mut server.parameters, &primary.connection)?;
+        server.parameters = document::parameters(&job.wanted, &own.name);
+        document::raise_limits(&mut server.parameters, &primary.connection)?;
     }
     if !begin(job, host, SetUp::Following)? {
         return Ok(());
@@ -271,8 +277,8 @@ fn follow(job: &Job<'_>, host: &Host, member: &Address, password: &str) -> Resul
     if own.is_witness {
         (job.steps.witness)(&options)?;
     } else {
-        let priority = values::option(&job.wanted, &own.name, "priority").and_then(|it| it.parse().ok());
-        let is_reporting = values::is_reporting(&job.wanted, &own.name);
+        let priority = document::option(&job.wanted, &own.name, "priority").and_then(|it| it.parse().ok());
+        let is_reporting = document::is_reporting(&job.wanted, &own.name);
         (job.steps.standby)(options, priority, is_reporting, job.options.yes)?;
     }
     end(job)

@@ -45,6 +45,7 @@
 {{- $sharding := $values.sharding -}}
 {{- $account := $values.serviceAccount -}}
 {{- $owner := and $hasData $values.owner.name -}}
+{{- $config := and $hasData (not (empty $values.config)) -}}
 {{- $region := $values.region -}}
 {{- if and $values.standbyOf (not $region) (not $values.regionFrom) -}}
 {{- $region = $release -}}
@@ -117,6 +118,7 @@ spec:
         {{- $variables := dict
           "PG_HA_ROLE" .role
           "PG_HA_SETTINGS" (include "pg-ha.settings" (dict "root" $root "hasData" $hasData))
+          "PG_HA_CONFIG" ($config | ternary "/etc/pg-ha/config/group.toml" "")
           "PG_HA_REGION" $region
           "PG_HA_STANDBY_OF" $values.standbyOf
           "PG_HA_FAILOVER_SCOPE" ($hasData | ternary $values.failoverScope "")
@@ -185,6 +187,9 @@ spec:
         {{- if $hasData }}
         - {name: init, mountPath: /docker-entrypoint-initdb.d, readOnly: true}
         {{- end }}
+        {{- if $config }}
+        - {name: config, mountPath: /etc/pg-ha/config, readOnly: true}
+        {{- end }}
         {{- if $owner }}
         - {name: owner, mountPath: /etc/pg-ha/owner, readOnly: true}
         {{- end }}
@@ -210,6 +215,10 @@ spec:
     {{- if $hasData }}
     - name: init
       configMap: {name: {{ $release }}-init, optional: true}
+    {{- end }}
+    {{- if $config }}
+    - name: config
+      secret: {secretName: {{ $release }}-config, defaultMode: 0440}
     {{- end }}
     {{- if $owner }}
     - name: owner

@@ -4,6 +4,7 @@
 mod changes;
 mod containers;
 mod copies;
+mod document;
 mod founding;
 mod sites;
 
@@ -83,6 +84,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::new("command_run_passwords", "a new password or owner is ignored, or a member with the old one undoes it", changes::passwords).weight(2).full_only(),
     Scenario::new("routine_rotated_password", "a removed member that returns on its old volume after a change of passwords never gets ready", changes::rotated).weight(2).full_only(),
     Scenario::new("command_run_variables", "a variable that is set, changed or taken out has no effect, and nothing says so", changes::variables).weight(2).full_only(),
+    Scenario::new("command_run_document", "a container's file is ignored, contradicts a variable in silence, or undoes a newer one", document::file).weight(2).full_only(),
     Scenario::new("command_run_certificate", "one's own certificate stops failover half way, or its renewal is reported but not served", changes::certificate).needs(&[Need::Openssl]).weight(2).full_only(),
     Scenario::new("command_run_restart_check", "a rolling restart that costs the majority is allowed, or one that repairs the group is not", changes::restart_check).weight(2).full_only(),
     Scenario::new("command_run_point_in_time", "a new group cannot start from a backup, or has the wrong rows or passwords", founding::point_in_time).full_only(),

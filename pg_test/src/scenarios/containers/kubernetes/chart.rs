@@ -144,6 +144,14 @@ const EFFECTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("members=2", &["maxUnavailable: 0"]),
+    (
+        r#"config="parameters.jit = false""#,
+        &[
+            "name: PG_HA_CONFIG",
+            "secretName: db-config",
+            "group.toml: \"cGFyYW1ldGVycy5qaXQgPSBmYWxzZQ==\"",
+        ],
+    ),
     ("members=1,witness.enabled=true", &["maxUnavailable: 0"]),
     (
         "members=2,witness.enabled=true",

@@ -1,22 +1,22 @@
-//! The values of the file that a member needs before its group can be asked for a plan.
+//! The values of a document that a member needs before its group can be asked for a plan.
 
 use pg_ha_config::document::{Document, Key};
-use pg_ha_config::plan::{self, Wanted, location_key};
+use pg_ha_config::plan::{self, Item, Wanted, location_key};
 use pg_ha_model::parameter;
 
-use super::decision::Roster;
+use super::options::parse_object_name;
+use super::preflight;
+use crate::cluster::configuration;
 use crate::cluster::connection::Connection;
 use crate::host::programs::{self, Programs};
 use crate::host::settings::Settings;
 use crate::host::{backup_program, machine};
-use crate::setup::options::parse_object_name;
-use crate::setup::preflight;
 use crate::terminal::error::{Context, Error, Result};
 
 /// A new server's lines of `postgresql.auto.conf`. A name without a value has none.
-pub(super) type Parameters = Vec<(String, Option<String>)>;
+pub(crate) type Parameters = Vec<(String, Option<String>)>;
 
-fn value<'a>(wanted: &'a Wanted, key: &Key) -> Option<&'a str> {
+pub(crate) fn value<'a>(wanted: &'a Wanted, key: &Key) -> Option<&'a str> {
     let item = wanted.items.iter().find(|item| item.key == *key)?;
     item.value.as_deref().map(str::trim)
 }
@@ -28,26 +28,35 @@ fn option_key(member: &str, option: &str) -> Key {
     }
 }
 
-pub(super) fn option<'a>(wanted: &'a Wanted, member: &str, name: &str) -> Option<&'a str> {
+pub(crate) fn option<'a>(wanted: &'a Wanted, member: &str, name: &str) -> Option<&'a str> {
     value(wanted, &option_key(member, name))
 }
 
-pub(super) fn is_reporting(wanted: &Wanted, member: &str) -> bool {
+pub(crate) fn is_reporting(wanted: &Wanted, member: &str) -> bool {
     option(wanted, member, "reporting").and_then(pg_ha_config::value::boolean) == Some(true)
 }
 
-pub(super) fn database(wanted: &Wanted) -> &str {
+pub(crate) fn database(wanted: &Wanted) -> &str {
     wanted.layout.database.as_ref().map_or("postgres", |it| &it.value)
 }
 
+/// The backups' location, if their driver is `directory`.
+pub(crate) fn backup_directory(wanted: &Wanted) -> Option<&str> {
+    value(wanted, &location_key()).filter(|_| backup_driver(wanted) == "directory")
+}
+
+fn backup_driver(wanted: &Wanted) -> &str {
+    value(wanted, &Key::Backup("driver".to_owned())).unwrap_or("directory")
+}
+
 /// Whether the backups need `archive_mode`, and the file leaves it to them.
-pub(super) fn implies_archive_mode(wanted: &Wanted) -> bool {
+pub(crate) fn implies_archive_mode(wanted: &Wanted) -> bool {
     let mode = Key::Parameter("archive_mode".to_owned());
     value(wanted, &location_key()).is_some() && value(wanted, &mode).is_none()
 }
 
 /// The parameters with which a member with data starts. It has none of another member's own.
-pub(super) fn parameters(wanted: &Wanted, own: &str) -> Parameters {
+pub(crate) fn parameters(wanted: &Wanted, own: &str) -> Parameters {
     let mut all = std::collections::BTreeMap::new();
     let mut own_values = Vec::new();
     for item in &wanted.items {
@@ -64,8 +73,19 @@ pub(super) fn parameters(wanted: &Wanted, own: &str) -> Parameters {
     all.into_iter().collect()
 }
 
+/// Makes the parameters with which a new member has started the group's. For a file's plan they are in effect already, and
+/// would stay the member's own.
+pub(crate) fn store_parameters(primary: &Connection, file: &Wanted) -> Result<()> {
+    let mut values = Wanted::default();
+    let is_parameter = |item: &&Item| matches!(item.key, Key::Parameter(_) | Key::MemberParameter { .. });
+    values
+        .items
+        .extend(file.items.iter().filter(is_parameter).cloned());
+    configuration::carry_out(primary, &configuration::plan(primary, &values)?)
+}
+
 /// A standby does not start with lower limits than its primary has.
-pub(super) fn raise_limits(parameters: &mut Parameters, primary: &Connection) -> Result<()> {
+pub(crate) fn raise_limits(parameters: &mut Parameters, primary: &Connection) -> Result<()> {
     let limits = parameters.iter_mut();
     for (name, value) in limits.filter(|(name, _)| preflight::LIMITS.contains(&name.as_str())) {
         let sql = "SELECT greatest(current_setting($1)::bigint, $2::numeric)";
@@ -79,8 +99,7 @@ fn at(line: Option<usize>, message: &str) -> Error {
 }
 
 /// Finds the slips that need no server to be found, before a group is founded with them.
-pub(super) fn check(wanted: &Wanted, roster: &Roster, programs: &Programs) -> Result<()> {
-    let founder = &roster.founder().name;
+pub(crate) fn check(wanted: &Wanted, founder: &str, own: &str, programs: &Programs) -> Result<()> {
     if let Some(database) = &wanted.layout.database {
         parse_object_name(&database.value).map_err(|why| at(database.line, &why))?;
     }
@@ -122,7 +141,7 @@ pub(super) fn check(wanted: &Wanted, roster: &Roster, programs: &Programs) -> Re
             ));
         }
         // Another member's value may name a locale that only its host has.
-        if matches!(&item.key, Key::MemberParameter { member, .. } if *member != roster.own.name) {
+        if matches!(&item.key, Key::MemberParameter { member, .. } if member != own) {
             continue;
         }
         let mut setting = Settings::default();
@@ -136,11 +155,11 @@ pub(super) fn check(wanted: &Wanted, roster: &Roster, programs: &Programs) -> Re
 }
 
 /// Fails unless the file's backup location is there and unused. A lost group must not be replaced by an empty one.
-pub(super) fn require_unused_backups(wanted: &Wanted, programs: &Programs) -> Result<()> {
+pub(crate) fn require_unused_backups(wanted: &Wanted, programs: &Programs) -> Result<()> {
     let Some(location) = value(wanted, &location_key()) else {
         return Ok(());
     };
-    let driver = value(wanted, &Key::Backup("driver".to_owned())).unwrap_or("directory");
+    let driver = backup_driver(wanted);
     let path = std::path::Path::new(location);
     if driver == "directory" && !(path.is_absolute() && path.is_dir() && machine::is_writable(path)) {
         let message =

@@ -4,14 +4,16 @@ use data_encoding::HEXLOWER;
 use pg_ha_config::plan::Wanted;
 use ring::digest::{SHA256, digest};
 
-use crate::cluster::connection::Connection;
-use crate::cluster::release;
+use super::connection::Connection;
+use super::release;
 use crate::terminal::error::{Error, Result};
 
 const KEPT: &str = "32";
+/// Takes the lock on the primary under which a file is applied, until the session ends.
+pub(crate) const TRY_LOCK: &str = "pg_try_advisory_lock(hashtext('pg_ha up'), 0)";
 
 /// The digest of a file's values. Comments, spelling and the order of keys do not count. Groups store it.
-pub(super) fn digest_of(wanted: &Wanted) -> String {
+pub(crate) fn digest_of(wanted: &Wanted) -> String {
     let layout = &wanted.layout;
     let items = wanted.items.iter();
     let mut lines =
@@ -34,7 +36,7 @@ pub(super) fn digest_of(wanted: &Wanted) -> String {
 }
 
 /// False on the catalog of `Release::PREVIOUS`.
-pub(super) fn is_kept(primary: &Connection) -> Result<bool> {
+pub(crate) fn is_kept(primary: &Connection) -> Result<bool> {
     release::stored_catalog_has(primary, "applied_files")
 }
 
@@ -44,7 +46,7 @@ fn is_old(newest_first: &[String], file: &str, seen: Option<&str>) -> bool {
     present != Some(file) && present != seen && newest_first.iter().any(|earlier| earlier == file)
 }
 
-pub(super) fn refuse_old(primary: &Connection, file: &str, seen: Option<&str>) -> Result<()> {
+pub(crate) fn refuse_old(primary: &Connection, file: &str, seen: Option<&str>) -> Result<()> {
     if !is_kept(primary)? {
         return Err(Error::new("the group's extension \"pg_ha\" is outdated")
             .hint("Upgrade all members, and run ALTER EXTENSION pg_ha UPDATE on the primary."));
@@ -58,10 +60,17 @@ pub(super) fn refuse_old(primary: &Connection, file: &str, seen: Option<&str>) -
         .hint("Give this host the present file. To go back to this one, run \"pg_ha config apply\" with it."))
 }
 
+/// The digest of the group's present file.
+pub(crate) fn present(primary: &Connection) -> Result<Option<String>> {
+    primary.value(
+        "SELECT digest FROM ha.applied_files ORDER BY number DESC LIMIT 1",
+        &[],
+    )
+}
+
 /// Makes a file the present one.
-pub(super) fn record(primary: &Connection, file: &str) -> Result<()> {
-    let is_present = "SELECT FROM ha.applied_files WHERE digest = $1 AND number = (SELECT max(number) FROM ha.applied_files)";
-    if primary.exists(is_present, &[&file])? {
+pub(crate) fn record(primary: &Connection, file: &str) -> Result<()> {
+    if present(primary)?.as_deref() == Some(file) {
         return Ok(());
     }
     let sql = "WITH next AS (SELECT coalesce(max(number), 0) + 1 AS number FROM ha.applied_files), \
