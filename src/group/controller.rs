@@ -169,7 +169,7 @@ struct Controller {
     boot_id: u64,
     monitor: impairment::Monitor,
     ports: port_probes::PortProbes,
-    roll_call: roll_call::RollCall,
+    roll_call: crate::node::peer::roll_call::RollCall,
     repairs: dsn::Repairs,
     parameters: parameters::ParameterTask,
     access: access::AccessTask,
@@ -242,7 +242,7 @@ impl Controller {
             boot_id: run_id::new_boot_id(),
             monitor: impairment::Monitor::default(),
             ports: port_probes::PortProbes::default(),
-            roll_call: roll_call::RollCall::default(),
+            roll_call: Default::default(),
             repairs: dsn::Repairs::load(),
             parameters: parameters::ParameterTask::default(),
             access: access::AccessTask::default(),
@@ -579,7 +579,7 @@ impl Controller {
         self.finish_promotion();
         self.blocked_replay.step(&self.view);
         self.streams.step(&self.view);
-        self.roll_call.step(&self.view, &self.peers);
+        roll_call::step(&mut self.roll_call, &self.view, &self.peers);
         let port_probes = self.ports.step(&self.view, &self.peers);
         self.observer.port_probes = port_probes
             .iter()

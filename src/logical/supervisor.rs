@@ -9,6 +9,7 @@
 //! It blocks only on its latch and on catalog locks. When the node is dropped it exits, since a worker cannot leave a
 //! database otherwise. If it crashes, the server restarts everything; it holds no state that must survive.
 
+mod absent_groups;
 mod announce_members;
 mod chores;
 pub(crate) mod cleanup_worker;
@@ -158,6 +159,7 @@ pub(crate) fn run() {
     let mut comparisons = compare_launcher::CompareLauncher::default();
     let mut deadlocks = freeze_deadlocks::DeadlockWatch::default();
     let mut jobs = job_launcher::JobLauncher::default();
+    let mut absent = absent_groups::AbsentGroups::default();
     let mut is_member = false;
     let mut dsns = member_dsns::MemberDsns::default();
     let mut flush = wal_flush::WalFlusher::new();
@@ -242,6 +244,7 @@ pub(crate) fn run() {
                 subscribers.maintain(),
                 dsns.maintain(current),
                 flush.maintain(),
+                absent.maintain(database, &identity, current, &planned, &supervised),
             ],
         };
         let next = others.into_iter().flatten().fold(next, Duration::min);

@@ -7,3 +7,5 @@
 pub const GREETING: &[u8] = b"E\0\0\0\x37SFATAL\0C57P03\0Mthe database system is starting up\0\0";
 /// What a member answers. Its own host and port follow, and then the end of the stream.
 pub const CALL: &str = "pg_ha member ";
+/// What a node of another group says in its place. A container ignores it, since it may be about to join that cluster again.
+pub const CALL_OF_OTHER_GROUP: &str = "pg_ha node ";

@@ -9,6 +9,7 @@ pub(crate) mod exchange;
 pub(crate) mod find_primary;
 pub(crate) mod groups;
 pub(crate) mod handshake;
+pub(crate) mod roll_call;
 
 use pg_ha_model::Conninfo;
 use pg_ha_model::conninfo::ConninfoError;

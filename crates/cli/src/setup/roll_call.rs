@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use pg_ha_model::roll_call::{CALL, GREETING};
+use pg_ha_model::roll_call::{CALL, CALL_OF_OTHER_GROUP, GREETING};
 
 use super::address::Address;
 use super::local::Local;
@@ -131,8 +131,8 @@ impl Listener {
         drop(self);
         hearing.caller().map_or(Ok(()), |caller| {
             Err(called_by(caller).hint(format!(
-                "To take its place in that group, run \"pg_ha standby\" with --from 'host={} port={}'. For a second, empty \
-                 cluster at this address, add --new-cluster.",
+                "To take its place, use \"pg_ha standby\" with --from 'host={} port={}', or \"pg_ha join\" if its whole group is \
+                 lost. For a second, empty cluster at this address, add --new-cluster.",
                 caller.host, caller.port
             )))
         })
@@ -207,7 +207,8 @@ fn greet(
     socket.write_all(GREETING)?;
     let mut dialog = Dialog::new(socket)?;
     let line = dialog.read()?;
-    match line.strip_prefix(CALL).map(|text| Address::parse(text, 5432)) {
+    let caller = line.strip_prefix(CALL).or(line.strip_prefix(CALL_OF_OTHER_GROUP));
+    match caller.map(|text| Address::parse(text, 5432)) {
         Some(caller) => _ = caller.map(|caller| hearing.caller.set(caller)),
         None => answer(&line, &mut dialog, hearing),
     }

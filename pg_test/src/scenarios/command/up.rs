@@ -31,6 +31,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "command_init_reinstalled",
+        "init makes a second cluster at the address of a lost group, while the other groups run",
+        reinstalled_region,
+    )
+    .full_only(),
+    Scenario::new(
         "command_up_one",
         "a file makes no member, or one that needs a restart, or a second run changes something",
         one,
@@ -217,6 +223,23 @@ fn killed(stage: &Stage) -> Result<()> {
     user.wait_for_value(&user.superuser("n1", "shop")?, MEMBERS, "n1 n2 w")?;
     ensure!(up_at_once(&user, &["n1", "n2", "w"], "three.toml", &[])? == 0);
     Ok(())
+}
+
+fn reinstalled_region(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    perform(&mut user.setup("init", "n1", None)?)?;
+    user.add("join", "n2", "n1")?;
+    user.crash("n1")?;
+    reinstall(&user, "n1")?;
+    let is_down = "SELECT status FROM ha.sub_show_status()";
+    user.wait_for_value(&user.superuser("n2", "postgres")?, is_down, "down")?;
+    let caller = format!("127.0.0.1:{} has asked", user.port("n2")?);
+    refused(&mut user.setup("init", "n1", None)?, 1, &caller)?;
+    ensure!(
+        !user.home.join("n1").exists(),
+        "the refusal has left a data directory"
+    );
+    perform(user.setup("init", "n1", None)?.arg("--new-cluster")).map(drop)
 }
 
 fn one(stage: &Stage) -> Result<()> {
