@@ -74,11 +74,15 @@ impl Journal {
     /// A line of progress.
     pub(super) fn describe(&self, newest: Option<Segment>) -> String {
         let first = self.start_lsn / self.segment_size;
-        let total = newest.map(|newest| format!(" of at most {}", (newest.number + 1).saturating_sub(first)));
+        let done = self.next_segment().saturating_sub(first);
+        // The archive can have grown since it was listed.
+        let total = newest.map(|newest| (newest.number + 1).saturating_sub(first));
+        let total = total
+            .filter(|total| done <= *total)
+            .map(|total| format!(" of at most {total}"));
         let time = self
             .last_commit
             .map(|(_, time)| format!(", up to {}", time::format(time)));
-        let done = self.next_segment().saturating_sub(first);
         format!(
             "replaying WAL: segment {done}{}{}",
             total.unwrap_or_default(),
