@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_backup_policy::config::{Config, SAVED_CONFIGURATION};
 use pg_ha_backup_policy::job::{Action, Message, Outcome};
+use pg_ha_backup_policy::plan::Backup;
 use pg_ha_backup_policy::registry::coordinator::{self, Facts};
 use pg_ha_backup_policy::registry::{Job, Mark, Record, State, Task, known_since, newest_good, unusable};
 use pg_ha_backup_policy::succession::{RETURN_MARK, UPGRADE_MARK};
@@ -19,6 +20,7 @@ use super::group_restore;
 use super::program::{LocalNode, Run};
 use super::registry::{self, Registry};
 use crate::group::backup_launcher::LOCK;
+use crate::group::scrub::{self, comparison};
 use crate::group::{clients, membership};
 use crate::guc;
 use crate::node::events::{self, Severity};
@@ -36,11 +38,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// A standby whose replay is further behind takes no job. That includes a delayed standby.
 const MAX_REPLAY_LAG: Millis = Millis(30_000);
+/// How long a new backup waits for the comparison of this member's files with another's.
+const COMPARISON_TIMEOUT: Millis = Millis(120_000);
 
 /// The job that runs on this member.
 struct Active {
     job: Job,
     run: Option<Run>,
+    /// A new backup that waits for that comparison, and since when.
+    unchecked: Option<(Backup, i64)>,
     /// Kept until the group has stored it.
     outcome: Option<Outcome>,
     reported: Instant,
@@ -178,12 +184,16 @@ impl Worker {
         let active = self.active.get_or_insert_with(|| start(config, registry, job));
         let mut progress = job.progress.clone().or_else(|| Some("starting".to_owned()));
         match active.run.as_mut().and_then(Run::poll) {
+            Some(Message::Done(Outcome::Copied(backup))) => {
+                (active.run, active.unchecked) = (None, Some((backup, pg::now())));
+            }
             Some(Message::Done(outcome)) => (active.run, active.outcome) = (None, Some(outcome)),
             Some(Message::Progress(text)) if active.reported.elapsed() >= PROGRESS_INTERVAL => {
                 (progress, active.reported) = (Some(text), Instant::now());
             }
             _ => {}
         }
+        active.check_copy(config);
         // The signal that shuts this server down also ends the program. That is no failure of the job.
         bgworker::handle_interrupts(0);
         registry::update_queue(|_, queue| {
@@ -286,16 +296,39 @@ fn start(config: &Config, registry: &Registry, job: &Job) -> Active {
             }
         }
     };
-    let started = bgworker::read(LocalNode::read)
-        .and_then(|node| Run::start(&config.repository.only(job.repo), &node, action));
-    Active {
+    let mut active = Active {
         job: job.clone(),
-        outcome: started
-            .as_ref()
-            .err()
-            .map(|report| Outcome::Prevented(report.message().to_owned())),
-        run: started.ok(),
+        run: None,
+        unchecked: None,
+        outcome: None,
         reported: Instant::now(),
+    };
+    active.perform(config, action);
+    active
+}
+
+impl Active {
+    fn perform(&mut self, config: &Config, action: Action) {
+        let repository = config.repository.only(self.job.repo);
+        match bgworker::read(LocalNode::read).and_then(|node| Run::start(&repository, &node, action)) {
+            Ok(run) => self.run = Some(run),
+            Err(report) => self.outcome = Some(Outcome::Prevented(report.message().to_owned())),
+        }
+    }
+
+    /// A backup of a short file passes every check, and its restore has fewer rows. So a backup counts only if the member
+    /// is not found to lack pages afterwards.
+    fn check_copy(&mut self, config: &Config) {
+        let is_due = |(_, since): &mut (Backup, i64)| {
+            comparison::is_newer_than(*since) || pg::now() - *since > COMPARISON_TIMEOUT.micros()
+        };
+        let Some((backup, _)) = self.unchecked.take_if(is_due) else {
+            return;
+        };
+        match scrub::incomplete_object() {
+            Some(object) => self.perform(config, Action::Reject { backup, object }),
+            None => self.outcome = Some(Outcome::Copied(backup)),
+        }
     }
 }
 

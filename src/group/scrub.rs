@@ -39,6 +39,11 @@ pub(crate) fn object_of(mark: &Mark) -> String {
     mark.object.clone().unwrap_or_else(file)
 }
 
+/// An object of which this member is known to lack pages.
+pub(crate) fn incomplete_object() -> Option<String> {
+    load().marks.iter().find(|mark| mark.missing > 0).map(object_of)
+}
+
 /// The time since a moment. One in the future is of a clock that was wrong, and counts as long ago.
 pub(super) fn since(time: i64) -> Duration {
     u64::try_from(pg::now().saturating_sub(time)).map_or(Duration::MAX, Duration::from_micros)

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use pg_ha_backup_policy::config::{DOCUMENT_FILE, Driver, MAX_REPOS, STATE_VARIABLE};
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, Request};
-use pg_ha_backup_policy::plan::Inventory;
+use pg_ha_backup_policy::plan::{Backup, Inventory};
 
 use crate::error::{Context, Error, Result};
 use crate::keys::Keys;
@@ -124,6 +124,21 @@ fn reach(request: &Request, store: &dyn Store) -> Result<Outcome> {
     Ok(Outcome::Repos(store.repos()))
 }
 
+/// Removes a backup that lacks rows, and says why.
+fn reject(store: &dyn Store, backup: &Backup, object: &str) -> Error {
+    let error = Error::new(format!("the member lacks pages of {object}"));
+    match store.reject(backup) {
+        Ok(()) => error.hint("Rebuild it with \"pg_ha reinit\"."),
+        Err(cause) => {
+            let (label, cause) = (&backup.label, cause.message);
+            eprintln!("pg_ha: backup {label} lacks pages of {object}, and could not be removed: {cause}");
+            error.hint(format!(
+                "Remove backup {label}, and rebuild the member with \"pg_ha reinit\"."
+            ))
+        }
+    }
+}
+
 fn perform(request: &Request) -> Result<Outcome> {
     let (store, member) = (driver::open(&request.repository)?, &request.member);
     let (history, progress) = (&member.history, Progress::new(true));
@@ -188,6 +203,7 @@ fn perform(request: &Request) -> Result<Outcome> {
             let missing = || Error::new("the driver reported success, but lists no new backup");
             newest.map(Outcome::Copied).ok_or_else(missing)
         }
+        Action::Reject { backup, object } => Err(reject(&*store, backup, object)),
         Action::Expire {
             retention,
             unusable,

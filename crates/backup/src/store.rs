@@ -165,6 +165,11 @@ pub(crate) trait Store {
         Ok(false)
     }
 
+    /// Removes the newest backup, and no WAL.
+    fn reject(&self, _backup: &Backup) -> Result<()> {
+        Err(Error::new("the driver removes only the oldest backups"))
+    }
+
     /// Removes backups that are not the oldest, if the driver can.
     fn discard(&self, _backups: &[&Backup]) -> Result<()> {
         Ok(())

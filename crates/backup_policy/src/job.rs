@@ -93,6 +93,8 @@ pub enum Action {
         #[serde(default)]
         scratch: String,
     },
+    /// Removes a new backup, because its member lacks pages of this object, and fails.
+    Reject { backup: Backup, object: String },
     /// Removes what the retention no longer needs.
     Expire {
         retention: i64,

@@ -91,6 +91,20 @@ pub(crate) fn refresh() {
     }
 }
 
+/// Whether a comparison has begun after this time and has ended, or none is possible. Otherwise it asks for one.
+pub(crate) fn is_newer_than(time: i64) -> bool {
+    let Some(area) = shmem::area().filter(|_| guc::scrub_interval().is_some() && reference().is_some())
+    else {
+        return true;
+    };
+    if area.scrub.compared_at.load(Acquire) >= time {
+        return !area.scrub.is_comparison_asked.load(Acquire);
+    }
+    area.scrub.is_comparison_asked.store(true, Relaxed);
+    area.controller_latch.set();
+    false
+}
+
 fn own_position() -> Lsn {
     if server::in_recovery() {
         return wal::replayed();

@@ -18,8 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Answers [`Topic::MissingPages`]: an object of which this member lacks pages.
 pub(crate) fn missing_here() -> Option<String> {
     comparison::refresh();
-    let mark = super::load().marks.into_iter().find(|mark| mark.missing > 0)?;
-    Some(super::object_of(&mark))
+    super::incomplete_object()
 }
 
 /// None also if the member does not answer, as one of `Release::PREVIOUS`. The controller judges an absent one.

@@ -270,6 +270,10 @@ impl Store for Directory {
         Ok(true)
     }
 
+    fn reject(&self, backup: &Backup) -> Result<()> {
+        base::remove(self, &[backup])
+    }
+
     fn discard(&self, backups: &[&Backup]) -> Result<()> {
         base::remove(self, backups)
     }

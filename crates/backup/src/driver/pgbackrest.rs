@@ -538,6 +538,10 @@ impl Store for PgBackRest {
         retention::expire(self, expired)
     }
 
+    fn reject(&self, backup: &Backup) -> Result<()> {
+        retention::reject(self, backup)
+    }
+
     fn trim(&self, first: &Backup, earlier: &[&Backup]) -> Result<bool> {
         retention::trim(self, first, earlier)
     }

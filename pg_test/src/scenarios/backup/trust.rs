@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::Value;
 
-use super::fixture::{Backed, DIRECTORY, expect_error, plan};
+use super::fixture::{Backed, DIRECTORY, PGBACKREST, expect_error, plan};
 use crate::harness::wait::{self, Probe, TIMEOUT};
-use crate::runner::scenario::{Scenario, Stage};
+use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -23,6 +23,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a restore starts from an incremental backup that may have deleted rows, and retention removes the way around it",
         unsound,
     )
+    .full_only(),
+    Scenario::new(
+        "backup_trust_short_file",
+        "a backup of a standby whose table has lost pages counts as good, and its restore lacks rows",
+        |stage| short_file(stage, DIRECTORY),
+    )
+    .full_only(),
+    Scenario::new(
+        "backup_trust_short_file_pgbackrest",
+        "the same with pgBackRest",
+        |stage| short_file(stage, PGBACKREST),
+    )
+    .needs(&[Need::BackupTools])
     .full_only(),
 ];
 
@@ -81,4 +94,26 @@ fn unsound(stage: &Stage) -> Result<()> {
     fs::set_permissions(&base, Permissions::from_mode(0o700))?;
     test.expect_rows(&[], 4)?;
     test.expect_rows(&["--backup", &full], 4)
+}
+
+fn short_file(stage: &Stage, driver: &'static str) -> Result<()> {
+    let test = Backed::start(stage, driver, plan(2))?;
+    test.configure("NULL")?;
+    test.exec("INSERT INTO t SELECT FROM generate_series(1, 10000)")?;
+    test.backup_of_kind("")?;
+    let standby = test.cluster.node(2)?;
+    standby.exec("CHECKPOINT")?;
+    let path = standby
+        .data()
+        .join(test.text("SELECT pg_relation_filepath('t')")?);
+    fs::OpenOptions::new().write(true).open(path)?.set_len(8192)?;
+    let (id, _) = test.backup_of_kind("")?;
+    test.wait_archived()?;
+    for backup in test.listed(&[])? {
+        test.expect_rows(&["--backup", backup["label"].as_str().unwrap_or_default()], 10000)?;
+    }
+    test.expect(
+        &format!("SELECT node_name FROM ha.backups WHERE backup_id = {id}"),
+        "n1",
+    )
 }

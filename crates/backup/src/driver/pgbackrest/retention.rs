@@ -1,6 +1,8 @@
 //! Retention in a repository of pgBackRest. Its command `expire` takes numbers of backups to keep, and removes WAL only by
 //! those.
 
+use std::process::Command;
+
 use pg_ha_backup_policy::plan::Backup;
 
 use super::{PgBackRest, current};
@@ -30,9 +32,9 @@ fn labels(stanza: &PgBackRest) -> Result<Vec<String>> {
     )
 }
 
-/// Keeps the newest `full` full backups. With `any`, it keeps only so many full or differential backups with the WAL
-/// between them. `spare` are paths that this removes.
-fn retain(stanza: &PgBackRest, full: usize, any: Option<usize>, spare: &[String]) -> Result<()> {
+/// The command that keeps the newest `full` full backups. With `any`, it keeps only so many full or differential backups
+/// with the WAL between them.
+fn keeping(stanza: &PgBackRest, full: usize, any: Option<usize>) -> Command {
     let (mut command, repo) = (stanza.command("expire"), stanza.repo());
     let count = any.map(|count| count.to_string());
     for (name, value) in [
@@ -48,6 +50,12 @@ fn retain(stanza: &PgBackRest, full: usize, any: Option<usize>, spare: &[String]
             None => format!("--reset-repo{repo}-retention-{name}"),
         });
     }
+    command
+}
+
+/// Runs that command. `spare` are paths that it removes.
+fn retain(stanza: &PgBackRest, full: usize, any: Option<usize>, spare: &[String]) -> Result<()> {
+    let mut command = keeping(stanza, full, any);
     let is_full = |error: &Error| {
         ["No space left", "quota exceeded"]
             .iter()
@@ -61,6 +69,14 @@ fn retain(stanza: &PgBackRest, full: usize, any: Option<usize>, spare: &[String]
         }
         result => result.map(drop),
     }
+}
+
+/// Removes one backup. pgBackRest refuses that for its only full one.
+pub(super) fn reject(stanza: &PgBackRest, backup: &Backup) -> Result<()> {
+    let mut command = keeping(stanza, labels(stanza)?.len() + 1, None);
+    stanza
+        .run(command.arg(format!("--set={}", backup.label)))
+        .map(drop)
 }
 
 /// Removes what failed backups have left. pgBackRest keeps that to resume from, also if it has filled the repository.
