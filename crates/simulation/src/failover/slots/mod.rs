@@ -218,6 +218,8 @@ impl History {
                 consumer.promises.retain(|(holder, _)| *holder != id);
             }
         }
+        // A rejoin can shorten the WAL, and a server has the segment in which it ends.
+        slots.oldest_segment = slots.oldest_segment.min(server.end().lsn.0 / SEGMENT);
         let is_primary = server.role == Role::Primary;
         if !std::mem::replace(&mut watch.is_primary, is_primary) && is_primary && is_stormy && !self.is_calm {
             self.maybe_crash(id, 1_500);
