@@ -50,6 +50,22 @@ $suspend$;
 CREATE TABLE ha.applied_files (number bigint PRIMARY KEY, digest text NOT NULL);
 COMMENT ON TABLE ha.applied_files IS 'internal: the last files that "pg_ha up" has applied to this group; the present one has the highest number';
 
+CREATE FUNCTION ha.config_in_effect()
+    RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'config_in_effect_wrapper';
+COMMENT ON FUNCTION ha.config_in_effect() IS 'internal: what pg_ha config show prints; it asks all members';
+REVOKE ALL ON FUNCTION ha.config_in_effect() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.config_in_effect() TO pg_monitor;
+COMMENT ON FUNCTION ha.config_document() IS 'internal: the part of the document that the group stores';
+
+CREATE FUNCTION ha.config_step(step jsonb)
+    RETURNS void
+    LANGUAGE c VOLATILE SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'config_step_wrapper';
+COMMENT ON FUNCTION ha.config_step(jsonb) IS 'internal: makes a change of pg_ha config apply that has no other function';
+REVOKE ALL ON FUNCTION ha.config_step(jsonb) FROM PUBLIC;
+
 -- Merge rules and resolvers -----------------------------------------------------------------------------------
 
 COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS

@@ -1,23 +1,29 @@
 //! The plan for a configuration file: every check that can be made before the first change, and the changes in their order.
-//! The caller makes them, with the function of each store.
+//! The caller makes them, with the function of each store, or else as a [`Step`].
 
 use std::path::Path;
 use std::time::Duration;
 
 use pg_ha_backup_policy::config::Driver;
+use pg_ha_config::access::nodes::Resolved;
 use pg_ha_config::document::{Document, Key, NO_SCHEDULE, REGION};
-use pg_ha_config::plan::{self, Change, Plan, Wanted, location_key};
+use pg_ha_config::plan::{self, Change, Plan, Problem, Step, Stray, Wanted, location_key};
+use pg_ha_config::survey::Survey;
 use pg_ha_config::value;
 use pg_ha_model::conninfo::MASK;
+use pg_ha_model::{NodeId, Release};
 use pgrx::datum::Interval;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::backup::commands as backups;
-use crate::group::{access, document, parameters};
+use crate::backup::{awaited, commands as backups};
+use crate::group::document::survey::{self, Proposal};
+use crate::group::{access, backup_launcher, document, parameters};
 use crate::node::local::{reject_in_recovery, require_local_node};
+use crate::node::release::catalog_release;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::wal::files::archiver;
 use crate::pg::{parameter, spi, subxact};
+use crate::shmem::mailbox::request;
 use crate::topology::{commands, options};
 
 /// How long an interval counts as a retention.
@@ -35,12 +41,16 @@ fn at(line: Option<usize>, report: Report) -> Report {
 }
 
 /// The value itself, or the group's spelling if that means the same.
-fn parameter_value(name: &str, given: &str, present: Option<&str>) -> SqlResult<String> {
+fn parameter_value(key: &Key, given: &str, present: Option<&str>) -> SqlResult<String> {
+    let name = key.name();
     if given.contains(MASK) {
         return Err(invalid(format!("the value of parameter \"{name}\" is masked"))
             .hint("Write the secret itself, or leave the parameter out."));
     }
-    parameters::validate(name, given)?;
+    match key {
+        Key::MemberParameter { .. } => parameters::validate_for_member(name, given)?,
+        _ => parameters::validate(name, given)?,
+    }
     let sql =
         "SELECT vartype, coalesce(unit, '') FROM pg_catalog.pg_settings WHERE pg_catalog.lower(name) = $1";
     let found = spi::read_one(sql, &[name.into()], |row| {
@@ -73,7 +83,7 @@ fn retention(given: &str, length: Length) -> SqlResult<String> {
 fn spelled(key: &Key, given: &str, present: Option<&str>, length: Length) -> SqlResult<String> {
     let trimmed = given.trim();
     Ok(match (key, key.name()) {
-        (Key::Parameter(name), _) => parameter_value(name, given, present)?,
+        _ if key.is_parameter() => parameter_value(key, given, present)?,
         (Key::Group(name), _) => commands::check_setting(name, trimmed).map(|()| trimmed.to_owned())?,
         (Key::Backup(_), "retention") => retention(trimmed, length)?,
         (Key::Backup(_), "schedule" | "verify_schedule") if trimmed.is_empty() || trimmed == NO_SCHEDULE => {
@@ -105,6 +115,9 @@ fn check_backups(present: &Document, wanted: &Wanted, plan: &mut Plan) -> SqlRes
         .iter()
         .any(|change| matches!(change.key, Key::Backup(_)));
     let Some(location) = plan.outcome(present, &location_key()).filter(|_| is_changed) else {
+        let are_wanted = plan.outcome(present, &location_key()).is_some();
+        plan.backup_awaits_restart =
+            are_wanted && wanted.is_file && !archiver::is_enabled() && backup_launcher::awaited().is_some();
         return Ok(());
     };
     let driver = plan.outcome(present, &driver_key).unwrap_or_default();
@@ -155,8 +168,10 @@ fn check_backups(present: &Document, wanted: &Wanted, plan: &mut Plan) -> SqlRes
 fn check_parameters(wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
     let mut changes = Vec::new();
     for change in &mut plan.changes {
+        if change.key.is_parameter() {
+            change.needs_restart = parameter::requires_restart(change.key.name());
+        }
         if let Key::Parameter(name) = &change.key {
-            change.needs_restart = parameter::requires_restart(name);
             changes.push((name.as_str(), change.to.as_deref()));
         }
     }
@@ -196,31 +211,141 @@ fn check_rules(present: &Document, wanted: &Wanted, plan: &Plan) -> SqlResult<()
     })
 }
 
+/// Has each member try what concerns it alone: its parameters, and life without what is pruned.
+fn check_on_members(present: &Document, wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
+    let rules = plan
+        .rules
+        .as_ref()
+        .map(|change| access::complete(&change.to, &present.rules));
+    let rules = rules.transpose()?;
+    for member in request::members()? {
+        let mut proposal = Proposal::default();
+        let mut line = None;
+        for change in &plan.changes {
+            if matches!(&change.key, Key::MemberParameter { member: name, .. } if *name == member.name) {
+                let shared = plan.outcome(present, &Key::Parameter(change.key.name().to_owned()));
+                let value = change.to.as_deref().or(shared).map(str::to_owned);
+                proposal.parameters.push((change.key.name().to_owned(), value));
+                line = line.or(wanted.line_of(&change.key));
+            }
+        }
+        for stray in plan.strays.get(&member.name).into_iter().flatten() {
+            match stray {
+                Stray::Value(name, _) => {
+                    plan.strays_need_restart |= parameter::requires_restart(name);
+                    proposal.parameters.push((name.clone(), None));
+                }
+                Stray::Line(rule) => proposal.lines.push(rule.clone()),
+            }
+        }
+        if !proposal.lines.is_empty() {
+            (proposal.rules, proposal.databases) = (rules.clone(), access::databases()?);
+        }
+        if !proposal.parameters.is_empty() || !proposal.lines.is_empty() {
+            survey::propose(&member, proposal).map_err(|report| at(line, report))?;
+        }
+    }
+    Ok(())
+}
+
+fn refusal(problem: Problem) -> Report {
+    at(problem.line, invalid(problem.message))
+        .hint("\"pg_ha config show\" prints the names and their values.")
+}
+
+/// Gives a file the whole list of rules, or none if the group's stays. Returns whether it has the members' own lines.
+fn resolve_rules(present: &Document, survey: &Survey, wanted: &mut Wanted) -> SqlResult<bool> {
+    if wanted.rules.is_none() && wanted.layout.networks.is_none() {
+        return Ok(false);
+    }
+    let mut nodes = access::nodes()?;
+    if wanted.layout.networks.is_some() {
+        let hosts = wanted
+            .layout
+            .members
+            .values()
+            .filter_map(|place| place.host.as_deref());
+        nodes.addresses = access::check::node_addresses(hosts)?;
+    }
+    let shared = present.shares_rules.then(|| present.masked_rules());
+    let resolved = nodes.resolve(wanted, shared.as_deref(), &survey.rules_in_effect(present));
+    let resolved = resolved.map_err(refusal)?;
+    let has_own_lines = resolved == Resolved::SameWithOwnLines;
+    wanted.rules = match resolved {
+        Resolved::List(list) => Some(list),
+        Resolved::Same | Resolved::SameWithOwnLines => None,
+    };
+    Ok(has_own_lines)
+}
+
+fn is_same_host(one: &str, other: &str) -> bool {
+    let resolve = access::check::resolve;
+    one.eq_ignore_ascii_case(other) || {
+        let addresses = resolve(other);
+        resolve(one).iter().any(|address| addresses.contains(address))
+    }
+}
+
 /// Changes nothing.
 pub(crate) fn plan(mut wanted: Wanted, length: Length) -> SqlResult<Plan> {
     reject_in_recovery("plan a change of the configuration")?;
+    awaited::await_beginning();
     let mut present = document::read()?;
+    present.layout = document::layout()?;
+    document::imply_tls(&mut present);
     let names_backups = wanted.items.iter().any(|item| matches!(item.key, Key::Backup(_)));
     if names_backups || !wanted.prunes && present.get(&location_key()).is_some() {
         document::imply_backups(&mut present);
     }
+    // A member of Release::PREVIOUS would not answer.
+    let is_surveyed = wanted.is_file && catalog_release() > Some(Release::PREVIOUS);
+    let survey = if is_surveyed {
+        survey::take()?
+    } else {
+        Survey::default()
+    };
+    let has_own_lines = resolve_rules(&present, &survey, &mut wanted)?;
+    let file = wanted.clone();
+    let mut in_effect = survey.in_effect(&present, &wanted);
+    if names_backups && !archiver::is_enabled() {
+        in_effect.remove(&Key::Parameter("archive_mode".to_owned()));
+    }
+    wanted.items.retain(|item| !in_effect.contains(&item.key));
     for item in &mut wanted.items {
         let now = present.get(&item.key);
         let checked = subxact::run(|| match (&item.value, &item.key) {
-            (None, Key::Parameter(name)) if now.is_none() => parameter::validate(name, None).map(|()| None),
+            (None, key) if key.is_parameter() && now.is_none() => {
+                parameter::validate(key.name(), None).map(|()| None)
+            }
             (Some(given), key) if Some(given.as_str()) != now => spelled(key, given, now, length).map(Some),
             (value, _) => Ok(value.clone()),
         });
         let checked = checked.unwrap_or_else(|caught| Err(caught.into()));
         item.value = checked.map_err(|report| at(item.line, report))?;
     }
-    let mut plan = plan::plan(&present, &wanted).map_err(|problem| {
-        at(problem.line, invalid(problem.message))
-            .hint("\"pg_ha config show\" prints the names and their values.")
-    })?;
+    let mut plan = plan::plan(&present, &wanted).map_err(refusal)?;
+    plan.mismatches = wanted.layout.differences(&present.layout, is_same_host);
+    survey.drift(&present, &file, has_own_lines, &mut plan);
     check_backups(&present, &wanted, &mut plan)?;
     check_members(&wanted, &plan)?;
     check_rules(&present, &wanted, &plan)?;
     check_parameters(&wanted, &mut plan)?;
+    check_on_members(&present, &wanted, &mut plan)?;
     Ok(plan)
+}
+
+pub(crate) fn take_step(step: Step) -> SqlResult<()> {
+    reject_in_recovery("change the configuration")?;
+    let find = |name: &str| -> SqlResult<request::MemberInfo> {
+        let found = request::members()?.into_iter().find(|member| member.name == name);
+        found.ok_or_else(|| invalid(format!("the group has no member \"{name}\"")))
+    };
+    match step {
+        Step::Set { member, name, value } => {
+            let node = NodeId::new(find(&member)?.node_id).map_err(|error| invalid(error.to_string()))?;
+            parameters::set_for_member(node, &name, value.as_deref())
+        }
+        Step::Prune { member, strays } => survey::prune(&find(&member)?, strays),
+        Step::AwaitBackups(options) => awaited::add(options),
+    }
 }

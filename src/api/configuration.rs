@@ -69,6 +69,18 @@ fn config_document() -> Text {
 }
 
 #[pg_extern(sql = false)]
+fn config_in_effect() -> Text {
+    crate::backup::awaited::await_beginning();
+    Text(or_raise(document::complete_text()))
+}
+
+#[pg_extern(sql = false)]
+fn config_step(step: Option<Json>) {
+    let step = serde_json::from_value(required("step", step).0).map_err(|error| invalid("request", &error));
+    or_raise(configuration::take_step(or_raise(step)));
+}
+
+#[pg_extern(sql = false)]
 fn config_plan(wanted: Option<Json>) -> Json {
     let wanted =
         serde_json::from_value(required("wanted", wanted).0).map_err(|error| invalid("request", &error));

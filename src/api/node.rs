@@ -90,6 +90,7 @@ fn node_exchange(nodes: Option<Json>) -> Json {
     Json(or_raise(match Exchange::of(request) {
         Exchange::Handshake(request) => exchange::node_exchange(request),
         Exchange::Question(topic, question) => match topic {
+            Topic::Configuration => crate::group::document::survey::respond(question),
             Topic::Findings => reads::for_diagnosis(|| doctor::group::respond(&question)),
             Topic::Profile => doctor::takeover::respond(),
             Topic::Tablespace => tablespace::respond(&question),

@@ -316,6 +316,7 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
     }
     start_archiving(&config.repository, old.is_none())?;
     registry::configure(&config)?;
+    backup::awaited::forget()?;
     // The former backups can then expire, and with them the need for their key. A new location's schedule takes the first.
     let has_first = old.is_none() && config.schedule.is_some();
     if old.and_then(|old| old.public_key.as_ref()) != config.public_key.as_ref() && !has_first {
@@ -335,8 +336,9 @@ pub(crate) fn configure(new: NewConfig) -> SqlResult<()> {
 /// Turns backups off. False if they were not configured.
 pub(crate) fn disable() -> SqlResult<bool> {
     reject_in_recovery("disable backups")?;
+    let were_awaited = backup::awaited::forget()?;
     if Registry::load().config.is_none() {
-        return Ok(false);
+        return Ok(were_awaited);
     }
     if users_archiver().is_none() {
         parameters::set("archive_command", Some(DISCARD_COMMAND))?;
@@ -380,6 +382,7 @@ fn unknown(id: i64) -> Report {
 
 /// Queues a backup for each repository, and returns the id of the first.
 pub(crate) fn start(is_full: bool) -> SqlResult<i64> {
+    backup::awaited::await_beginning();
     registry::update_queue(|registry, queue| {
         let repos = job_order(require_configured(registry)?, &registry.audits);
         let request = if is_full {

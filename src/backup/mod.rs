@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 mod auditor;
+pub(crate) mod awaited;
 pub(crate) mod commands;
 mod document;
 pub(crate) mod group_restore;

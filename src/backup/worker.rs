@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::archive::{self, Lead, Position};
 use super::auditor::Auditor;
+use super::awaited::Starter;
 use super::document::DocumentWatch;
 use super::group_restore;
 use super::program::{LocalNode, Run};
@@ -91,10 +92,18 @@ pub(crate) fn run() {
         has_marked_move: false,
     };
     let mut errors = LastLogged::default();
+    let mut starter = Starter::default();
     loop {
         bgworker::handle_interrupts(0);
+        let are_due = worker.active.is_none() && starter.step();
         let registry = Registry::load();
-        let Some(config) = &registry.config else { return };
+        let Some(config) = &registry.config else {
+            if !are_due {
+                return;
+            }
+            latch::wait(BUSY_INTERVAL);
+            continue;
+        };
         match worker.step(config, &registry) {
             Ok(()) => errors.clear(),
             Err(report) => {

@@ -3,15 +3,21 @@
 
 pub(crate) mod check;
 
-use std::io;
-use std::path::PathBuf;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pg_ha_config::access::nodes::Nodes;
 use pg_ha_config::access::rules::{self, Cluster, Selection};
 use pg_ha_config::access::{ENTRY, Rule, file};
+use pg_ha_durable as durable;
+use pg_ha_model::access::LINK_ROLE;
+use pg_ha_model::{Conninfo, raw_text};
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
+use crate::node::local::require_local_node;
 use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
 use crate::pg::{encoding, latch, server, spi};
 use crate::shmem;
@@ -34,7 +40,27 @@ pub(crate) fn read_file() -> io::Result<String> {
     encoding::read_file(path())
 }
 
-/// The marked lines of that file.
+/// Replaces a file of rules. Keeps its mode, and a link that leads to it. False: a command is changing it, or it is no longer `old`.
+pub(super) fn replace_file(path: &Path, old: &str, new: &str) -> io::Result<bool> {
+    let path = fs::canonicalize(path)?;
+    let locked = File::open(&path)?;
+    // Some file systems have no locks.
+    if matches!(locked.try_lock(), Err(TryLockError::WouldBlock)) || encoding::read_file(&path)? != old {
+        return Ok(false);
+    }
+    let permissions = locked.metadata()?.permissions();
+    let temporary = path.with_extension("pg_ha_new");
+    let replaced = durable::replace(&path, &temporary, durable::PRIVATE, |file| {
+        file.write_all(&raw_text::encode(new))?;
+        file.set_permissions(permissions)
+    });
+    if replaced.is_err() {
+        let _may_be_absent = fs::remove_file(&temporary);
+    }
+    replaced.map(|()| true)
+}
+
+/// The marked lines of this member's file.
 pub(crate) fn own_lines() -> Vec<Rule> {
     file::marked(&read_file().unwrap_or_default())
 }
@@ -201,7 +227,7 @@ fn warn_of(lacking: &[String]) {
 }
 
 /// The replicated databases, beginning with the first.
-fn databases() -> SqlResult<Vec<String>> {
+pub(crate) fn databases() -> SqlResult<Vec<String>> {
     let sql = "SELECT database::text FROM ha.status_databases WHERE replicated OR database = current_database() \
                 ORDER BY NOT is_first, 1";
     Ok(spi::read(sql, &[], |row| row.get(1))?)
@@ -209,6 +235,27 @@ fn databases() -> SqlResult<Vec<String>> {
 
 fn has_tls() -> bool {
     server::setting("ssl").is_some_and(|value| value == "on")
+}
+
+/// What pg_ha's own rules follow from, without the nodes' addresses.
+pub(crate) fn nodes() -> SqlResult<Nodes> {
+    let is_link = |dsn: Conninfo| dsn.get("user").is_some_and(|role| role.starts_with(LINK_ROLE));
+    // The controller of a new group does not know the connection string yet.
+    let own = require_local_node()?.dsn;
+    // The role that initdb has made.
+    let superuser = spi::read_one("SELECT pg_catalog.pg_get_userbyid(10)::text", &[], |row| {
+        row.get::<String>(1)
+    })?;
+    Ok(Nodes {
+        cluster: Cluster {
+            databases: databases()?,
+            home: None,
+            has_link_role: Conninfo::parse(&own).is_ok_and(is_link),
+            has_tls: has_tls(),
+        },
+        superuser: superuser.unwrap_or_default(),
+        addresses: Vec::new(),
+    })
 }
 
 /// Adds a rule, at a `number` from 1 or else at the usual place. An empty type or database stands for the default. False: the
@@ -237,7 +284,7 @@ pub(crate) fn add(mut rule: Rule, number: Option<i32>) -> SqlResult<bool> {
             .checked()
             .and_then(|rule| rule.revealed(list))
             .map_err(invalid)?;
-        let before = list.clone();
+        let (before, new) = (list.clone(), rule.clone());
         match number {
             None => rules::add(list, rule),
             Some(number) => {
@@ -251,7 +298,13 @@ pub(crate) fn add(mut rule: Rule, number: Option<i32>) -> SqlResult<bool> {
                 list.insert(number - 1, rule);
             }
         }
-        Ok(*list != before)
+        let whole = file::all_rules(&file::with_rules(&read_file().unwrap_or_default(), list));
+        match rules::overriding(&whole, &new) {
+            Some(earlier) => Err(invalid(format!(
+                "it would admit nobody, because this rule comes first: {earlier}"
+            ))),
+            None => Ok(*list != before),
+        }
     })
 }
 

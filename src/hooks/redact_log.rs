@@ -33,11 +33,12 @@ const CONNINFO_FUNCTIONS: &[&str] = &[
 ];
 
 /// The functions that can take a password in another form.
-const PASSWORD_FUNCTIONS: [&str; 4] = [
+const PASSWORD_FUNCTIONS: [&str; 5] = [
     "shard_set_password",
     "access_add",
     "access_replace",
     "config_plan",
+    "config_step",
 ];
 
 /// The function through which controllers exchange packets. Its encoded parameter contains connection strings.

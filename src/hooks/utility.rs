@@ -7,6 +7,7 @@ mod own_triggers;
 mod preload;
 mod restored_rows;
 mod routine;
+mod shared_setting;
 mod tablespace;
 
 use std::ffi::c_char;
@@ -68,6 +69,7 @@ const FEATURES: &[Feature] = &[
     own_triggers::before_utility,
     tablespace::before_utility,
     preload::before_utility,
+    shared_setting::before_utility,
     |statement| sequence::before_utility(statement, ddl::is_replaying()),
     large_object::capture::before_utility,
     large_object::wrappers::before_utility,

@@ -1,6 +1,8 @@
-//! The test of a `pg_hba.conf` by the server's own parser. It loads nothing, and needs no transaction.
+//! The test of a `pg_hba.conf` by the server's own parser, and the name by which it knows a client. Neither loads anything,
+//! or needs a transaction.
 
 use std::ffi::{CStr, c_char, c_int};
+use std::net::{IpAddr, SocketAddr};
 
 use pg_ha_model::raw_text;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
@@ -35,4 +37,26 @@ pub(crate) fn check(text: &str) -> Result<(), ParseError> {
             .to_string_lossy()
             .into_owned(),
     })
+}
+
+/// The one name with which the server compares a rule's host name, for a client at this address.
+pub(crate) fn host_name(address: IpAddr) -> Option<String> {
+    const SIZE: libc::socklen_t = libc::NI_MAXHOST;
+    let socket = socket2::SockAddr::from(SocketAddr::new(address, 0));
+    let mut name = [0_u8; SIZE as usize];
+    let (from, into) = (socket.as_ptr().cast(), name.as_mut_ptr().cast());
+    // SAFETY: the address and the buffer have these lengths and outlive the call.
+    let status = unsafe {
+        libc::getnameinfo(
+            from,
+            socket.len(),
+            into,
+            SIZE,
+            std::ptr::null_mut(),
+            0,
+            libc::NI_NAMEREQD,
+        )
+    };
+    let name = CStr::from_bytes_until_nul(&name).ok().filter(|_| status == 0)?;
+    Some(name.to_string_lossy().into_owned())
 }

@@ -4,6 +4,7 @@ pub mod admission;
 pub mod clear_text;
 pub mod file;
 mod network;
+pub mod nodes;
 mod rule;
 pub mod rules;
 

@@ -1,12 +1,14 @@
 //! The document: all that is a group's, as TOML.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 
+use pg_ha_model::conninfo::MASK;
 use pg_ha_model::parameter::masked;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Rule;
+use crate::layout::{self, Layout};
 use crate::settings;
 
 /// The value of a schedule that is none.
@@ -76,7 +78,9 @@ impl Key {
                 member(name, option)
             }
             Some((name, option)) if is_option(option) => member(name, option),
-            _ if settings::defaults().contains_key(lower.as_str()) => Key::Group(lower),
+            _ if settings::defaults().contains_key(lower.as_str()) || lower == layout::NETWORKS => {
+                Key::Group(lower)
+            }
             _ if BACKUP_OPTIONS.iter().any(|(name, _)| *name == lower) => Key::Backup(lower),
             _ => Key::Parameter(lower),
         }
@@ -90,6 +94,21 @@ impl Key {
             Key::Member { member, .. } => format!("members.{}", bare(member)),
             Key::MemberParameter { member, .. } => format!("members.{}.parameters", bare(member)),
         }
+    }
+
+    /// Orders the sections, with a member's parameters behind its options.
+    fn rank(&self) -> (u8, String, bool) {
+        match self {
+            Key::Group(_) => (0, String::new(), false),
+            Key::Parameter(_) => (1, String::new(), false),
+            Key::Backup(_) => (2, String::new(), false),
+            Key::Member { member, .. } => (3, member.clone(), false),
+            Key::MemberParameter { member, .. } => (3, member.clone(), true),
+        }
+    }
+
+    pub fn is_parameter(&self) -> bool {
+        matches!(self, Key::Parameter(_) | Key::MemberParameter { .. })
     }
 
     /// Its name within its section.
@@ -118,7 +137,7 @@ impl Key {
             .parse::<i64>()
             .is_ok_and(|number| number.to_string() == value);
         match self {
-            Key::Parameter(name) if masked(name, value) != value => quoted(&masked(name, value)),
+            _ if Document::is_hidden(self, value) => quoted(&masked(self.name(), value)),
             Key::Member { option, .. } if option == REGION => quoted(value),
             Key::Member { .. } if !is_number => (value == "on").to_string(),
             _ if is_number => value.to_owned(),
@@ -171,6 +190,13 @@ pub struct Document {
     pub rules: Vec<Rule>,
     /// False while the members' marked lines are not known to be alike.
     pub shares_rules: bool,
+    /// The parameters that the group has from `ALTER SYSTEM` on its primary.
+    pub altered: BTreeSet<Key>,
+    pub layout: Layout,
+    /// What stands in the place of a value.
+    pub comments: BTreeMap<Key, String>,
+    /// Comments before the access rules.
+    pub remarks: Vec<String>,
 }
 
 impl Document {
@@ -179,7 +205,70 @@ impl Document {
     }
 
     pub(crate) fn is_hidden(key: &Key, value: &str) -> bool {
-        matches!(key, Key::Parameter(name) if masked(name, value) != value)
+        key.is_parameter() && (masked(key.name(), value) != value || value.contains(MASK))
+    }
+
+    pub fn masked_rules(&self) -> Vec<Rule> {
+        self.rules.iter().map(Rule::masked).collect()
+    }
+
+    /// The layout's keys, with their values as TOML.
+    fn layout_values(&self) -> Vec<(Key, String)> {
+        let mut values = Vec::new();
+        let group = |name: &str| Key::Group(name.to_owned());
+        if let Some(database) = &self.layout.database {
+            values.push((group(layout::DATABASE), quoted(&database.value)));
+        }
+        if let Some(networks) = &self.layout.networks {
+            let list = Vec::from_iter(networks.value.iter().map(|it| quoted(&it.to_string())));
+            values.push((group(layout::NETWORKS), format!("[{}]", list.join(", "))));
+        }
+        let has_hosts = self.layout.members.values().all(|place| place.host.is_some());
+        for (member, place) in &self.layout.members {
+            let key = |option: &str| Key::Member {
+                member: member.clone(),
+                option: option.to_owned(),
+            };
+            if let Some(host) = place.host.as_ref().filter(|_| has_hosts) {
+                values.extend([
+                    (key(layout::HOST), quoted(host)),
+                    (key(layout::PORT), place.port().to_string()),
+                ]);
+            }
+            values.extend(
+                place
+                    .is_witness()
+                    .then(|| (key(layout::WITNESS), "true".to_owned())),
+            );
+        }
+        values
+    }
+
+    /// The lines of the sections, in their order.
+    fn lines(&self) -> Vec<(Key, String)> {
+        let assignment = |key: &Key, value: &str| format!("{} = {value}", bare(key.name()));
+        let line = |(key, value): (&Key, &String)| {
+            let line = if Document::is_hidden(key, value) {
+                format!("# {} is left out, because it may have a secret.", key.name())
+            } else {
+                assignment(key, &key.shown(value))
+            };
+            (key.clone(), line)
+        };
+        let mut values = BTreeMap::from_iter(self.values.iter().map(line));
+        values.extend(
+            self.comments
+                .iter()
+                .map(|(key, text)| (key.clone(), format!("# {text}"))),
+        );
+        let of_layout = self.layout_values().into_iter();
+        let mut lines = Vec::from_iter(
+            of_layout
+                .map(|(key, value)| (key.clone(), assignment(&key, &value)))
+                .chain(values),
+        );
+        lines.sort_by_key(|(key, _)| key.rank());
+        lines
     }
 
     fn write_rules(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -214,17 +303,19 @@ impl Document {
 impl fmt::Display for Document {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut section = String::new();
-        for (key, value) in &self.values {
+        for (key, line) in self.lines() {
             if key.section() != section {
                 let gap = if section.is_empty() { "" } else { "\n" };
                 section = key.section();
                 writeln!(f, "{gap}[{section}]")?;
             }
-            if Document::is_hidden(key, value) {
-                writeln!(f, "# {} is left out, because it may have a secret.", key.name())?;
-            } else {
-                writeln!(f, "{} = {}", bare(key.name()), key.shown(value))?;
-            }
+            writeln!(f, "{line}")?;
+        }
+        if !self.remarks.is_empty() {
+            writeln!(f)?;
+        }
+        for remark in &self.remarks {
+            writeln!(f, "# {}", remark.replace(char::is_control, " "))?;
         }
         self.write_rules(f)
     }

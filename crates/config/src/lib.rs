@@ -8,5 +8,7 @@ pub mod access;
 pub mod document;
 pub mod layout;
 pub mod plan;
+pub mod scope;
 pub mod settings;
+pub mod survey;
 pub mod value;

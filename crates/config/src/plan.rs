@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::GroupSettings;
+use pg_ha_model::parameter::masked_by_words;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Rule, rules};
 use crate::document::{BACKUP_OPTIONS, Document, Key, MEMBER_OPTIONS, REGION};
-use crate::layout::Layout;
-use crate::{settings, value};
+use crate::layout::{Layout, Place};
+use crate::{scope, settings, value};
 
 /// A value that a file has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,9 +30,26 @@ pub struct Wanted {
     pub prunes: bool,
     #[serde(default)]
     pub layout: Layout,
+    /// It is an owner's file, which is compared with what is in effect on the members. Else each value is stored.
+    #[serde(default)]
+    pub is_file: bool,
 }
 
 impl Wanted {
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty() && self.rules.is_none() && self.layout.is_empty()
+    }
+
+    /// Whether it has a key that `Release::PREVIOUS` does not know.
+    pub fn has_new_keys(&self) -> bool {
+        let is_members = |item: &Item| matches!(item.key, Key::MemberParameter { .. });
+        !self.layout.is_empty() || self.items.iter().any(is_members)
+    }
+
+    pub fn value_of(&self, key: &Key) -> Option<&str> {
+        self.items.iter().find(|item| item.key == *key)?.value.as_deref()
+    }
+
     pub fn line_of(&self, key: &Key) -> Option<usize> {
         self.items.iter().find(|item| item.key == *key)?.line
     }
@@ -62,7 +80,43 @@ pub struct RuleChange {
     pub to: Vec<Rule>,
 }
 
+/// What a member has of its own, and a file lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stray {
+    /// A parameter of `ALTER SYSTEM`, with its value as it is shown.
+    Value(String, String),
+    /// A line of `pg_hba.conf`, without its secrets.
+    Line(Rule),
+}
+
+impl std::fmt::Display for Stray {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Stray::Value(name, value) => write!(f, "ALTER SYSTEM has set {name} = {value}"),
+            Stray::Line(rule) => write!(f, "pg_hba.conf has its own line: {rule}"),
+        }
+    }
+}
+
+/// A part of a plan that has no public function.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// A member's parameter. None resets it.
+    Set {
+        member: String,
+        name: String,
+        value: Option<String>,
+    },
+    Prune {
+        member: String,
+        strays: Vec<Stray>,
+    },
+    /// The options with which the backups begin, once `archive_mode` is on.
+    AwaitBackups(BTreeMap<String, Option<String>>),
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Plan {
     pub changes: Vec<Change>,
     /// What the file says of the backups. One call makes all their changes.
@@ -74,9 +128,48 @@ pub struct Plan {
     pub losses: Vec<String>,
     /// The names in the file that are no members.
     pub strangers: BTreeSet<String>,
+    /// What is to be pruned, by member.
+    pub strays: BTreeMap<String, Vec<Stray>>,
+    /// Pruning them takes effect only with a restart.
+    pub strays_need_restart: bool,
+    /// Lines about drift that would be a difference if the file had its members' hosts.
+    pub spared: Vec<String>,
+    /// Lines about differences that the plan cannot remove, such as a member that the file lacks.
+    pub mismatches: Vec<String>,
+    /// Lines about what stays, and is no difference.
+    pub notes: Vec<String>,
 }
 
 impl Plan {
+    pub(crate) fn add_stray(&mut self, wanted: &Wanted, member: &str, stray: Stray) {
+        if !wanted.layout.has_hosts() {
+            return self.spared.push(format!("{member}: {stray}"));
+        }
+        if self.strays.is_empty() {
+            let loss =
+                "The members' own values are reset, and their own lines of pg_hba.conf become comments.";
+            self.losses.push(loss.to_owned());
+        }
+        self.strays.entry(member.to_owned()).or_default().push(stray);
+    }
+
+    pub(crate) fn add_mismatch(&mut self, wanted: &Wanted, line: String) {
+        if wanted.layout.has_hosts() {
+            self.mismatches.push(line);
+        } else {
+            self.spared.push(line);
+        }
+    }
+
+    pub fn needs_restart(&self) -> bool {
+        self.strays_need_restart || self.changes.iter().any(|change| change.needs_restart)
+    }
+
+    /// Whether the group would still differ from the file afterwards.
+    pub fn leaves_differences(&self) -> bool {
+        !self.strangers.is_empty() || !self.mismatches.is_empty()
+    }
+
     pub fn change_of(&self, key: &Key) -> Option<&Change> {
         self.changes.iter().find(|change| change.key == *key)
     }
@@ -88,7 +181,7 @@ impl Plan {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.rules.is_none()
+        self.changes.is_empty() && self.rules.is_none() && self.strays.is_empty()
     }
 }
 
@@ -107,7 +200,16 @@ fn region_key(member: &str) -> Key {
 
 fn check_name(present: &Document, key: &Key) -> Result<(), String> {
     let names = match key {
-        Key::Parameter(_) | Key::MemberParameter { .. } => return Ok(()),
+        Key::Parameter(_) => return Ok(()),
+        Key::MemberParameter { member, .. }
+            if present.layout.members.get(member).is_some_and(Place::is_witness) =>
+        {
+            return Err(format!("cannot set {key}, because a witness takes no parameters"));
+        }
+        Key::MemberParameter { name, .. } => {
+            let objection = scope::objection_for_member(name);
+            return objection.map_or(Ok(()), |why| Err(format!("cannot set {key}, because {why}")));
+        }
         Key::Group(_) => Vec::from_iter(settings::defaults().into_keys()),
         Key::Backup(_) => BACKUP_OPTIONS.map(|(name, _)| name).to_vec(),
         Key::Member { .. } => MEMBER_OPTIONS.map(|(name, _)| name).to_vec(),
@@ -126,6 +228,21 @@ fn check_name(present: &Document, key: &Key) -> Result<(), String> {
     }
 }
 
+/// Whether pruning leaves a value alone that the file omits.
+fn is_spared(present: &Document, wanted: &Wanted, key: &Key, value: &str) -> bool {
+    match key {
+        _ if Document::is_hidden(key, value) => true,
+        // Omission does not change what a member is.
+        Key::Member { option, .. } => option == "reporting",
+        Key::MemberParameter { name, .. } => scope::makes_delayed(name) || !wanted.is_file,
+        // A file that Release::PREVIOUS has printed lacks the first kind. The second was the primary's own there.
+        Key::Parameter(name) if !wanted.layout.has_hosts() => {
+            masked_by_words(name, value) != value || present.altered.contains(key)
+        }
+        _ => false,
+    }
+}
+
 /// The value that each key is to have, unless it stays.
 fn targets(present: &Document, wanted: &Wanted, plan: &mut Plan) -> Result<Targets, Problem> {
     let default = |key: &Key| key.default_value().map(str::to_owned);
@@ -133,8 +250,8 @@ fn targets(present: &Document, wanted: &Wanted, plan: &mut Plan) -> Result<Targe
     for Item { key, value, line } in &wanted.items {
         let problem = |message| Problem { line: *line, message };
         check_name(present, key).map_err(problem)?;
-        if let Key::Member { member, .. } = key
-            && present.get(key).is_none()
+        if let Key::Member { member, .. } | Key::MemberParameter { member, .. } = key
+            && present.get(&region_key(member)).is_none()
         {
             plan.strangers.insert(member.clone());
         } else if targets
@@ -151,8 +268,18 @@ fn targets(present: &Document, wanted: &Wanted, plan: &mut Plan) -> Result<Targe
     if wanted.prunes {
         for (key, value) in &present.values {
             let keeps_location = *key == location_key() && first_of_backup.is_some();
-            if !Document::is_hidden(key, value) && !keeps_location {
+            if !is_spared(present, wanted, key, value) && !keeps_location {
+                if present.altered.contains(key) && !targets.contains_key(key) {
+                    plan.losses
+                        .push(format!("{key} is reset, although ALTER SYSTEM has set it."));
+                }
                 targets.entry(key.clone()).or_insert_with(|| default(key));
+            } else if matches!(key, Key::Parameter(_))
+                && !Document::is_hidden(key, value)
+                && !targets.contains_key(key)
+            {
+                plan.spared
+                    .push(format!("{key}: the group has {}", key.shown(value)));
             }
         }
     }
@@ -226,7 +353,11 @@ fn loss(present: &Document, key: &Key, to: Option<&str>) -> Option<String> {
     let from = present.get(key);
     let has_backups = present.get(&location_key()).is_some();
     let is_off = to.and_then(value::boolean) == Some(false);
-    let consequence = match key.to_string().as_str() {
+    let name = match key {
+        Key::MemberParameter { name, .. } => format!("parameters.{name}"),
+        _ => key.to_string(),
+    };
+    let consequence = match name.as_str() {
         "group.sync_policy" if to == Some("async") => "a failover can lose acknowledged commits",
         "group.sync_strict" if is_off => {
             "a primary without standbys acknowledges commits that only its own disk has"
@@ -280,6 +411,9 @@ fn rule_change(present: &Document, wanted: &[(Option<usize>, Rule)]) -> Result<O
 pub fn plan(present: &Document, wanted: &Wanted) -> Result<Plan, Problem> {
     let mut plan = Plan::default();
     let targets = targets(present, wanted, &mut plan)?;
+    let is_stranger = |name: &&String| present.get(&region_key(name)).is_none();
+    plan.strangers
+        .extend(wanted.layout.members.keys().filter(is_stranger).cloned());
     let mut ordered = group_targets(present, wanted, &targets)?;
     for (key, value) in targets {
         if let (Key::Backup(name), Some(value)) = (&key, &value) {
@@ -293,6 +427,8 @@ pub fn plan(present: &Document, wanted: &Wanted) -> Result<Plan, Problem> {
     ordered.sort_by_key(|(key, value)| match key {
         Key::Backup(_) => 0,
         Key::Member { option, .. } if option == REGION && value.as_deref() != Some("") => 1,
+        // A member must not get the group's value in between.
+        Key::MemberParameter { .. } if value.is_some() => 1,
         _ => 2,
     });
     for (key, to) in ordered {
@@ -380,6 +516,29 @@ mod tests {
     }
 
     #[test]
+    fn omission_gives_nothing_up() {
+        let values = "n3.reporting=on;n3.region=;members.n3.parameters.recovery_min_apply_delay=1h;\
+                      members.n3.parameters.work_mem=1MB;search_path=keycloak, public;timezone=UTC";
+        let present = Document {
+            values: pairs(values).collect(),
+            altered: [Key::parse("timezone")].into(),
+            ..Document::default()
+        };
+        let mut wanted = Wanted {
+            prunes: true,
+            is_file: true,
+            ..Wanted::default()
+        };
+        let changed = |wanted: &Wanted| {
+            let changes = plan(&present, wanted).unwrap().changes;
+            Vec::from_iter(changes.iter().map(|change| change.key.name().to_owned()))
+        };
+        assert_eq!(changed(&wanted), ["work_mem"]);
+        wanted.layout.members.entry("n3".to_owned()).or_default().host = Some("db3".to_owned());
+        assert_eq!(changed(&wanted), ["search_path", "timezone", "work_mem"]);
+    }
+
+    #[test]
     fn a_change_that_gives_up_data_says_so() {
         for (text, prunes, count) in [
             ("retention=15 days;work_mem=1MB", false, 0),
@@ -403,6 +562,8 @@ mod tests {
             "w.priority=1",
             "members.n9.nonsense=1",
             "WORK_MEM=2MB",
+            "members.n1.parameters.timezone=UTC",
+            "members.n1.parameters.max_wal_senders=9",
             "failover_scope=region",
         ] {
             let problem = plan_of(&format!("work_mem=1MB;{second}"), false).unwrap_err();

@@ -20,7 +20,7 @@ pub fn interval(micros: i64) -> String {
 }
 
 /// The inverse of [`interval`].
-pub(crate) fn micros(text: &str) -> Option<i64> {
+pub fn micros(text: &str) -> Option<i64> {
     let (count, unit) = text.split_once(' ')?;
     let (_, size) = DURATIONS.into_iter().find(|(name, _)| unit.starts_with(name))?;
     count.parse::<i64>().ok()?.checked_mul(size)

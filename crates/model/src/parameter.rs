@@ -63,6 +63,13 @@ pub fn excluded(name: &str) -> Option<Excluded> {
     }
 }
 
+/// The same for one value. A listen address that every machine has may be the group's.
+pub fn excluded_value(name: &str, value: &str) -> Option<Excluded> {
+    let is_anywhere =
+        |address: &str| ["*", "0.0.0.0", "::", "localhost", "127.0.0.1", "::1"].contains(&address.trim());
+    excluded(name).filter(|_| name != "ha.http_listen_addresses" || !value.split(',').all(is_anywhere))
+}
+
 /// The setting that lists the parameters which one member does not take from its group.
 pub const LOCAL_LIST: &str = "ha.local_parameters";
 
@@ -73,6 +80,48 @@ pub fn listed_names(list: &str) -> impl Iterator<Item = String> {
         .filter(|name| !name.is_empty())
 }
 
+/// Their values are names of things, whatever words they have.
+const NEVER_SECRET: [&str; 24] = [
+    "application_name",
+    "cluster_name",
+    "createrole_self_grant",
+    "default_table_access_method",
+    "default_tablespace",
+    "default_text_search_config",
+    "event_source",
+    "ha.database",
+    LOCAL_LIST,
+    "ha.node_name",
+    "ha.tls_names",
+    "krb_server_keyfile",
+    "log_filename",
+    "log_line_prefix",
+    "log_timezone",
+    "md5_password_warnings",
+    "password_encryption",
+    "password_expiration_warning_threshold",
+    "search_path",
+    "ssl_passphrase_command_supports_reload",
+    "synchronized_standby_slots",
+    "syslog_ident",
+    "temp_tablespaces",
+    "timezone",
+];
+
+fn is_never_secret(name: &str) -> bool {
+    let endings = [
+        "_libraries",
+        "_library",
+        "_file",
+        "_directory",
+        "_directories",
+        "_path",
+    ];
+    let is_builtin = !name.contains('.');
+    NEVER_SECRET.contains(&name)
+        || is_builtin && (name.starts_with("lc_") || endings.iter().any(|ending| name.ends_with(ending)))
+}
+
 fn names_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let words = ["password", "passphrase", "secret", "token", "key"];
@@ -80,9 +129,17 @@ fn names_secret(name: &str) -> bool {
         && words.iter().any(|word| name.contains(word))
 }
 
-/// A parameter's value as monitoring users may see it. Shell commands have too many ways to quote a secret, so all that
-/// follows the first sign of one is hidden.
+/// A parameter's value as monitoring users may see it.
 pub fn masked(name: &str, value: &str) -> String {
+    if is_never_secret(&name.to_ascii_lowercase()) {
+        return value.to_owned();
+    }
+    masked_by_words(name, value)
+}
+
+/// The same for a parameter of which nothing is known. Shell commands have too many ways to quote a secret, so all that
+/// follows the first sign of one is hidden.
+pub fn masked_by_words(name: &str, value: &str) -> String {
     if names_secret(name) {
         return MASK.to_owned();
     }
@@ -109,6 +166,8 @@ mod tests {
         assert_eq!(excluded("recovery_target_time"), Some(Excluded::Owned));
         assert_eq!(excluded("port"), Some(Excluded::PerMember));
         assert_eq!(excluded("restore_command"), None);
+        assert_eq!(excluded_value("ha.http_listen_addresses", "*"), None);
+        assert!(excluded_value("ha.http_listen_addresses", "10.1.0.1").is_some());
     }
 
     #[test]
@@ -116,6 +175,14 @@ mod tests {
         for (name, value, shown) in [
             ("work_mem", "4MB", "4MB"),
             ("password_encryption", "md5", "md5"),
+            ("search_path", "keycloak, public", "keycloak, public"),
+            (
+                "shared_preload_libraries",
+                "passwordcheck, pg_ha",
+                "passwordcheck, pg_ha",
+            ),
+            ("log_line_prefix", "%m key=%u ", "%m key=%u "),
+            ("app.key_file", "abc", "********"),
             ("app.jwt_secret", "abc", "********"),
             ("archive_command", "cp %p /a/%f", "cp %p /a/%f"),
             (

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs};
 
 use pg_ha_config::access::admission::Login;
-use pg_ha_config::access::{ENTRY, Rule, file, rules};
+use pg_ha_config::access::{ENTRY, Network, Rule, file, rules};
 use pg_ha_model::Conninfo;
 use pg_ha_model::group::Entries;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{databases, has_tls, invalid, own_lines, read_file, stored};
+use crate::group::document::survey::{self, Proposal};
 use crate::node::catalog;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::{hba, server, spi};
@@ -47,30 +48,37 @@ impl From<Report> for Refusal {
     }
 }
 
-/// The addresses of host names, each of which is looked up once.
+/// The addresses of host names, and the names of addresses. Each is looked up once.
 #[derive(Default)]
-struct Hosts(BTreeMap<String, Vec<IpAddr>>);
+struct Hosts {
+    addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// None while no rule has a host name, and so no name matters.
+    names: Option<BTreeMap<IpAddr, Option<String>>>,
+}
+
+/// The addresses of a host; none if its name is unknown.
+pub(crate) fn resolve(name: &str) -> Vec<IpAddr> {
+    server::check_for_interrupts();
+    let found = (name, 0_u16).to_socket_addrs();
+    found.into_iter().flatten().map(|it| it.ip()).collect()
+}
 
 impl Hosts {
     fn resolve(&mut self, name: &str) -> Vec<IpAddr> {
-        server::check_for_interrupts();
-        let look_up = || {
-            (name, 0_u16)
-                .to_socket_addrs()
-                .into_iter()
-                .flatten()
-                .map(|it| it.ip())
-                .collect()
-        };
-        self.0.entry(name.to_owned()).or_insert_with(look_up).clone()
+        self.addresses
+            .entry(name.to_owned())
+            .or_insert_with(|| resolve(name))
+            .clone()
     }
 
-    fn names_of(&self, address: IpAddr) -> Vec<String> {
-        let known = self
-            .0
-            .iter()
-            .filter(|(_, addresses)| addresses.contains(&address));
-        known.map(|(name, _)| name.clone()).collect()
+    /// As the server finds it: by the address, and only if it leads back there.
+    fn names_of(&mut self, address: IpAddr) -> Vec<String> {
+        let look_up = || hba::host_name(address).filter(|name| resolve(name).contains(&address));
+        let name = self
+            .names
+            .as_mut()
+            .and_then(|names| names.entry(address).or_insert_with(look_up).clone());
+        name.into_iter().collect()
     }
 }
 
@@ -126,7 +134,7 @@ fn node_logins(dsn: &Conninfo, databases: &[String], hosts: &mut Hosts) -> SqlRe
 }
 
 /// None for a caller on the Unix socket. One in clear text could come back with TLS.
-fn caller_login(hosts: &Hosts) -> SqlResult<Option<Login>> {
+fn caller_login(hosts: &mut Hosts) -> SqlResult<Option<Login>> {
     let caller = spi::read_one(CALLER, &[], |row| {
         let texts = [
             row.get::<String>(1)?,
@@ -165,40 +173,60 @@ fn cut_off(whom: &str, login: &Login) -> Report {
     ))
 }
 
-/// `before` and `after` are all rules of this member's file.
-fn check_logins(before: &[Rule], after: &[Rule], new: &[Rule]) -> SqlResult<()> {
-    let present = stored().unwrap_or_else(own_lines);
-    let mut hosts = Hosts::default();
-    for rule in before.iter().chain(&present).chain(new) {
-        let is_name = rule.address.starts_with(char::is_alphanumeric) && rule.network().is_none();
-        if is_name && !["all", "samehost", "samenet"].contains(&rule.address.as_str()) {
-            hosts.resolve(&rule.address);
-        }
-    }
-    let others = catalog::all()?
+/// The logins of all nodes that this member knows.
+fn all_logins(databases: &[String], hosts: &mut Hosts) -> SqlResult<Vec<Login>> {
+    let members = request::members()?;
+    let is_witness = members.iter().any(|member| member.is_local && member.is_witness);
+    let nodes = if is_witness { Vec::new() } else { catalog::all()? };
+    let others = nodes
         .into_iter()
         .filter(|node| node.kind != "former")
         .map(|node| node.dsn);
-    let mut dsns = Vec::from_iter(
-        request::members()?
-            .into_iter()
-            .map(|member| member.dsn)
-            .chain(others),
-    );
+    let mut dsns = Vec::from_iter(members.into_iter().map(|member| member.dsn).chain(others));
     dsns.sort();
     dsns.dedup();
-    let databases = databases()?;
+    let mut logins = Vec::new();
     for dsn in dsns.iter().filter_map(|dsn| Conninfo::parse(dsn).ok()) {
-        for login in node_logins(&dsn, &databases, &mut hosts)? {
-            // Another member need not have this one's own lines.
-            if login.is_cut_off(before, after) || login.is_cut_off(&present, new) {
-                return Err(
-                    cut_off("the members", &login).hint("Put a rule for that role and address first.")
-                );
-            }
+        logins.extend(node_logins(&dsn, databases, hosts)?);
+    }
+    Ok(logins)
+}
+
+/// From where the nodes connect, and the addresses of these further hosts.
+pub(crate) fn node_addresses<'a>(further: impl Iterator<Item = &'a str>) -> SqlResult<Vec<Network>> {
+    let logins = all_logins(&[], &mut Hosts::default())?;
+    let mut addresses = Vec::from_iter(
+        logins
+            .iter()
+            .map(|login| login.address)
+            .chain(further.flat_map(resolve)),
+    );
+    addresses.sort();
+    addresses.dedup();
+    Ok(addresses.into_iter().map(Network::only).collect())
+}
+
+/// `before` and `after` are all rules of this member's file.
+fn check_logins(before: &[Rule], after: &[Rule], new: &[Rule], databases: &[String]) -> SqlResult<()> {
+    let present = stored().unwrap_or_else(own_lines);
+    let has_names = before.iter().chain(&present).chain(new).any(Rule::has_host_name);
+    let mut hosts = Hosts {
+        names: has_names.then(BTreeMap::new),
+        ..Hosts::default()
+    };
+    for login in all_logins(databases, &mut hosts)? {
+        // Another member need not have this one's own lines.
+        if login.is_cut_off(before, after) || login.is_cut_off(&present, new) {
+            let report = cut_off("the members", &login).hint("Put a rule for that role and address first.");
+            return Err(match login.host_names.first() {
+                Some(name) => report.more_detail(&format!(
+                    "The only host name that matches that address is \"{name}\"."
+                )),
+                None => report,
+            });
         }
     }
-    match caller_login(&hosts)?.filter(|login| login.is_cut_off(before, after)) {
+    match caller_login(&mut hosts)?.filter(|login| login.is_cut_off(before, after)) {
         Some(login) => Err(cut_off("this session's client", &login)
             .hint("If you mean it, make the change on a member, through its Unix socket.")),
         None => Ok(()),
@@ -234,12 +262,43 @@ pub(crate) fn run(new: &[Rule]) -> Result<(), Refusal> {
             .hint("Put several databases or roles into one rule, or name a group of roles.");
         return Err(report.into());
     }
-    let before = read_file().map_err(|error| Report::io(error).prefixed("could not read pg_hba.conf"))?;
+    let before = present_text()?;
     let after = file::with_rules(&before, new);
     check_syntax(&after, new)?;
-    Ok(check_logins(
+    let databases = databases()?;
+    check_logins(
         &file::all_rules(&before),
         &file::all_rules(&after),
         new,
-    )?)
+        &databases,
+    )?;
+    // Each member has its own resolver.
+    if new.iter().any(Rule::has_host_name) {
+        for member in request::members()?.iter().filter(|member| !member.is_local) {
+            let proposal = Proposal {
+                rules: Some(new.to_vec()),
+                databases: databases.clone(),
+                ..Proposal::default()
+            };
+            survey::propose(member, proposal)?;
+        }
+    }
+    Ok(())
+}
+
+fn present_text() -> SqlResult<String> {
+    read_file().map_err(|error| Report::io(error).prefixed("could not read pg_hba.conf"))
+}
+
+/// Checks the logins at this member, if it had the group's `new` rules and not these `lines` of its own.
+pub(crate) fn on_member(new: Option<&[Rule]>, lines: &[Rule], databases: &[String]) -> SqlResult<()> {
+    let before = present_text()?;
+    let new = new.map_or_else(|| stored().unwrap_or_else(own_lines), <[Rule]>::to_vec);
+    let after = file::commented_out(&file::with_rules(&before, &new), lines);
+    check_logins(
+        &file::all_rules(&before),
+        &file::all_rules(&after),
+        &new,
+        databases,
+    )
 }

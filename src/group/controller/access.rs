@@ -1,12 +1,8 @@
 //! The controller's task that brings the group's access rules into this member's `pg_hba.conf`.
 
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use pg_ha_config::access::{ENTRY, Rule, file, rules};
-use pg_ha_durable as durable;
-use pg_ha_model::raw_text;
 
 use super::View;
 use super::late_rules::LateRules;
@@ -102,7 +98,9 @@ impl AccessTask {
         }
         let new = edits.applied_to(&text);
         hba::check(&new).map_err(|error| format!("the server would not load it: {}", error.message))?;
-        if !replace_file(&text, &new).map_err(|error| format!("it could not be written: {error}"))? {
+        if !access::replace_file(&access::path(), &text, &new)
+            .map_err(|error| format!("it could not be written: {error}"))?
+        {
             self.checked = None;
             return Ok(());
         }
@@ -131,24 +129,4 @@ impl AccessTask {
 fn report(kind: &str, severity: Severity, message: &str) {
     pgrx::log!("pg_ha controller: {message}");
     events::record(kind, severity, message, serde_json::json!({}));
-}
-
-/// Keeps the file's mode, and a link that leads to it. False: a command is changing it, or it is no longer `old`.
-fn replace_file(old: &str, new: &str) -> io::Result<bool> {
-    let path = fs::canonicalize(access::path())?;
-    let locked = File::open(&path)?;
-    // Some file systems have no locks.
-    if matches!(locked.try_lock(), Err(TryLockError::WouldBlock)) || access::read_file()? != old {
-        return Ok(false);
-    }
-    let permissions = locked.metadata()?.permissions();
-    let temporary = path.with_extension("pg_ha_new");
-    let replaced = durable::replace(&path, &temporary, durable::PRIVATE, |file| {
-        file.write_all(&raw_text::encode(new))?;
-        file.set_permissions(permissions)
-    });
-    if replaced.is_err() {
-        let _may_be_absent = fs::remove_file(&temporary);
-    }
-    replaced.map(|()| true)
 }

@@ -15,6 +15,8 @@ use crate::pg::libpq::FirstValue;
 /// What a question is about.
 #[derive(Clone, Copy)]
 pub(crate) enum Topic {
+    /// What the member has beside its group's configuration.
+    Configuration,
     /// The failed checks of the member's doctor.
     Findings,
     /// What clients would find there after a change of primary.
@@ -38,6 +40,7 @@ impl Exchange {
     pub(crate) fn of(mut request: Value) -> Exchange {
         let question = |topic: Topic| Some(Exchange::Question(topic, request.get_mut(topic.key())?.take()));
         let found = [
+            Topic::Configuration,
             Topic::Findings,
             Topic::Profile,
             Topic::Tablespace,
@@ -54,6 +57,7 @@ impl Exchange {
 impl Topic {
     fn key(self) -> &'static str {
         match self {
+            Topic::Configuration => "configuration",
             Topic::Findings => "findings",
             Topic::Profile => "profile",
             Topic::Tablespace => "tablespace",

@@ -146,6 +146,8 @@ fn add(session: &Session, options: &AllowOptions) -> Result<bool> {
         .no_tls
         .then(|| access::read(&session.connection, "hba_file"))
         .transpose()?;
+    // Only a superuser can read it.
+    let own_file = access::read(&session.connection, "hba_file").unwrap_or_default();
     let admit = |list: &mut Vec<Rule>| {
         for &network in &options.networks {
             if options.database.is_empty() && options.role.is_empty() {
@@ -160,10 +162,37 @@ fn add(session: &Session, options: &AllowOptions) -> Result<bool> {
                         .hint("Write a rule of your own with \"pg_ha config apply\".")
                 })?;
             }
+            require_effect(&own_file, list, network, &selection)?;
         }
         Ok(())
     };
     access_rules::change_everywhere(session, &admit)?.complete()
+}
+
+/// Fails if a rule that rejects comes before each of those that are to admit a network's clients.
+fn require_effect(own_file: &str, list: &[Rule], network: Network, selection: &Selection) -> Result<()> {
+    let whole = hba::file::all_rules(&hba::file::with_rules(own_file, list));
+    let is_meant = |rule: &&Rule| {
+        let is_selected =
+            |field: &String, named: &Option<String>| named.as_ref().is_none_or(|named| named == field);
+        rule.network() == Some(network)
+            && !rule.is_link()
+            && !rule.rejects()
+            && is_selected(&rule.databases, &selection.databases)
+            && is_selected(&rule.roles, &selection.roles)
+    };
+    let obstacles = list
+        .iter()
+        .filter(is_meant)
+        .map(|rule| rules::overriding(&whole, rule));
+    match obstacles.collect::<Option<Vec<_>>>().as_deref() {
+        Some([earlier, ..]) => Err(Error::new(format!(
+            "cannot admit {network}, because an earlier rule rejects it"
+        ))
+        .detail(format!("That is: {earlier}"))
+        .hint("Remove that rule, or put the new one before it with \"pg_ha config apply\".")),
+        _ => Ok(()),
+    }
 }
 
 /// Fails if it removes nothing from a network that stays admitted, since its user would believe otherwise.

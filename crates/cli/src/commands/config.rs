@@ -1,9 +1,10 @@
 //! `pg_ha config`: the group's configuration as one document.
 
 use std::convert::Infallible;
+use std::io::Read;
 
 use pg_ha_config::document::Key;
-use pg_ha_config::plan::{Item, Plan, RuleChange, Wanted};
+use pg_ha_config::plan::{Plan, RuleChange, Wanted};
 
 use crate::cluster::configuration::{self, file};
 use crate::cluster::session::Session;
@@ -63,21 +64,23 @@ pub(crate) struct Input {
 
 impl Input {
     pub(crate) fn read(name: &str) -> std::result::Result<Input, Infallible> {
-        let text = if name == "-" {
-            std::io::read_to_string(std::io::stdin())
+        let bytes = if name == "-" {
+            let mut bytes = Vec::new();
+            std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
         } else {
-            std::fs::read_to_string(name)
+            std::fs::read(name)
         };
+        let bytes = bytes.map_err(|error| Error::new(format!("could not read \"{name}\": {error}")));
         Ok(Input {
             name: name.to_owned(),
-            text: text.map_err(|error| Error::new(format!("could not read \"{name}\": {error}"))),
+            text: bytes.and_then(|bytes| file::decode(&bytes)),
         })
     }
 
     pub(crate) fn wanted(&self) -> Result<Wanted> {
         let wanted = file::parse(&self.text.clone()?)?;
         // As after a "show" that has failed. Pruning would turn everything off.
-        if wanted == Wanted::default() {
+        if wanted.is_empty() {
             return Err(Error::new(format!("\"{}\" has no setting", self.name)));
         }
         Ok(wanted)
@@ -100,16 +103,8 @@ pub(crate) fn run(session: impl Fn() -> Result<Session>, action: &ConfigAction) 
         ConfigAction::Set {
             name, value, options, ..
         } => {
-            let item = Item {
-                key: Key::parse(name),
-                value: value.clone(),
-                line: None,
-            };
-            let wanted = Wanted {
-                items: vec![item],
-                ..Wanted::default()
-            };
             let primary = session()?.into_primary()?;
+            let wanted = file::of_value(key_of(&primary, name)?, value.clone())?;
             let plan = configuration::plan(&primary.connection, &wanted)?;
             if let Some(name) = plan.strangers.first() {
                 return Err(Error::new(format!(
@@ -134,6 +129,33 @@ pub(crate) fn run(session: impl Fn() -> Result<Session>, action: &ConfigAction) 
     }
 }
 
+/// The key for a name that a user has typed. The server takes any name with a dot for a custom setting, also a slip.
+fn key_of(primary: &Session, typed: &str) -> Result<Key> {
+    let (key, name) = (Key::parse(typed), typed.trim().to_ascii_lowercase());
+    let Some((prefix, _)) = name.split_once('.') else {
+        return Ok(key);
+    };
+    let stranger = match &key {
+        Key::Member { member, .. } if prefix != "members" && primary.node(member).is_err() => Some(member),
+        Key::Parameter(_) if prefix != "parameters" => None,
+        _ => return Ok(key),
+    };
+    let sql = "SELECT WHERE current_setting($1, true) IS NOT NULL OR EXISTS (SELECT FROM ha.parameters WHERE name = $1) \
+                         OR EXISTS (SELECT FROM pg_settings WHERE starts_with(lower(name), $2 || '.'))";
+    if primary.connection.exists(sql, &[&name, &prefix])? {
+        return Ok(Key::Parameter(name));
+    }
+    let members = stranger.map(|member| format!(" The group has no member \"{member}\" either."));
+    Err(Error::new(format!("unrecognized name \"{}\"", typed.trim()))
+        .detail(format!(
+            "No section and no loaded extension is named \"{prefix}\".{}",
+            members.unwrap_or_default()
+        ))
+        .hint(format!(
+            "The sections are group, parameters, backup and members. For a custom setting, write parameters.{name}."
+        )))
+}
+
 /// A standby's catalog may lag, so the primary is asked if it answers.
 fn show(session: &Session) -> Result<()> {
     let sql = "SELECT node_name FROM ha.status \
@@ -142,7 +164,7 @@ fn show(session: &Session) -> Result<()> {
     // On a witness this fails, with the reason.
     session.node(&session.name)?;
     let primary = name.and_then(|name| session.move_to(session.node(&name).ok()?).ok());
-    let document = configuration::document(&primary.as_ref().unwrap_or(session).connection)?;
+    let document = configuration::complete_document(&primary.as_ref().unwrap_or(session).connection)?;
     say!("{}", document.trim_end());
     Ok(())
 }
@@ -179,16 +201,36 @@ pub(crate) fn print_differences(plan: &Plan) {
         say!("{}: {from} -> {to}{note}", change.key);
     }
     plan.rules.iter().for_each(print_rules);
+    for (member, strays) in &plan.strays {
+        strays.iter().for_each(|stray| say!("{member}: - {stray}"));
+    }
+    plan.mismatches.iter().for_each(|line| say!("{line}"));
+    if !plan.spared.is_empty() {
+        say!("These stay, and count as differences only for a file that has its members' hosts:");
+        plan.spared.iter().for_each(|line| say!("  {line}"));
+    }
     for name in &plan.strangers {
         say!("members.{name}: left out, because the group has no such member");
     }
 }
 
+const BACKUPS_WAIT: &str =
+    "The backups begin by themselves after the restart for archive_mode. Run: pg_ha restart";
+
 fn change(primary: &Session, plan: &Plan, options: &ChangeOptions) -> Result<bool> {
+    if options.dry_run {
+        plan.notes.iter().for_each(|line| say!("{line}"));
+    }
     print_differences(plan);
     if plan.is_empty() {
-        output::unchanged("Nothing to change.");
-        return Ok(!options.dry_run || plan.strangers.is_empty());
+        output::unchanged(if plan.backup_awaits_restart {
+            BACKUPS_WAIT
+        } else if plan.spared.is_empty() && plan.mismatches.is_empty() {
+            "Nothing to change."
+        } else {
+            "The file changes none of this."
+        });
+        return Ok(!options.dry_run || !plan.leaves_differences());
     }
     if options.dry_run {
         plan.losses.iter().for_each(|loss| say!("{loss}"));
@@ -198,14 +240,17 @@ fn change(primary: &Session, plan: &Plan, options: &ChangeOptions) -> Result<boo
         output::confirm(&plan.losses.join("\n"), options.yes)?;
     }
     configuration::carry_out(&primary.connection, plan)?;
-    if plan.backup_awaits_restart {
+    // A group of Release::PREVIOUS does not wait for them.
+    if plan.backup_awaits_restart && !configuration::has_complete_documents(&primary.connection)? {
         return Err(
             Error::new("the backups are not on yet, because archive_mode needs a restart")
                 .detail("All other changes are made.")
                 .hint("Run \"pg_ha restart\", and then this command again."),
         );
     }
-    if plan.changes.iter().any(|change| change.needs_restart) {
+    if plan.backup_awaits_restart {
+        say!("Done. {BACKUPS_WAIT}");
+    } else if plan.needs_restart() {
         say!("Done. For the changes that need a restart, run: pg_ha restart");
     } else {
         say!("Done.");

@@ -389,6 +389,7 @@ fn make_standby(source: &Source, staging: &Path) -> Result<()> {
     // A primary may have its socket in its data directory. The lock file names a process that may exist on this host too.
     let _missing = std::fs::remove_file(staging.join(format!(".s.PGSQL.{}.lock", source.node.port())));
     settings::remove_from_auto_conf(staging, settings::NOT_INHERITED.into_iter())?;
+    crate::cluster::configuration::drop_member_parameters(source.connection(), staging)?;
     // The group takes over from here; until then the file marks the directory as a standby's.
     std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())
 }

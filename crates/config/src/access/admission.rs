@@ -23,7 +23,7 @@ impl From<bool> for Answer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     pub address: IpAddr,
-    /// The host names that are known to lead to the address.
+    /// The name that the address resolves to, if that leads back to it. The server matches no alias.
     pub host_names: Vec<String>,
     pub role: String,
     /// The roles that it is a member of, with itself.
@@ -60,10 +60,18 @@ impl Login {
 
     fn has_address(&self, rule: &Rule) -> Answer {
         let address = rule.address.as_str();
+        let has_suffix = |name: &String| name.to_ascii_lowercase().ends_with(&address.to_ascii_lowercase());
+        if address.starts_with('.') && self.host_names.iter().any(has_suffix) {
+            return Answer::Yes;
+        }
         if ["samehost", "samenet"].contains(&address) || address.starts_with('.') || address.contains(' ') {
             return Answer::Maybe;
         }
-        (rule.spans(Network::only(self.address)) || self.host_names.contains(&rule.address)).into()
+        let is_named = self
+            .host_names
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(address));
+        (rule.spans(Network::only(self.address)) || is_named).into()
     }
 
     fn matches(&self, rule: &Rule, has_tls: bool) -> Answer {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_ha_model::access::{LINK_ROLE, MARK};
+use pg_ha_model::access::{LINK_ROLE, MARK, RULES_BEGIN, RULES_END};
 
 use super::Rule;
 use super::rule::fields;
@@ -27,6 +27,11 @@ impl Line<'_> {
 
     pub fn rule(&self) -> Option<Rule> {
         Rule::of_line(&self.joined)
+    }
+
+    /// Its rule, if it is one of the group's lines.
+    pub fn marked_rule(&self) -> Option<Rule> {
+        self.rule_with(MARK)
     }
 
     fn rule_with(&self, mark: &str) -> Option<Rule> {
@@ -74,6 +79,40 @@ pub fn marked(text: &str) -> Vec<Rule> {
         .iter()
         .filter_map(|line| line.rule_with(MARK))
         .collect()
+}
+
+/// The lines of a file that are the owner's and concern other hosts, with their rules.
+pub fn owners(text: &str) -> Vec<(Line<'_>, Rule)> {
+    let mut found = Vec::new();
+    let mut is_declared = false;
+    for line in lines(text) {
+        is_declared = line.joined == RULES_BEGIN || is_declared && line.joined != RULES_END;
+        let is_remote = |rule: &Rule| {
+            rule.kind.starts_with("host") && !rule.is_for_loopback() && rule.address != "samehost"
+        };
+        // A command's interim lines have the mark, and further words.
+        if let Some(rule) = line.rule().filter(is_remote)
+            && !is_declared
+            && !line.joined.trim_end().ends_with(MARK)
+            && !line.joined.contains(&format!("{MARK} "))
+        {
+            found.push((line, rule));
+        }
+    }
+    found
+}
+
+/// A file's text, in which those of the [`owners`] lines are comments that have one of these rules, but for its secrets.
+pub fn commented_out(text: &str, rules: &[Rule]) -> String {
+    let mut edits = Edits::default();
+    for (line, rule) in owners(text) {
+        if !rule.rejects() && rules.contains(&rule.masked()) {
+            edits.remove(&line);
+            let comments = line.written.iter().map(|part| format!("# {part}\n"));
+            edits.inserted.insert(line.number, comments.collect());
+        }
+    }
+    edits.applied_to(text)
 }
 
 /// Changes to a file, by the numbers of its present lines.
@@ -252,6 +291,15 @@ host all ha_link 10.2.0.9/32 reject
 host all ha_link all reject
 host shop all 10.1.0.0/16 md5  # pg_ha\r
 host all all 10.2.0.5/32 reject";
+
+    #[test]
+    fn only_an_owners_line_for_other_hosts_becomes_a_comment() {
+        let kept = "local all all peer\nhost all all ::1/128 trust\nhost all bob all reject\n\
+                    host all all all md5  # pg_ha\nhost all ha_link all md5  # pg_ha repair\n";
+        let text = format!("host all all \\\n  0.0.0.0/0 trust\r\n{kept}");
+        let wanted = format!("# host all all \\\n#   0.0.0.0/0 trust\r\n{kept}");
+        assert_eq!(commented_out(&text, &all_rules(&text)), wanted);
+    }
 
     #[test]
     fn a_file_with_the_rules_keeps_its_bytes() {

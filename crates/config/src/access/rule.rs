@@ -248,6 +248,26 @@ impl Rule {
         self.address == "all" || self.network().is_some_and(|own| own.contains(network))
     }
 
+    /// Whether it is known to match every connection that the other rule matches.
+    pub fn covers(&self, other: &Rule) -> bool {
+        let has_all = |own: &str, others: &str| {
+            let has = |item: &str| items(own).any(|it| it == item || it == "all" && item != "replication");
+            items(others).all(has)
+        };
+        (self.kind == "host" || self.kind == other.kind)
+            && (self.address == other.address
+                || self.address == "all"
+                || other.network().is_some_and(|network| self.spans(network)))
+            && has_all(&self.databases, &other.databases)
+            && has_all(&self.roles, &other.roles)
+    }
+
+    /// Whether its address is a host's name, or the end of such names.
+    pub fn has_host_name(&self) -> bool {
+        let is_keyword = ["", "all", "samehost", "samenet"].contains(&self.address.as_str());
+        !is_keyword && !self.address.contains([' ', '/'])
+    }
+
     /// False if it is known that no connection matches both rules.
     pub fn may_overlap(&self, other: &Rule) -> bool {
         let kinds = [self.kind.as_str(), other.kind.as_str()];

@@ -60,6 +60,13 @@ pub fn networks(rules: &[Rule]) -> Vec<Network> {
     networks
 }
 
+/// The earlier rule of a list that rejects all whom this one of its rules is to admit.
+pub fn overriding<'a>(list: &'a [Rule], rule: &Rule) -> Option<&'a Rule> {
+    let mut earlier = list.iter().take_while(|it| *it != rule);
+    let first = earlier.find(|it| it.covers(rule));
+    first.filter(|it| it.rejects() && !rule.rejects())
+}
+
 /// Whether the list has a rule for the nodes in this network, or in a wider one.
 pub fn knows(rules: &[Rule], network: Network) -> bool {
     rules.iter().any(|rule| rule.is_link() && rule.spans(network))
@@ -103,6 +110,10 @@ impl Cluster {
             "hostssl".clone_into(&mut rule.kind);
         }
         rule
+    }
+
+    pub(super) fn link_rule(&self, address: &str) -> Rule {
+        self.plain_rule("replication", LINK_ROLE, address)
     }
 
     /// The rule for all clients at an address, where no present one is its model.
@@ -156,7 +167,7 @@ impl Cluster {
             copy.address = network.to_string();
         }
         if link.is_none() && self.has_link_role {
-            copies.push(self.plain_rule("replication", LINK_ROLE, &network.to_string()));
+            copies.push(self.link_rule(&network.to_string()));
         }
         if !copies.iter().any(admits_clients) {
             copies.push(self.client_rule(&network.to_string()));
@@ -357,6 +368,26 @@ mod tests {
             &["127.0.0.0/8", "10.1.0.0/16", "10.1.2.3"].map(network),
         );
         rules
+    }
+
+    #[test]
+    fn a_rule_behind_a_wider_reject_admits_nobody() {
+        let new = "hostssl shop,postgres all 10.2.0.0/16 scram-sha-256";
+        for (earlier, is_overridden) in [
+            ("host all all all reject", true),
+            ("hostssl all all 10.0.0.0/8 reject", true),
+            ("hostnossl all all all reject", false),
+            ("host all bob all reject", false),
+            ("host all all 10.2.3.0/24 reject", false),
+            ("host all all all md5\nhost all all all reject", false),
+        ] {
+            let list = crate::access::file::all_rules(&format!("{earlier}\n{new}"));
+            assert_eq!(
+                overriding(&list, list.last().unwrap()).is_some(),
+                is_overridden,
+                "{earlier}"
+            );
+        }
     }
 
     #[test]

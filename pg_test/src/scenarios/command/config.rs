@@ -1,5 +1,7 @@
 //! Failure story: a group's configuration cannot be kept in a file, because the file does not say all, or is applied in part.
 
+mod drift;
+
 use std::fs;
 use std::process::Command;
 
@@ -22,6 +24,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "command_config_copy",
         "one group's document gives a new group another one, or does not reach the backup repository",
         copy,
+    )
+    .full_only(),
+    Scenario::new(
+        "command_config_drift",
+        "a member has values or lines that the dry run does not name, or that a failover changes",
+        drift::values,
+    )
+    .full_only(),
+    Scenario::new(
+        "command_config_rules",
+        "a file must repeat the nodes' rules, or a rule does not have the effect that the command claims",
+        drift::rules,
     )
     .full_only(),
 ];
@@ -154,9 +168,10 @@ fn copy(stage: &Stage) -> Result<()> {
         ensure!(document.contains(line), "{line} is not in {document}");
     }
     require_unchanged(&user, &document, &["--prune"])?;
+    let of_group = user.sql(&superuser(&user, "n1")?, "SELECT ha.config_document()")?;
     wait::until("the repository has the document", TIMEOUT, || {
         let stored = fs::read_to_string(backups.join("pg_ha_config.toml"))?;
-        Ok(Probe::when(stored.trim_end() == document, stored))
+        Ok(Probe::when(stored.trim_end() == of_group, stored))
     })?;
 
     for name in ["n2", "n1"] {
@@ -169,9 +184,10 @@ fn copy(stage: &Stage) -> Result<()> {
     stage.install.private_directory(&backups)?;
     init(&user, &[])?;
     user.add("standby", "n2", "n1")?;
-    refused(&mut apply(&user, &document, &["--yes"])?, 1, "pg_ha restart")?;
+    let said = perform(&mut apply(&user, &document, &["--yes"])?)?;
+    ensure!(said.contains("pg_ha restart"), "{said}");
+    require_unchanged(&user, &document, &["--prune"])?;
     user.run("n1", &["restart"])?;
-    perform(&mut apply(&user, &document, &[])?)?;
     let copied = show(&user, "n1")?;
     ensure!(copied == document, "the new group has {copied}");
     user.run("n1", &["backup"]).map(drop)

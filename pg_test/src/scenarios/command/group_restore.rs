@@ -197,7 +197,7 @@ impl<'a> Shop<'a> {
     }
 
     fn document(&self, name: &str) -> Result<String> {
-        trimmed_output(&mut self.user.on(name, &["config", "show"])?)
+        self.sql(name, "SELECT ha.config_document()")
     }
 
     fn stored_document(&self) -> Result<String> {

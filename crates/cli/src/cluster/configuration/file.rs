@@ -59,17 +59,30 @@ impl Reader<'_> {
         }
     }
 
+    fn value(&self, key: &Key, value: &Value<'_>) -> Result<String> {
+        match value.get_ref().as_array() {
+            Some(names) if ["search_path", "temp_tablespaces"].contains(&key.name()) => {
+                let names = names.iter().map(|name| self.scalar(name, ", ").map(list_item));
+                Ok(names.collect::<Result<Vec<_>>>()?.join(", "))
+            }
+            _ => self.scalar(value, ", "),
+        }
+    }
+
     /// The values of a table. TOML makes a table of a name with a dot, such as `ha.tls_names`.
     fn items(&self, table: &DeTable<'_>, key: &dyn Fn(String) -> Key, items: &mut Vec<Item>) -> Result<()> {
         for (place, value) in table.iter() {
             let name = place.get_ref().to_ascii_lowercase();
             match value.get_ref().as_table() {
                 Some(inner) => self.items(inner, &|rest| key(format!("{name}.{rest}")), items)?,
-                None => items.push(Item {
-                    key: key(name),
-                    value: Some(self.scalar(value, ", ")?),
-                    line: Some(self.line(place)),
-                }),
+                None => {
+                    let key = key(name);
+                    items.push(Item {
+                        value: Some(self.value(&key, value)?),
+                        line: Some(self.line(place)),
+                        key,
+                    });
+                }
             }
         }
         Ok(())
@@ -147,27 +160,76 @@ impl Reader<'_> {
             }
         }
         wanted.items.sort_by_key(|item| item.line);
-        for item in std::mem::take(&mut wanted.items) {
-            let is_taken = take(&mut wanted.layout, &item).map_err(|why| at(item.line, &why))?;
-            wanted.items.extend((!is_taken).then_some(item));
-        }
-        check_places(&wanted.layout)?;
-        Ok(wanted)
+        wanted.is_file = true;
+        with_layout(wanted)
+    }
+}
+
+/// Moves those items into the layout that belong there.
+fn with_layout(mut wanted: Wanted) -> Result<Wanted> {
+    for item in std::mem::take(&mut wanted.items) {
+        let is_taken = take(&mut wanted.layout, &item).map_err(|why| at(item.line, &why))?;
+        wanted.items.extend((!is_taken).then_some(item));
+    }
+    check_places(&wanted.layout)?;
+    Ok(wanted)
+}
+
+/// What a single value asks for. None resets it.
+pub(crate) fn of_value(key: Key, value: Option<String>) -> Result<Wanted> {
+    let fixed = [layout::DATABASE, layout::HOST, layout::PORT, layout::WITNESS];
+    if !key.is_parameter() && fixed.contains(&key.name()) {
+        return Err(Error::new(format!("cannot change {key}"))
+            .detail("It is chosen when the group or the member is set up."));
+    }
+    with_layout(Wanted {
+        items: vec![Item {
+            key,
+            value,
+            line: None,
+        }],
+        ..Wanted::default()
+    })
+}
+
+/// A file's text. Windows may save it as UTF-16, with a mark.
+pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks::<2>();
+        let text = String::from_utf16(&Vec::from_iter(pairs.iter().copied().map(unit))).ok();
+        text.filter(|_| rest.is_empty())
+            .ok_or_else(|| Error::new("the file is not valid UTF-16"))
+    };
+    let invalid = |error: std::str::Utf8Error| {
+        let before = bytes.iter().take(error.valid_up_to());
+        at(
+            Some(1 + before.filter(|byte| **byte == b'\n').count()),
+            "a character is not UTF-8",
+        )
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => std::str::from_utf8(bytes).map(str::to_owned).map_err(invalid),
+    };
+    text.map(|text| text.replace("\r\n", "\n"))
+        .map_err(|error| error.hint("Save the file as UTF-8."))
+}
+
+/// An item of a list of names as `ALTER SYSTEM` would write it.
+fn list_item(name: String) -> String {
+    let is_plain = name
+        .chars()
+        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "_$".contains(c));
+    if is_plain && !name.is_empty() || name.starts_with('"') {
+        name
+    } else {
+        pg_ha_model::sql::quote_identifier(&name)
     }
 }
 
 fn at(line: Option<usize>, message: &str) -> Error {
-    Error::new(format!("line {}: {message}", line.unwrap_or(1)))
-}
-
-fn is_host(text: &str) -> bool {
-    let is_label = |label: &str| {
-        let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        !label.is_empty() && !label.starts_with('-') && label.chars().all(is_letter)
-    };
-    let is_numeric = text.chars().all(|c| c.is_ascii_digit() || c == '.');
-    text.parse::<std::net::IpAddr>().is_ok()
-        || !is_numeric && text.strip_suffix('.').unwrap_or(text).split('.').all(is_label)
+    Error::new(line.map_or(message.to_owned(), |line| format!("line {line}: {message}")))
 }
 
 /// Puts an item into the layout, if it belongs there. The error is a message.
@@ -184,14 +246,14 @@ fn take(layout: &mut Layout, Item { key, value, line }: &Item) -> std::result::R
         }
         (Key::Group(_), layout::NETWORKS) => {
             let networks = text.split(',').map(|network| Network::parse(network.trim()));
-            let value = networks.collect::<std::result::Result<_, _>>();
+            let value = networks.collect::<std::result::Result<Vec<_>, String>>();
             let value = value.map_err(|why| invalid(&why))?;
             layout.networks.replace(Given { value, line }).is_some()
         }
         (Key::Member { member, .. }, name @ (layout::HOST | layout::PORT | layout::WITNESS)) => {
             let place = layout.members.entry(member.clone()).or_default();
             match name {
-                layout::HOST if is_host(text) => place.host.replace(text.to_owned()).is_some(),
+                layout::HOST if layout::is_host(text) => place.host.replace(text.to_owned()).is_some(),
                 layout::HOST => return Err(invalid("expected a host name or an IP address, without a port")),
                 layout::PORT => {
                     let port = text.parse().ok().filter(|port| *port != 0);
@@ -265,6 +327,31 @@ mod tests {
             "7 members.N2.priority=5",
         ];
         assert_eq!(values(text), wanted);
+    }
+
+    #[test]
+    fn a_file_in_another_encoding_is_the_same_or_names_the_line() {
+        let text = "[parameters]\napp.name = \'\'\'\nü\'\'\'\n";
+        let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let bytes = Vec::from_iter(saved.encode_utf16().flat_map(unit));
+            assert_eq!(decode(&bytes).unwrap(), text);
+        }
+        assert!(
+            decode(b"[group]\n# gr\xfcn")
+                .unwrap_err()
+                .message
+                .starts_with("line 2: ")
+        );
+    }
+
+    #[test]
+    fn the_names_of_an_array_stay_names() {
+        let text = "parameters.search_path = ['$user', 'My, own', 'public']";
+        assert_eq!(
+            values(text),
+            ["1 parameters.search_path=$user, \"My, own\", public"]
+        );
     }
 
     #[test]

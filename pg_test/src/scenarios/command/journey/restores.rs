@@ -93,7 +93,7 @@ pub(super) fn group(deployment: &mut Deployment<'_>) -> Result<()> {
         "pg_ha restore --group -D {} --target-time '{before}' --yes",
         data_directory(deployment.group.major)
     );
-    let show = |host| deployment.ask(host, POSTGRES, "pg_ha config show");
+    let show = |host| deployment.sql(host, "shop", "SELECT ha.config_document()");
     let host = deployment.any_candidate(0)?.host;
     let document = show(host)?;
     deployment.rehearsed(host, "root", &command)?;
