@@ -36,10 +36,11 @@ pub(super) struct ConfigFile {
 
 fn read(path: &Path) -> Result<Wanted> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).context(|| format!("could not read \"{shown}\""))?;
-    let wanted = file::parse(&text).map_err(|error| error.within(&shown.to_string()))?;
+    let bytes = std::fs::read(path).context(|| format!("could not read \"{shown}\""))?;
+    let wanted = file::decode(&bytes).and_then(|text| file::parse(&text));
+    let wanted = wanted.map_err(|error| error.within(&shown.to_string()))?;
     // As while an editor writes it.
-    if wanted.items.is_empty() && wanted.rules.is_none() && wanted.layout.is_empty() {
+    if wanted.is_empty() {
         return Err(Error::new(format!("\"{shown}\" has no setting")));
     }
     Ok(wanted)

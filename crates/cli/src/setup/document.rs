@@ -17,8 +17,7 @@ use crate::terminal::error::{Context, Error, Result};
 pub(crate) type Parameters = Vec<(String, Option<String>)>;
 
 pub(crate) fn value<'a>(wanted: &'a Wanted, key: &Key) -> Option<&'a str> {
-    let item = wanted.items.iter().find(|item| item.key == *key)?;
-    item.value.as_deref().map(str::trim)
+    wanted.value_of(key).map(str::trim)
 }
 
 fn option_key(member: &str, option: &str) -> Key {
@@ -123,21 +122,13 @@ pub(crate) fn check(wanted: &Wanted, founder: &str, own: &str, programs: &Progra
         let (Key::Parameter(name) | Key::MemberParameter { name, .. }) = &item.key else {
             continue;
         };
-        let is_fixed = [
-            "port",
-            "data_directory",
-            "config_file",
-            "hba_file",
-            "ha.node_name",
-            "ha.state_directory",
-        ];
-        if is_fixed.contains(&name.as_str())
-            || name.starts_with("include")
-            || parameter::excluded(name) == Some(parameter::Excluded::Owned)
-        {
+        // The plan has checked the names of the members' own.
+        let is_groups = matches!(item.key, Key::Parameter(_));
+        let given = item.value.as_deref().unwrap_or_default();
+        if name.starts_with("include") || is_groups && parameter::excluded_value(name, given).is_some() {
             return Err(at(
                 item.line,
-                &format!("cannot set parameter \"{name}\", because pg_ha sets it"),
+                &format!("parameter \"{name}\" cannot be set for the group"),
             ));
         }
         // Another member's value may name a locale that only its host has.
@@ -145,7 +136,7 @@ pub(crate) fn check(wanted: &Wanted, founder: &str, own: &str, programs: &Progra
             continue;
         }
         let mut setting = Settings::default();
-        setting.set(name, item.value.as_deref().unwrap_or_default());
+        setting.set(name, given);
         preflight::try_settings(programs, &setting).map_err(|error| {
             at(item.line, &format!("invalid parameter \"{name}\""))
                 .detail(error.detail.unwrap_or(error.message))

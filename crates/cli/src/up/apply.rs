@@ -80,10 +80,14 @@ pub(super) fn apply(job: &Job<'_>, is_new_member: bool) -> Result<bool> {
     let primary = &session.connection;
     job.refuse_old_file(&session)?;
     let plan = configuration::plan(primary, &job.wanted)?;
+    plan.notes
+        .iter()
+        .filter(|_| is_dry)
+        .for_each(|line| say!("{line}"));
     (job.steps.print_differences)(&plan);
     if is_dry {
         plan.losses.iter().for_each(|loss| say!("{loss}"));
-        return Ok(!plan.is_empty() || !plan.strangers.is_empty());
+        return Ok(!plan.is_empty() || plan.leaves_differences());
     }
     if !plan.losses.is_empty() {
         output::confirm(&plan.losses.join("\n"), job.options.yes)?;
@@ -98,7 +102,7 @@ pub(super) fn apply(job: &Job<'_>, is_new_member: bool) -> Result<bool> {
     job.record.set(record::SEEN, &job.digest)?;
     // A group of one that has just started has these values.
     let has_started_with_them = is_new_member && session.members().count() == 1;
-    if plan.changes.iter().any(|change| change.needs_restart) && !has_started_with_them {
+    if plan.needs_restart() && !has_started_with_them {
         Poll::within(REPORT_TIMEOUT).until(|| Ok(are_all_pending(primary)?.then_some(())))?;
     }
     Ok(!plan.is_empty())

@@ -260,6 +260,7 @@ fn refusals(stage: &Stage) -> Result<()> {
     for (rest, cause) in [
         ("wrok_mem = 1", "line 8"),
         ("jit = 'maybe'", "line 8"),
+        ("listen_addresses = '*'", "line 8"),
         ("[backup]\nlocation = '/no/such/place'", "line 9"),
     ] {
         write(&user, "bad.toml", &["n1"], rest)?;
