@@ -79,7 +79,12 @@ pub(super) fn apply(job: &Job<'_>, is_new_member: bool) -> Result<bool> {
     };
     let primary = &session.connection;
     job.refuse_old_file(&session)?;
-    let plan = configuration::plan(primary, &job.wanted)?;
+    let mut wanted = job.wanted.clone();
+    // "pg_ha init" has admitted all roles from the networks, and the file admits only those that it names.
+    if job.has_founded.get() && wanted.layout.networks.is_some() {
+        wanted.rules.get_or_insert_default();
+    }
+    let plan = configuration::plan(primary, &wanted)?;
     plan.notes
         .iter()
         .filter(|_| is_dry)

@@ -1,5 +1,6 @@
 //! One run of `pg_ha up`: its options, what it has found out at its start, and the way to the group's primary.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -80,6 +81,8 @@ pub(super) struct Job<'a> {
     pub(super) record: Record,
     /// A member can do without it while it is the primary.
     pub(super) password: Option<String>,
+    /// This run has founded the group.
+    pub(super) has_founded: Cell<bool>,
 }
 
 impl Job<'_> {

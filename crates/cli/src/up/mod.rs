@@ -45,6 +45,7 @@ pub(crate) fn run(wanted: Wanted, options: &UpOptions, steps: &Steps) -> Result<
         roster,
         record: Record::of(&place.path),
         place,
+        has_founded: false.into(),
     };
     let lock = (!options.dry_run).then(|| job.record.lock(options.timeout()));
     let _lock = lock.transpose()?;

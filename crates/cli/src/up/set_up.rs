@@ -247,6 +247,7 @@ fn found(job: &Job<'_>, host: &Host) -> Result<()> {
         ..job.server_options()
     };
     (job.steps.init)(options, document::database(wanted), job.password.clone())?;
+    job.has_founded.set(true);
     end(job)
 }
 
