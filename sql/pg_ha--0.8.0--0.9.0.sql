@@ -117,6 +117,18 @@ CREATE FUNCTION ha.backup_start_full() RETURNS bigint
 COMMENT ON FUNCTION ha.backup_start_full() IS 'internal: like ha.backup_start(), for "pg_ha backup --full"';
 REVOKE ALL ON FUNCTION ha.backup_start_full() FROM PUBLIC;
 
+-- The report --------------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.report() RETURNS jsonb
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'report_wrapper';
+COMMENT ON FUNCTION ha.report() IS
+    'the group''s health, on any member: the verdict that pg_ha status and the status page show, the members, the '
+    'candidates for a failover, the procedure that is under way, the findings, the backups and the other groups. It '
+    'waits for no other server. What this member cannot see is null';
+REVOKE ALL ON FUNCTION ha.report() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.report() TO pg_monitor;
+
 -- Privileges --------------------------------------------------------------------------------------------------
 
 -- Keep this section last.

@@ -18,6 +18,14 @@ CREATE VIEW ha.events AS
    FROM ha.events_read() events_read(at, node_name, kind, severity, message, details);
 GRANT SELECT ON ha.events TO pg_monitor;
 
+CREATE OR REPLACE FUNCTION ha.report()
+ RETURNS jsonb
+ LANGUAGE c
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$report_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.report() TO pg_monitor;
+
 CREATE VIEW ha.status AS
  SELECT node_states.node_name,
     node_states.group_name,

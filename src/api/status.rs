@@ -16,6 +16,11 @@ use crate::shmem;
 use crate::status::{self, databases, events, regions};
 
 #[pg_extern(sql = false)]
+fn report() -> Json {
+    Json(status::report::read())
+}
+
+#[pg_extern(sql = false)]
 fn recent_findings() -> Option<Json> {
     or_raise(reads::for_diagnosis(doctor::stored::recent)).map(Json)
 }

@@ -5,6 +5,7 @@ mod auditor;
 pub(crate) mod awaited;
 pub(crate) mod commands;
 mod document;
+pub(crate) mod findings;
 pub(crate) mod group_restore;
 pub(crate) mod keys;
 pub(crate) mod program;

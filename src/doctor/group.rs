@@ -15,7 +15,7 @@ use crate::guc;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::exchange::Topic;
 use crate::node::peer::handshake::invalid;
-use crate::node::prerequisites::{self, Check};
+use crate::node::prerequisites::{self, Cause, Check};
 use crate::node::release::has_catalog;
 use crate::pg::bgworker;
 use crate::pg::error::SqlResult;
@@ -186,7 +186,7 @@ fn failover_check(candidates: &[CandidateRow], members: &[MemberInfo]) -> Check 
         .map(|row| format!("{}: {}", row.node_name, row.reason))
         .collect();
     Check::new(
-        "automatic failover",
+        pg_ha_model::marker::FAILOVER_CHECK,
         candidates.iter().any(|row| row.eligible),
         reasons.join("; "),
         "a standby that could become primary",
@@ -253,13 +253,14 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
     Ok(rows)
 }
 
-/// Begins the error of a file operation in the check of the state directory. A member sends its findings as text.
+/// Begins the finding on an unwritable state directory. A member of `Release::PREVIOUS` sends no cause with it.
 const FAILED_ACCESS: &str = "could not";
 
 /// The finding that keeps a member from taking over, if there is one.
 fn fault(findings: &[Check]) -> Option<MemberFault> {
-    let unwritable = |check: &&Check| {
-        check.name == prerequisites::STATE_DIRECTORY && check.found.starts_with(FAILED_ACCESS)
+    let unwritable = |check: &&Check| match check.cause {
+        Some(cause) => cause == Cause::Unwritable,
+        None => check.name == prerequisites::STATE_DIRECTORY && check.found.starts_with(FAILED_ACCESS),
     };
     match findings.iter().find(unwritable) {
         Some(check) => Some(MemberFault::state_directory(&check.found)),

@@ -48,6 +48,7 @@ mod tokens;
 use std::time::Duration;
 
 use pg_ha_model::PgTimestamp;
+use pg_ha_model::report::Fault;
 use pg_ha_replication::origin::forwarding;
 
 use crate::logical::catalog::subscriptions::{self, Subscription};
@@ -97,6 +98,7 @@ pub(crate) fn doctor() -> SqlResult<Vec<Check>> {
         checks
     };
     redact(&mut checks);
+    stored::share(&checks);
     Ok(checks)
 }
 
@@ -362,16 +364,16 @@ fn origins_needed(subscriptions: &[Subscription]) -> SqlResult<usize> {
 
 /// Checks another member's state, as the controller knows it.
 fn member(node: &Node) -> Check {
-    let row = status::nodes()
-        .into_iter()
-        .find(|row| row.node_name == node.node_name);
+    let rows = status::nodes();
+    let lacks_majority = (rows.iter()).any(|row| row.is_local && ["isolated", "fenced"].contains(&row.state));
+    let row = rows.into_iter().find(|row| row.node_name == node.node_name);
     if let Some(check) = row.as_ref().and_then(rejoin::under_way) {
         return check;
     }
     let state = row.as_ref().map_or("unknown", |row| row.state);
     let name = format!("member \"{}\"", node.node_name);
     let error = row.as_ref().and_then(|row| row.last_error.as_deref());
-    if let Some(error) = error.filter(|error| error.contains(pg_ha_model::marker::TOO_OLD)) {
+    if let Some(error) = error.filter(|_| row.as_ref().is_some_and(|row| row.faults.has(Fault::TooOld))) {
         let wanted = format!("pg_ha {} or later", pg_ha_model::Release::PREVIOUS);
         let hint = "It neither votes nor is promoted, and keeps its data. Install this server's release on it, and \
                     restart its server. Or remove it with \"pg_ha part\".";
@@ -380,8 +382,9 @@ fn member(node: &Node) -> Check {
     if let Some(check) = row.as_ref().and_then(|row| progress::of_member(&name, row)) {
         return check;
     }
-    // For a primary that command removes the whole group.
-    let if_lost = if state == "unreachable" && row.as_ref().is_some_and(|row| row.role != "primary") {
+    // That command needs a majority, and for a primary it removes the whole group.
+    let is_standby = row.as_ref().is_some_and(|row| row.role != "primary");
+    let if_lost = if state == "unreachable" && is_standby && !lacks_majority {
         " If it is gone for good, remove it with \"pg_ha part\" and add another."
     } else {
         ""

@@ -2,7 +2,7 @@
 
 use pg_ha_failover::BLOCKED_PORT;
 use pg_ha_failover::commits::CommitNotice;
-use pg_ha_failover::replay::HELD_BY_QUERY;
+use pg_ha_model::report::Fault;
 
 use crate::node::prerequisites::Check;
 use crate::pg::server;
@@ -31,7 +31,7 @@ pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
             "Meanwhile it gets no reads from the routers, and is promoted last."
         };
         ("failing", "a member that can serve", format!("{advice} {effect}"))
-    } else if row.is_stalled && reason.starts_with(HELD_BY_QUERY) {
+    } else if row.is_stalled && row.faults.has(Fault::HeldByQuery) {
         let advice = "It starts a stream only when it has replayed its WAL. End the query, which pg_stat_activity shows there, \
                       or lower max_standby_streaming_delay. pg_ha cancels it if commits or a change of primary depend on that.";
         ("stalled", "a member that advances", advice.to_owned())

@@ -2,7 +2,7 @@
 
 use pgrx::spi::quote_literal;
 
-use crate::node::prerequisites::Check;
+use crate::node::prerequisites::{Cause, Check};
 use crate::pg::error::SqlResult;
 use crate::pg::spi;
 use crate::shmem::subscription::Status;
@@ -41,7 +41,7 @@ fn status(name: &str, status: &str, error: Option<String>) -> Check {
         _ => false,
     };
     let has_hint = error.as_ref().is_some_and(|error| error.contains(" HINT: "));
-    Check::new(
+    let check = Check::new(
         check_name(name, "status"),
         ok,
         error.filter(|_| !ok).map_or_else(|| status.to_owned(), |error| format!("{status}: {error}")),
@@ -59,7 +59,12 @@ fn status(name: &str, status: &str, error: Option<String>) -> Check {
                   server log."
                 .to_owned(),
         },
-    )
+    );
+    if Status::of_view(status) == Status::Down {
+        check.because(Cause::Down)
+    } else {
+        check
+    }
 }
 
 fn exceptions(name: &str, pending: i64) -> Check {
@@ -114,7 +119,7 @@ fn dropped_origins() -> SqlResult<Vec<Check>> {
     )?)
 }
 
-/// Whether a check has found a subscription down. Its finding begins with the status.
+/// Whether a check has found a subscription down.
 pub(super) fn is_down(check: &Check) -> bool {
-    !check.ok && check.found.starts_with(Status::Down.as_str())
+    check.cause == Some(Cause::Down)
 }

@@ -7,13 +7,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 use pg_ha_model::PgTimestamp;
+use pg_ha_model::report::{Finding, Kind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::node::prerequisites::Check;
 use crate::pg::error::SqlResult;
 use crate::pg::{self, server};
-use crate::shmem::{self, findings};
+use crate::shmem::{self, findings, survey};
 use crate::status;
 
 #[derive(Serialize, Deserialize)]
@@ -81,6 +82,22 @@ impl Run {
                 stored.report.clear();
             }
         });
+    }
+}
+
+/// Passes the monitor's findings on to the other members. A session's are shaped by its rights, and only outdate them.
+pub(super) fn share(checks: &[Check]) {
+    if server::in_recovery() || shmem::databases::is_further() {
+        return;
+    }
+    let failed = checks.iter().filter(|check| !check.ok);
+    if pg::bgworker::is_own() {
+        let findings = failed.map(|check| Finding::new(Kind::Doctor, &check.name, &check.found, &check.hint));
+        survey::set_doctor(findings.collect());
+    } else if let Some(shared) = survey::doctor()
+        && !(shared.findings.iter().map(|finding| &finding.subject)).eq(failed.map(|check| &check.name))
+    {
+        survey::outdate_doctor();
     }
 }
 

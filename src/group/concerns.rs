@@ -1,23 +1,15 @@
-//! A member's concerns: what only it can see, and what the other members need for their verdict.
+//! A member's concerns: its faults that only it can see. They are part of every control packet.
 
-use std::cell::RefCell;
-use std::sync::atomic::Ordering::{Acquire, Relaxed};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::marker;
-use pg_ha_model::verdict::Concern;
-use pg_ha_router_api::status::{Trouble, VerdictFacts};
+use pg_ha_model::report::{Finding, Kind, Survey};
 use serde::{Deserialize, Serialize};
 
-use crate::pg::slot::holders;
-use crate::pg::{self, server};
-use crate::shmem::layout::{Database, MemberView};
-use crate::shmem::{self, databases};
+use crate::pg::server;
+use crate::shmem;
 
-/// Between two looks at the subscriptions and the slots.
-const INTERVAL: Duration = Duration::from_millis(500);
-
-/// It is part of every control packet, so what is empty is left out.
+/// What is empty is left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Concerns {
@@ -29,15 +21,14 @@ pub(crate) struct Concerns {
     /// It refuses writes for lack of room.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_full: bool,
-    /// On a primary: its first database refuses writes.
+    /// These three stand for the primary's survey where it or the receiver is of `Release::PREVIOUS`. The pairs of texts
+    /// are what is wrong, and the advice.
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) is_closed: bool,
-    /// On a primary: why a strict database cannot get its token.
+    is_closed: bool,
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) no_token: Option<Trouble>,
-    /// On a primary: a fault of its replication with other groups.
+    no_token: Option<(String, String)>,
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) replication: Option<Trouble>,
+    replication: Option<(String, String)>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -56,97 +47,36 @@ impl Concerns {
         let all: Vec<&str> = [other, full, damaged].into_iter().flatten().collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
+
+    /// Adds the worst of this primary's survey, for a member of `Release::PREVIOUS`.
+    pub(super) fn add_survey(&mut self, survey: &Survey) {
+        let texts = |finding: &Finding| (finding.found.clone(), finding.advice.clone());
+        self.is_closed = survey.gate.as_ref().is_some_and(|gate| gate.kind == Kind::Closed);
+        self.no_token = survey.gate.as_ref().map(texts);
+        self.replication = survey.findings.iter().find(|it| it.kind.is_urgent()).map(texts);
+    }
+
+    /// The survey of a primary of `Release::PREVIOUS`.
+    pub(super) fn to_survey(&self, group: &str, primary: &str) -> Survey {
+        let finding = |kind, texts: &Option<(String, String)>| {
+            (texts.clone()).map(|(found, advice)| Finding::new(kind, group, found, advice))
+        };
+        let closed = self.is_closed.then(|| Finding::of_closed_gate(group, primary));
+        Survey {
+            gate: closed.or_else(|| finding(Kind::NoToken, &self.no_token)),
+            findings: Vec::from_iter(finding(Kind::Other, &self.replication)),
+            ..Survey::default()
+        }
+    }
 }
 
-/// This server's.
+/// This server's concerns.
 pub(crate) fn current() -> Concerns {
-    thread_local! {
-        static REPLICATION: RefCell<Option<(Instant, Option<Trouble>)>> = const { RefCell::new(None) };
-    }
     let is_primary = !server::in_recovery();
-    let replication = REPLICATION.with_borrow_mut(|last| {
-        last.take_if(|(at, _)| at.elapsed() >= INTERVAL);
-        let look = || (Instant::now(), is_primary.then(of_replication).flatten());
-        last.get_or_insert_with(look).1.clone()
-    });
     Concerns {
         damaged_pages: shmem::scrub::damaged_pages(),
         would_lack: !is_primary && shmem::area().is_some_and(|area| area.would_lack.load(Relaxed)),
         is_full: is_primary && shmem::area().is_some_and(|area| area.is_disk_full.load(Relaxed)),
-        is_closed: is_primary && databases::first().is_some_and(|first| first.is_closed.load(Acquire)),
-        no_token: databases::all()
-            .filter(|_| is_primary)
-            .find_map(of_token)
-            .map(Trouble::from),
-        replication,
+        ..Concerns::default()
     }
-}
-
-fn of_token(database: &Database) -> Option<Concern> {
-    let holder = u32::try_from(database.tokens.database_holder.load(Acquire))
-        .ok()
-        .filter(|id| *id != 0)?;
-    if holder == database.local_node()?.origin_id {
-        return (!database.tokens.has_contact.load(Acquire)).then(Concern::of_first_contact);
-    }
-    let stream = database.subscription_from(holder)?;
-    let provider = stream.text.read(|text| text.provider);
-    Concern::of_token(provider.as_str(), stream.status().as_str())
-}
-
-/// Adds what the verdict needs to know of a member.
-pub(super) fn add_member(facts: &mut VerdictFacts, member: &MemberView, concerns: Option<&Concerns>) {
-    let id = member.node_id;
-    facts.learners.extend((!member.votes).then_some(id));
-    if member.last_error.as_str().contains(marker::NOT_FLUSHING) {
-        facts.not_flushing.push(id);
-    }
-    if member.state.as_str() == "unreachable" {
-        facts.last_seen.insert(id, pg::unix_time(member.last_seen));
-    }
-    if member.role.as_str() != "primary" {
-        return;
-    }
-    let Some(concerns) = concerns else {
-        let name = member.node_name.as_str();
-        facts.replication = Some(Trouble::from(Concern {
-            what: format!("the primary {name} does not say how its subscriptions are"),
-            advice: format!("Run pg_ha status on {name}."),
-        }));
-        return;
-    };
-    facts.is_full = concerns.is_full;
-    facts.is_closed = concerns.is_closed;
-    facts.no_token.clone_from(&concerns.no_token);
-    facts.replication.clone_from(&concerns.replication);
-}
-
-fn of_replication() -> Option<Trouble> {
-    let name = shmem::area()?.group.read(|group| group.local_name);
-    let name = name.as_str();
-    let of_slots = || {
-        let mut slots = holders::all().into_iter();
-        let idle = slots.find(|slot| slot.has_subscriber && !slot.temporary && slot.reader.is_none())?;
-        Some(Concern {
-            what: format!("the subscriber of slot {} is not connected", idle.name),
-            advice: format!("Run pg_ha doctor on {name}."),
-        })
-    };
-    let concern = databases::all().find_map(|database| of_subscriptions(database, name));
-    concern.or_else(of_slots).map(Trouble::from)
-}
-
-fn of_subscriptions(database: &Database, name: &str) -> Option<Concern> {
-    let entries = database.subscriptions.iter().zip(&database.held_back);
-    entries
-        .filter(|(entry, _)| entry.id.load(Acquire) != 0)
-        .find_map(|(entry, held)| {
-            let provider = entry.text.read(|text| text.provider);
-            Concern::of_subscription(
-                name,
-                provider.as_str(),
-                entry.status().as_str(),
-                held.load(Relaxed) != 0,
-            )
-        })
 }

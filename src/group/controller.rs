@@ -34,6 +34,7 @@ mod planned_stop;
 mod port_probes;
 mod raft;
 mod recovery_commands;
+mod report;
 mod requests;
 mod restore;
 mod returning;
@@ -50,6 +51,7 @@ mod standalone_routers;
 mod status;
 mod streams;
 mod superusers;
+mod surveys;
 mod sync_standby_names;
 mod transport;
 pub(super) mod voter;
@@ -174,6 +176,7 @@ struct Controller {
     parameters: parameters::ParameterTask,
     access: access::AccessTask,
     routers: routers::Routers,
+    surveys: surveys::Surveys,
     restart: planned_restart::RestartTask,
     role: role_change::RoleWatch,
     renewal: certificate::RenewalTask,
@@ -247,6 +250,7 @@ impl Controller {
             parameters: parameters::ParameterTask::default(),
             access: access::AccessTask::default(),
             routers: routers::Routers::default(),
+            surveys: surveys::Surveys::default(),
             restart: planned_restart::RestartTask::default(),
             role: role_change::RoleWatch::load(),
             renewal: certificate::RenewalTask::default(),
@@ -547,9 +551,7 @@ impl Controller {
     fn process_applied(&mut self, applied: &[Applied]) {
         self.publish_majority();
         let Some(local) = &mut self.view.local else { return };
-        for decided in applied {
-            applied_events::record_event(decided, &mut self.names);
-        }
+        applied_events::record(applied, &mut self.names);
         // A removed member sees a group without itself.
         let several = local.state().and_then(|state| {
             // A forced promotion must also complete after a restart.

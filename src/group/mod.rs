@@ -28,6 +28,7 @@ pub(crate) mod sharded;
 pub(crate) mod slot_sync;
 pub(crate) mod start_fence;
 pub(crate) mod superusers;
+pub(crate) mod survey;
 pub(crate) mod tablespace;
 pub(crate) mod trial;
 mod upkeep;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_failover::retirement::KEY;
+pub(crate) use pg_ha_model::report::UPGRADE as ADVICE;
 use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
@@ -13,10 +14,6 @@ use crate::shmem::fence::{self, ClosedReason};
 
 /// How long the controller may take to close the fence once it has applied the entry.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What to do with a member of a retired group.
-pub(crate) const ADVICE: &str = "Run \"pg_ha upgrade --in-place\" on each member's host to go on, or add --back to return to the \
-                                 old version.";
 
 /// Why the group is retired, if it is.
 pub(crate) fn reason() -> Option<String> {

@@ -10,6 +10,7 @@
 //! database otherwise. If it crashes, the server restarts everything; it holds no state that must survive.
 
 mod absent_groups;
+mod announce_group;
 mod announce_members;
 mod chores;
 pub(crate) mod cleanup_worker;
@@ -42,6 +43,7 @@ use super::catalog::subscription_tables::{self, PendingTable};
 use super::catalog::worker_config::{self, KnownNode, PlannedSubscription};
 use super::catalog::{choices, ddl_log, exceptions, join_state, joins, schema_mode, sequences, write_sets};
 use super::clock;
+use crate::backup::findings::BackupWatch;
 use crate::guc;
 use crate::migration::catalog::CatalogUpdater;
 use crate::node::catalog::{self as node_catalog, Node};
@@ -116,6 +118,7 @@ fn publish_catalogs(
             }
         }
     }
+    database.awaits_clients.store(found.awaits_clients, Release);
     database.roles.set_defers_level(found.defers_level);
     database.roles.publish(found.ddl_position, found.last_role_ddl);
     publish(identity, &found.database, &found.nodes);
@@ -154,6 +157,8 @@ pub(crate) fn run() {
     let mut auto_retry = quarantine::AutoRetry::default();
     let mut retention = slot_retention::SlotRetention::default();
     let mut subscribers = announce_members::MemberAnnouncer::default();
+    let mut announcer = announce_group::GroupAnnouncer::default();
+    let mut backups = BackupWatch::default();
     let mut join = join_launcher::JoinLauncher::default();
     let mut tokens = token_launcher::TokenLauncher::default();
     let mut comparisons = compare_launcher::CompareLauncher::default();
@@ -245,8 +250,12 @@ pub(crate) fn run() {
                 dsns.maintain(current),
                 flush.maintain(),
                 absent.maintain(database, &identity, current, &planned, &supervised),
+                backups.maintain(&identity.group_name, &identity.node_name),
             ],
         };
+        if further.is_none() {
+            announcer.maintain(&identity.group_name, &identity.node_name);
+        }
         let next = others.into_iter().flatten().fold(next, Duration::min);
         let next = next.min(join.maintain(database).unwrap_or(POLL_INTERVAL));
         let next = next.min(tokens.maintain(database).unwrap_or(POLL_INTERVAL));
@@ -342,6 +351,7 @@ struct Catalogs {
     ddl_position: Option<i64>,
     last_role_ddl: i64,
     defers_level: bool,
+    awaits_clients: bool,
     nodes: Vec<KnownNode>,
     subscriptions: Vec<PlannedSubscription>,
     /// For each subscription with quarantined transactions, the commit time of the oldest.
@@ -374,6 +384,7 @@ fn read_catalogs(identity: &Identity) -> Result<Option<Catalogs>, Report> {
             members,
             ddl_position: is_automatic.then(ddl_log::position),
             defers_level: choices::get().is_some_and(|choices| choices.defers_level),
+            awaits_clients: choices::awaits_clients(),
             last_role_ddl: if is_automatic && !is_known {
                 ddl_log::last_role_statement()?
             } else {

@@ -55,16 +55,42 @@ pub(crate) struct Event {
 
 /// Records that something happened, from any process, inside or outside of a transaction.
 pub(crate) fn record(kind: &str, severity: Severity, message: &str, details: Value) {
-    let node_name = identity::current()
-        .ok()
-        .flatten()
-        .map(|identity| identity.node_name)
-        .or_else(guc::node_name);
-    record_for(node_name, kind, severity, message, details);
+    store(now(), own_name(), kind, severity, message, details);
+}
+
+/// As [`record`], for something that this member may have missed. `at` is in microseconds since 1970; None: now.
+pub(crate) fn record_at(at: Option<i64>, kind: &str, severity: Severity, message: &str) {
+    let details = Value::Object(Default::default());
+    store(
+        at.unwrap_or_else(now),
+        own_name(),
+        kind,
+        severity,
+        message,
+        details,
+    );
 }
 
 /// As [`record`], for a node that is not (or no longer) the one of the identity file.
 pub(crate) fn record_for(
+    node_name: Option<String>,
+    kind: &str,
+    severity: Severity,
+    message: &str,
+    details: Value,
+) {
+    store(now(), node_name, kind, severity, message, details);
+}
+
+fn own_name() -> Option<String> {
+    let identity = identity::current().ok().flatten();
+    identity
+        .map(|identity| identity.node_name)
+        .or_else(guc::node_name)
+}
+
+fn store(
+    at: i64,
     node_name: Option<String>,
     kind: &str,
     severity: Severity,
@@ -81,7 +107,7 @@ pub(crate) fn record_for(
         None => message.to_owned(),
     };
     let event = Event {
-        at: now(),
+        at,
         node_name,
         kind: kind.to_owned(),
         severity: severity.as_str().to_owned(),

@@ -24,6 +24,21 @@ pub(crate) struct Check {
     pub(crate) wanted: String,
     /// Empty if the check passed.
     pub(crate) hint: String,
+    /// What it has found, where another check depends on that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cause: Option<Cause>,
+}
+
+/// Why a check has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Cause {
+    /// The state directory cannot be written.
+    Unwritable,
+    /// A subscription does not reach its provider.
+    Down,
+    #[serde(other)]
+    Other,
 }
 
 impl Check {
@@ -40,6 +55,15 @@ impl Check {
             found: found.into(),
             wanted: wanted.into(),
             hint: if ok { String::new() } else { hint.into() },
+            cause: None,
+        }
+    }
+
+    #[must_use]
+    pub(crate) fn because(self, cause: Cause) -> Check {
+        Check {
+            cause: Some(cause),
+            ..self
         }
     }
 
@@ -246,7 +270,7 @@ pub(crate) fn state_directory() -> Check {
     let path = state_dir::directory();
     if path.starts_with(server::data_directory()) {
         let found = format!("\"{}\", inside the data directory", path.display());
-        return Check::new(STATE_DIRECTORY, false, found, WANTED, HINT);
+        return Check::new(STATE_DIRECTORY, false, found, WANTED, HINT).because(Cause::Other);
     }
     match state_dir::probe() {
         Ok(()) => Check::new(
@@ -265,6 +289,6 @@ pub(crate) fn state_directory() -> Check {
                 "Check the free space, owner and permissions of \"{}\". A member that cannot write there cannot vote. To move it, set ha.state_directory and restart the server.",
                 path.display()
             ),
-        ),
+        ).because(Cause::Unwritable),
     }
 }

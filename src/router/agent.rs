@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use pg_ha_replication::consistency::lease::LEASE_DURATION;
 use pg_ha_router_api::message::{FromRouter, PROTOCOL, PortStatus, SOCKET_FILE, Service, ToRouter};
-use pg_ha_router_api::status::{GroupStatus, Sections, ServerStatus, Status};
+use pg_ha_router_api::status::{GroupStatus, Monitor, Sections, ServerStatus, Status};
 use pgrx::prelude::*;
 
 use super::link::{self, Link};
@@ -219,6 +219,9 @@ impl Agent {
                 return link.send(&ToRouter::Verdict(number, Box::new(login::decide(&question))));
             }
             FromRouter::Refresh(monitor) => {
+                if monitor == Monitor::Doctor {
+                    shmem::survey::note_reader();
+                }
                 self.area.router.wanted_reports[monitor as usize].store(true, Release);
                 return self.monitors.run_wanted(&self.area.router, link);
             }

@@ -50,6 +50,7 @@ pub(crate) struct Area {
     pub(crate) shard: super::shard::ShardState,
     pub(crate) scrub: super::scrub::ScrubState,
     pub(super) findings: Guarded<super::findings::Findings>,
+    pub(super) survey: super::survey::SurveyParts,
     pub(crate) group: Guarded<GroupView>,
     pub(crate) slots: Guarded<SlotsView>,
     pub(crate) holds: Guarded<HoldsView>,
@@ -99,6 +100,8 @@ pub(crate) struct Database {
     pub(crate) is_watermark_wanted: AtomicBool,
     /// It refuses writes because it joins or has parted.
     pub(crate) is_closed: AtomicBool,
+    /// It has joined for a major upgrade, and has not got the clients yet. Written by its supervisor.
+    pub(crate) awaits_clients: AtomicBool,
     /// Its supervisor has read the catalogs, and has stored its members, since the server started.
     pub(crate) has_been_read: AtomicBool,
     pub(crate) has_saved_members: AtomicBool,
@@ -303,6 +306,7 @@ pub(crate) struct MemberView {
     /// It answers, but its stream or one of its processes does not advance.
     pub(crate) is_stalled: bool,
     pub(crate) damaged_pages: u32,
+    pub(crate) faults: pg_ha_model::report::Faults,
     /// Why it cannot be reached, rejects requests, cannot serve or is stalled.
     pub(crate) last_error: Text<512>,
     /// During a rewind or re-clone: what it is doing, whether that stands still, and the bytes; a total of 0: not known.

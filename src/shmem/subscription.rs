@@ -3,51 +3,11 @@
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::fence;
 
+pub(crate) use pg_ha_model::report::StreamStatus as Status;
+
 use super::layout::Subscription;
 use super::tablesync;
 use crate::pg::latch;
-
-/// The status values of `ha.sub_show_status`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Status {
-    /// Being set up: connecting for the first time.
-    Initializing,
-    /// Changes flow.
-    Replicating,
-    /// Switched off by `ha.sub_disable`.
-    Disabled,
-    /// The provider cannot be reached; the workers go on trying.
-    Down,
-    /// A change cannot be applied, or the provider rejects the stream; an operator must intervene.
-    Failed,
-}
-
-impl Status {
-    const ALL: [Status; 5] = [
-        Status::Initializing,
-        Status::Replicating,
-        Status::Disabled,
-        Status::Down,
-        Status::Failed,
-    ];
-
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Status::Initializing => "initializing",
-            Status::Replicating => "replicating",
-            Status::Disabled => "disabled",
-            Status::Down => "down",
-            Status::Failed => "failed",
-        }
-    }
-
-    fn from_number(number: u32) -> Status {
-        Self::ALL
-            .get(number as usize)
-            .copied()
-            .unwrap_or(Status::Initializing)
-    }
-}
 
 /// The entry of a subscription, if it has one.
 pub(crate) fn find(id: i32) -> Option<&'static Subscription> {
@@ -162,7 +122,8 @@ impl Subscription {
 
     /// The status that the workers have last set.
     pub(super) fn reported_status(&self) -> Status {
-        Status::from_number(self.status.load(Acquire))
+        let status = Status::ALL.get(self.status.load(Acquire) as usize);
+        status.copied().unwrap_or(Status::Initializing)
     }
 
     /// Returns true when that is a change, so that the caller logs once per change and not once per loop.

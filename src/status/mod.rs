@@ -3,10 +3,12 @@
 pub(crate) mod databases;
 pub(crate) mod events;
 pub(crate) mod regions;
+pub(crate) mod report;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 use pg_ha_model::PgTimestamp;
+use pg_ha_model::report::Faults;
 use pg_ha_replication::conflict::clock_floor::lead;
 use pgrx::PgSqlErrorCode as Code;
 
@@ -44,6 +46,7 @@ pub(crate) struct NodeRow {
     pub(crate) last_error: Option<String>,
     /// It answers, but its stream or one of its processes does not advance.
     pub(crate) is_stalled: bool,
+    pub(crate) faults: Faults,
 }
 
 /// If the controller has published nothing for this many milliseconds, it counts as stalled.
@@ -150,6 +153,7 @@ fn members() -> Vec<NodeRow> {
                 view.last_error.to_option()
             },
             is_stalled: if is_stale { view.is_local } else { view.is_stalled },
+            faults: view.faults,
         })
         .collect()
 }
@@ -318,6 +322,7 @@ fn catalog_row(view: &layout::NodeView) -> NodeRow {
         lease_remaining: None,
         last_error: None,
         is_stalled: false,
+        faults: Faults::default(),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, Restored, SyncRule, WalEnd};
 use pg_ha_model::marker;
+use pg_ha_model::report::Ineligibility;
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
 use crate::blocked_port::Ports;
@@ -71,6 +72,10 @@ pub struct Explanation {
     pub node: NodeId,
     /// Whether it could become primary now.
     pub eligible: bool,
+    /// What keeps it from that.
+    pub obstacle: Option<Ineligibility>,
+    /// Its place among members that are equally fit: the least comes first.
+    pub preference: (bool, bool, std::cmp::Reverse<u32>, bool),
     /// Why, or why not.
     pub reason: String,
     /// Its timeline, where it is known.
@@ -629,7 +634,9 @@ impl FailoverView<'_> {
                 Explanation {
                     node,
                     eligible: eligibility.is_ok(),
-                    reason: eligibility.unwrap_or_else(|why| why) + &self.describe_commits_under(member),
+                    obstacle: eligibility.as_ref().err().map(|(obstacle, _)| *obstacle),
+                    preference: self.preference(member),
+                    reason: eligibility.unwrap_or_else(|(_, why)| why) + &self.describe_commits_under(member),
                     timeline: end.map(|end| end.timeline),
                     flush: end.map(|end| end.lsn),
                     bytes_behind: end.map(|end| known.lsn.bytes_since(end.lsn)),
@@ -690,65 +697,77 @@ impl FailoverView<'_> {
         )
     }
 
-    fn eligibility(&self, member: &Member, primary: Option<NodeId>) -> Result<String, String> {
+    fn eligibility(
+        &self,
+        member: &Member,
+        primary: Option<NodeId>,
+    ) -> Result<String, (Ineligibility, String)> {
         let node = member.id.node;
-        let because = |why: &str| Err(why.to_owned());
+        let because = |obstacle: Ineligibility, why: &str| Err((obstacle, why.to_owned()));
         if member.kind == MemberKind::Witness {
-            return because("it is a witness and has no data");
+            return because(Ineligibility::NoStandby, "it is a witness and has no data");
         }
         if primary == Some(node) {
-            return because("it is the primary");
+            return because(Ineligibility::NoStandby, "it is the primary");
         }
         if self.state.is_remote(node) {
-            return because("it is outside the primary's region, and failover_scope is region");
+            return because(
+                Ineligibility::Remote,
+                "it is outside the primary's region, and failover_scope is region",
+            );
         }
         if self.state.is_reporting(node) {
-            return because("it is a reporting standby");
+            return because(Ineligibility::Reporting, "it is a reporting standby");
         }
         if !member.data_voter() {
-            return because("it has no vote yet");
+            return because(Ineligibility::NoVote, "it has no vote yet");
         }
         if member.priority == 0 {
-            return because("its priority is 0");
+            return because(Ineligibility::Excluded, "its priority is 0");
         }
         if member.nofailover {
-            return because("its tag nofailover is set");
+            return because(Ineligibility::Excluded, "its tag nofailover is set");
         }
         if self.state.is_delayed(node) {
-            return because("it is a delayed standby");
+            return because(Ineligibility::Delayed, "it is a delayed standby");
         }
         if !self.is_fresh(node) {
-            return because("it has not responded within lease_duration");
+            return because(
+                Ineligibility::Silent,
+                "it has not responded within lease_duration",
+            );
         }
         if let Some(handicap) = self
             .handicap(node)
             .filter(|_| self.impairments.contains_key(&node) || self.any_advances())
         {
-            return Err(handicap);
+            return Err((Ineligibility::Impaired, handicap));
         }
         let status = self.peers.get(&node).map(|peer| &peer.status);
         let Some(end) = status.and_then(|status| status.end) else {
-            return because(match status.map(|status| status.condition) {
-                Some(Condition::Attached | Condition::WrongUpstream | Condition::Detached) => {
-                    "its data was restored or re-cloned, and it has not caught up with the primary since"
-                }
-                Some(Condition::Diverged) => "it must be re-cloned",
-                _ => "its server has not reached a consistent state",
-            });
+            return because(
+                Ineligibility::NotReady,
+                match status.map(|status| status.condition) {
+                    Some(Condition::Attached | Condition::WrongUpstream | Condition::Detached) => {
+                        "its data was restored or re-cloned, and it has not caught up with the primary since"
+                    }
+                    Some(Condition::Diverged) => "it must be re-cloned",
+                    _ => "its server has not reached a consistent state",
+                },
+            );
         };
         if !self.lag_allowed(end, end) {
-            return because("its lag exceeds maximum_lag_on_failover");
+            return because(Ineligibility::Lag, "its lag exceeds maximum_lag_on_failover");
         }
         if self.state.paused {
-            return because(marker::PAUSED);
+            return because(Ineligibility::Paused, marker::PAUSED);
         }
         match primary {
-            Some(primary) => self.could_fail_over(primary)?,
-            None => self
-                .check_coverage()
-                .map_err(|obstacle| self.describe(&obstacle))?,
+            Some(primary) => self.could_fail_over(primary),
+            None => self.check_coverage().map_err(|obstacle| self.describe(&obstacle)),
         }
-        self.can_record_failover(primary)?;
+        .and_then(|()| self.can_record_failover(primary))
+        .map_err(|why| (Ineligibility::TooFewMembers, why))?;
         let slots = if self.has_slot_copies(node) {
             ""
         } else {

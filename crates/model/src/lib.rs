@@ -21,6 +21,7 @@ pub mod raw_text;
 pub mod record;
 pub mod redaction;
 pub mod release;
+pub mod report;
 pub mod roll_call;
 pub mod session;
 pub mod slot_name;
@@ -30,7 +31,6 @@ pub mod time;
 pub mod too_old;
 pub mod uid;
 pub mod units;
-pub mod verdict;
 pub mod wal;
 pub mod wire;
 

@@ -2,6 +2,8 @@
 //! reason. The writer and the reader both use the constant.
 //!
 //! They are never translated. Members of all releases send them, so a marker is a released format, and must not change.
+//! A member's faults are typed in its [report](crate::report). Their markers are read only where that is missing, on a
+//! catalog of `Release::PREVIOUS`.
 
 /// Ends the message with which a fenced server refuses a write.
 pub const FENCED: &str = " is fenced";
@@ -56,3 +58,6 @@ pub const FIRST_CONTACT: &str = "its first contact with the other groups since i
 
 /// The doctor's check whether every standby could go on with the archive.
 pub const ARCHIVE_TAKEOVER: &str = "archive: takeover";
+
+/// The doctor's check whether a standby could replace a lost primary.
+pub const FAILOVER_CHECK: &str = "automatic failover";

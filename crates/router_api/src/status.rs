@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pg_ha_model::verdict::Concern;
+use pg_ha_model::report::Report;
 use serde::{Deserialize, Serialize};
 
 use crate::topology::Topology;
 
 /// The group, as the controller reports it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GroupStatus {
     /// The members.
@@ -21,48 +21,8 @@ pub struct GroupStatus {
     pub schedule: Option<(i64, Option<String>)>,
     /// For how long this member has reached no majority, or no primary although others stream from one.
     pub cut_off_ms: u64,
-    /// What the verdict needs besides the topology.
-    pub facts: VerdictFacts,
-}
-
-/// The parts of [`pg_ha_model::verdict::Facts`] that are not in the topology. Members are named by their ids.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VerdictFacts {
-    /// The members that have no vote.
-    pub learners: Vec<u32>,
-    /// The stalled standbys that confirm no commits.
-    pub not_flushing: Vec<u32>,
-    /// When each absent member was last heard of, in microseconds since 1970.
-    pub last_seen: BTreeMap<u32, i64>,
-    /// How many standbys a commit waits for at least.
-    pub least_standbys: usize,
-    /// A forced promotion has left this member behind.
-    pub is_left_behind: bool,
-    /// The primary refuses writes for lack of room.
-    pub is_full: bool,
-    /// Its first database refuses them.
-    pub is_closed: bool,
-    /// Why a strict database of it cannot get its token.
-    pub no_token: Option<Trouble>,
-    /// The fault of its replication with other groups.
-    pub replication: Option<Trouble>,
-}
-
-/// A [`Concern`] as it is sent: what is wrong, and the advice.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble(String, String);
-
-impl From<Concern> for Trouble {
-    fn from(concern: Concern) -> Trouble {
-        Trouble(concern.what, concern.advice)
-    }
-}
-
-impl From<Trouble> for Concern {
-    fn from(Trouble(what, advice): Trouble) -> Concern {
-        Concern { what, advice }
-    }
+    /// The report, for the page and the metrics.
+    pub report: Report,
 }
 
 /// The server itself. Times are in microseconds since 1970.
@@ -96,7 +56,7 @@ pub struct ServerStatus {
 }
 
 /// Both together.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
     /// The group.

@@ -22,7 +22,7 @@ INSERT INTO listed VALUES
        slot_outlooks, slot_states, slot_subscriber, subscription_states, table_states, tls_read, write_set_states}'),
     ('pg_monitor', 'takes no relation, and reads no user''s table',
      '{config_document, config_in_effect, events_read, explain_join, node_info, rebalance_read, recent_findings, schema_diff, shard_groups_read, sub_show_status,
-       wait_for_join, wait_for_rebalance}'),
+       report, wait_for_join, wait_for_rebalance}'),
     ('pg_monitor', 'reads only catalogs about its argument',
      '{sub_show_table}'),
     ('pg_monitor', 'takes no relation, and reads users'' tables in another session',

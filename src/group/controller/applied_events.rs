@@ -8,6 +8,7 @@ use pg_ha_model::NodeId;
 use pg_ha_model::group::{Command, GroupState, RELAYS, RestartPlan, RestoreCommand, SettingInfo, StepState};
 
 use crate::node::events::{self, Severity};
+use crate::pg;
 
 /// The members' names, for messages. A name outlasts its member's removal, which is reported too.
 #[derive(Default)]
@@ -27,8 +28,36 @@ impl MemberNames {
     }
 }
 
+/// A change of primary that is older than this many microseconds has happened while this member was away.
+const MISSED_AFTER: i64 = 2_000_000;
+
 /// Records the applied commands that matter to operators in `ha.events`.
-pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
+///
+/// Only the confirmation of a primary has a time. A member that has missed it gives the commands up to it that time.
+pub(super) fn record(applied: &[Applied], names: &mut MemberNames) {
+    for steps in applied.split_inclusive(|decided| confirmed_at(decided).is_some()) {
+        let at = steps.last().and_then(confirmed_at);
+        let missed_at = at.filter(|at| pg::now() - at > MISSED_AFTER).map(pg::unix_time);
+        for (decided, later) in steps.iter().zip((0..steps.len() as i64).rev()) {
+            // A microsecond each keeps their order.
+            record_event(decided, names, missed_at.map(|at| at - later));
+        }
+    }
+}
+
+fn confirmed_at(decided: &Applied) -> Option<i64> {
+    match decided {
+        Applied::Command {
+            command: Command::Confirm { at, .. },
+            rejected: None,
+            ..
+        } => Some(at.0),
+        _ => None,
+    }
+}
+
+/// `at`: when it has happened, in microseconds since 1970, unless that is now.
+fn record_event(decided: &Applied, names: &mut MemberNames, at: Option<i64>) {
     let Applied::Command {
         command,
         rejected: None,
@@ -82,7 +111,7 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
             "switchover_scheduled",
             format!(
                 "switchover is scheduled for {}{}",
-                crate::pg::time_text(at.0),
+                pg::time_text(at.0),
                 target.map_or_else(String::new, |node| format!(", to node {}", names.of(node)))
             ),
         ),
@@ -100,7 +129,7 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
                 )
             ),
         ),
-        Command::Restore(step) => return record_restore(*step, names),
+        Command::Restore(step) => return record_restore(*step, names, at),
         Command::CancelSwitchover { .. } => ("switchover", "the switchover was canceled".to_owned()),
         Command::SetPaused(paused) => (
             "paused",
@@ -127,9 +156,9 @@ pub(super) fn record_event(decided: &Applied, names: &mut MemberNames) {
         } if key == RestartPlan::KEY => {
             return record_restart_failure(plan, names);
         }
-        _ => return record_member_event(command, names),
+        _ => return record_member_event(command, names, at),
     };
-    events::record(kind, severity(command), &message, serde_json::json!({}));
+    events::record_at(at, kind, severity(command), &message);
 }
 
 /// A failover, and commits that only one disk has, need the owner's attention.
@@ -141,7 +170,7 @@ fn severity(command: &Command) -> Severity {
     }
 }
 
-fn record_restore(step: RestoreCommand, names: &MemberNames) {
+fn record_restore(step: RestoreCommand, names: &MemberNames, at: Option<i64>) {
     let message = match step {
         RestoreCommand::Prepare { .. } | RestoreCommand::Seal { .. } => return,
         RestoreCommand::Begin { node, .. } => format!(
@@ -153,12 +182,7 @@ fn record_restore(step: RestoreCommand, names: &MemberNames) {
         }
         RestoreCommand::Cancel { .. } => "the restore of the group was canceled".to_owned(),
     };
-    events::record(
-        "group_restore",
-        Severity::Warning,
-        &message,
-        serde_json::json!({}),
-    );
+    events::record_at(at, "group_restore", Severity::Warning, &message);
 }
 
 /// The event of a setting that is stored as an entry.
@@ -168,7 +192,7 @@ fn entry_changed(setting: &SettingInfo, value: Option<&str>) -> (&'static str, S
 }
 
 /// Records a change of a member's membership, its vote or its role as a relay.
-fn record_member_event(command: &Command, names: &mut MemberNames) {
+fn record_member_event(command: &Command, names: &mut MemberNames, at: Option<i64>) {
     let (kind, message) = match command {
         Command::AddLearner(member) => {
             names.0.insert(member.id.node, member.name.clone());
@@ -214,7 +238,7 @@ fn record_member_event(command: &Command, names: &mut MemberNames) {
         }
         _ => return,
     };
-    events::record(kind, Severity::Info, &message, serde_json::json!({}));
+    events::record_at(at, kind, Severity::Info, &message);
 }
 
 fn record_restart_failure(plan: &str, names: &MemberNames) {

@@ -11,7 +11,7 @@ use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, REPORTING, Ra
 use pg_ha_model::{NodeId, PgTimestamp};
 use serde_json::{Value, json};
 
-use super::{Controller, dsn, now, restore};
+use super::{Controller, dsn, now, report, restore};
 use crate::group::membership;
 use crate::pg;
 use crate::shmem::mailbox::request::{MemberFault, NewMember, Request, RequestResult};
@@ -184,7 +184,15 @@ impl Controller {
             Request::Settings => Answer(settings(state?)),
             Request::History => Answer(history(state?)),
             Request::Members => Answer(self.member_infos()?),
-            Request::GroupStatus => Answer(json!(self.group_status())),
+            Request::Report => {
+                self.publish_status();
+                Answer(json!(report::build(&self.view, &mut self.surveys, true)))
+            }
+            Request::GroupStatus => {
+                let mut status = self.group_status();
+                status.report = report::build(&self.view, &mut self.surveys, false);
+                Answer(json!(status))
+            }
             Request::Guest(guest) => {
                 self.routers.note_guest(guest);
                 Answer(json!(self.group_status().topology))

@@ -13,7 +13,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
-use pg_ha_failover::sync_set::least_standbys;
 use pg_ha_failover::{PrimaryHealth, ServerRole};
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind, WalEnd};
 use pg_ha_model::{Conninfo, NodeId};
@@ -28,7 +27,7 @@ use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
 use super::{Controller, View, observe, standalone_routers};
 use crate::group::clients::{self, Clients};
-use crate::group::{address, concerns, sharded};
+use crate::group::{address, sharded};
 use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::{peer, state_dir};
@@ -436,7 +435,6 @@ impl Controller {
                     .dsns
                     .insert(id, with_root_certificate(&conninfo.to_conninfo()));
             }
-            concerns::add_member(&mut group.facts, view, status.and_then(|it| it.concerns.as_ref()));
             group.topology.members.push(described);
         }
         group.topology = Topology {
@@ -459,9 +457,7 @@ impl Controller {
             ..group.topology
         };
         group.topology.assess_standbys();
-        group.facts.least_standbys = state.primary().map_or(0, |node| least_standbys(state, node));
-        group.facts.is_left_behind = local.membership.left_behind.is_some();
-        if group.facts.is_left_behind {
+        if local.membership.left_behind.is_some() {
             // Longer than any limit.
             group.cut_off_ms = u32::MAX.into();
         } else if primary.is_none() {

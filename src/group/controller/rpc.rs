@@ -11,6 +11,7 @@ use super::exchange::reject_too_old;
 use super::log_throttle::log_once;
 use super::slot_sync::snapshots;
 use super::status::ReceivedStatus;
+use super::surveys::SurveyMessage;
 use super::transport::packet::{Packet, from_hex};
 use super::{Controller, now, observe};
 use crate::group::membership;
@@ -26,7 +27,8 @@ impl Controller {
         let requests: Vec<packet::Packet> = due.map(|id| local.core.request_to(now(), id)).collect();
         for contents in requests {
             let to = contents.to.node;
-            if let Some(bytes) = self.encode(contents)
+            let survey = self.surveys.question(&self.view, to);
+            if let Some(bytes) = self.encode(contents, survey)
                 && let Some(peer) = self.peers.get_mut(&to)
             {
                 peer.send_request(&bytes);
@@ -35,7 +37,7 @@ impl Controller {
     }
 
     /// A packet with this member's reports. One for another region is compressed if the group has a setting about regions.
-    fn encode(&mut self, contents: packet::Packet) -> Option<Vec<u8>> {
+    fn encode(&mut self, contents: packet::Packet, survey: Option<SurveyMessage>) -> Option<Vec<u8>> {
         let (me, to) = (contents.from.node, contents.to.node);
         let taken: usize = contents
             .consensus
@@ -52,7 +54,11 @@ impl Controller {
         let piece = asked.map(snapshots::chunk);
         let member_status = observe::member_status(&self.view.status, &mut self.observer);
         let local = self.view.local.as_ref()?;
-        let packet = Packet {
+        let mut packet = Packet {
+            // The member asks again after a packet that has no room for a new survey.
+            survey: survey.filter(|survey| {
+                !matches!(survey, SurveyMessage::New(..)) || taken <= MAX_BYTES_WITH_SLOTS && piece.is_none()
+            }),
             archive: Some(self.maintenance.archive_report()),
             physical_slots: (taken <= MAX_BYTES_WITH_SLOTS && piece.is_none())
                 .then(|| self.maintenance.slot_report())
@@ -60,6 +66,7 @@ impl Controller {
             piece,
             ..local.wrap(contents, member_status)
         };
+        self.surveys.add_for_previous_release(&self.view, to, &mut packet);
         let is_far = local
             .state()
             .is_some_and(|state| state.uses_regions() && state.region_of(me) != state.region_of(to));
@@ -106,8 +113,9 @@ impl Controller {
         self.receive_reports(from.node, &packet);
         self.with_core(|core| core.receive(now(), contents, report));
         let response = self.view.local.as_mut().map(|local| local.core.packet_to(from));
+        let survey = self.surveys.answer(&self.view, &packet);
         response
-            .and_then(|contents| self.encode(contents))
+            .and_then(|contents| self.encode(contents, survey))
             .ok_or_else(|| "this server is not a member".into())
     }
 
@@ -149,6 +157,7 @@ impl Controller {
         };
         self.view.peer_status.insert(from, status);
         self.maintenance.receive_reports(from, packet);
+        self.surveys.receive(from, packet);
         if let (Some(local), Some(piece)) = (&mut self.view.local, &packet.piece) {
             let bytes = from_hex(&piece.bytes).unwrap_or_default();
             let slots = local.core.slots_mut();

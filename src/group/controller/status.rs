@@ -7,6 +7,7 @@ use pg_ha_failover::progress::describe_stall;
 use pg_ha_failover::replay::HELD_BY_QUERY;
 use pg_ha_failover::{BLOCKED_PORT, RegionStatus, readiness};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, RaftRole, SyncPolicy, SyncRule, WalEnd};
+use pg_ha_model::report::{Fault, Faults};
 use pg_ha_model::{NodeId, TooOld, marker};
 use pg_ha_replication::conflict::clock_floor::SkewEstimator;
 
@@ -223,6 +224,7 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
         .unwrap_or_default();
     view.last_error.set(&concerns.error(error).unwrap_or_default());
     view.damaged_pages = concerns.damaged_pages;
+    view.faults = faults(input, member, member_status);
     let stop = member_status.and_then(|status| status.stop.as_ref());
     if let Some(stop) = stop.filter(|_| is_reachable(input, member)) {
         view.stop_activity.set(&stop.activity);
@@ -237,6 +239,26 @@ fn member_view(input: &StatusInput<'_>, member: &Member) -> MemberView {
             .set(rejoin.last_error.as_deref().unwrap_or_default());
     }
     view
+}
+
+fn faults(input: &StatusInput<'_>, member: &Member, status: Option<&MemberStatus>) -> Faults {
+    let node = member.id.node;
+    let mut faults = Faults::default();
+    faults.note(Fault::LeftBehind, member.id == input.me && input.is_left_behind);
+    faults.note(
+        Fault::TooOld,
+        input.too_old.contains_key(&member.id) && input.errors.contains_key(&node),
+    );
+    let Some(status) = status else { return faults };
+    let is_stalled =
+        input.rules.stall(node).is_some() && status.state != "delayed" && is_reachable(input, member);
+    faults.note(Fault::NotFlushing, is_stalled);
+    faults.note(Fault::HeldByQuery, is_stalled && status.held_by_query);
+    if let Some(concerns) = &status.concerns {
+        faults.note(Fault::Damaged, concerns.damaged_pages > 0);
+        faults.note(Fault::DiskFull, concerns.is_full);
+    }
+    faults
 }
 
 /// A former primary fetches its own timeline up to the fork, before it learns that it must be rewound. Its rows include

@@ -190,9 +190,7 @@ impl Voter {
         while let Some(output) = self.local.poll().map_err(end_of)? {
             match output {
                 Output::Applied(applied) => {
-                    for decided in &applied {
-                        applied_events::record_event(decided, &mut self.names);
-                    }
+                    applied_events::record(&applied, &mut self.names);
                     self.members_changed();
                 }
                 Output::Order { ticket, .. } | Output::Fence { ticket, .. } => {

@@ -56,7 +56,7 @@ use crate::node::peer::handshake;
 use crate::pg::error::Report;
 use crate::pg::origin::Origin;
 use crate::pg::{self, bgworker};
-use crate::shmem::{self, layout, seen_history, tombstone_hints, watermarks};
+use crate::shmem::{self, layout, seen_history, survey, tombstone_hints, watermarks};
 pub(super) use dedup::row_change;
 pub(super) use parallel::needs_order;
 use state::{AttemptState, OpenTransaction, StreamState, TransactionState};
@@ -338,6 +338,7 @@ impl Dispatcher {
                     error.log_as("pg_ha could not record the members of the provider's group");
                 }
             }
+            survey::GROUP_MESSAGE => survey::set_provider(self.stream.shared, logical.content),
             prefix @ (messages::AHEAD_MESSAGE | messages::GAP_MESSAGE) => {
                 let time = str::from_utf8(logical.content)
                     .ok()

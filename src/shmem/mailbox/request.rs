@@ -173,6 +173,8 @@ pub(crate) enum Request {
     Explain(Vec<(u32, MemberFault)>),
     /// The setting that stops or weakens commits, if there is one.
     ExplainCommits,
+    /// The result of `ha.report()`.
+    Report,
     /// The group, as the router needs it.
     GroupStatus,
     /// The report of another group's router. The response is the topology.

@@ -17,6 +17,7 @@ pub(crate) mod operations;
 pub(crate) mod planned_stop;
 pub(crate) mod primary;
 pub(crate) mod release;
+pub(crate) mod report;
 pub(crate) mod residency;
 pub(crate) mod roles;
 pub(crate) mod session;

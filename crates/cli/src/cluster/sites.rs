@@ -1,9 +1,11 @@
 //! The sites of a group: its settings about regions, and its members as one of them sees them.
 
 use pg_ha_failover::member::AWAITS_REJOIN;
+use pg_ha_model::report::Fault;
 use serde_json::Value;
 
 use super::connection::Connection;
+use super::report;
 use crate::terminal::error::Result;
 use crate::terminal::output::text;
 
@@ -64,6 +66,8 @@ pub(crate) struct MemberStatus {
     pub(crate) upstream: String,
     pub(crate) lag_bytes: Option<i64>,
     pub(crate) last_error: String,
+    /// Empty unless the group was read with [`GroupView::read_with_faults`].
+    pub(crate) faults: Vec<Fault>,
 }
 
 impl MemberStatus {
@@ -80,6 +84,7 @@ impl MemberStatus {
             upstream: text(&row["upstream"]),
             lag_bytes: row["lag_bytes"].as_i64(),
             last_error: text(&row["last_error"]),
+            faults: Vec::new(),
         }
     }
 
@@ -123,6 +128,22 @@ impl GroupView {
             mode: SiteMode::of(connection),
             members: rows.iter().map(|row| MemberStatus::parse(&row["row"])).collect(),
         })
+    }
+
+    /// The same with the members' faults, for which it asks the controller.
+    pub(crate) fn read_with_faults(connection: &Connection) -> Result<GroupView> {
+        let mut group = GroupView::read(connection)?;
+        let report = report::read(connection)?;
+        for member in &mut group.members {
+            member.faults = match &report {
+                Some(report) => report
+                    .member(&member.name)
+                    .map(|it| it.faults.clone())
+                    .unwrap_or_default(),
+                None => report::faults_in(&member.last_error),
+            };
+        }
+        Ok(group)
     }
 
     pub(crate) fn member(&self, name: &str) -> Option<&MemberStatus> {

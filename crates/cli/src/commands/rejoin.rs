@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pg_ha_model::marker;
+use pg_ha_model::report::Fault;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
@@ -30,7 +30,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
                 .unless_locked_out(error)
         })?
     };
-    let group = GroupView::read(&session.connection)?;
+    let group = GroupView::read_with_faults(&session.connection)?;
     // Until it hears the new primary, a member that was left behind sees itself like one that is only cut off.
     if !group.member(&name).is_some_and(works) {
         let listed = match lost_commits(&session.connection)? {
@@ -60,7 +60,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
 
 fn works(member: &MemberStatus) -> bool {
     ["running", "streaming", "delayed"].contains(&member.state.as_str())
-        && !member.last_error.contains(marker::LEFT_BEHIND)
+        && !member.faults.contains(&Fault::LeftBehind)
 }
 
 /// The number of rows in `ha.lost_commits`.
@@ -76,7 +76,7 @@ fn await_member(session: &mut Session, name: &str) -> Result<()> {
     let mut progress = Progress::new("waiting");
     let (began, mut rebuilt_at) = (Instant::now(), Instant::now());
     watch::poll(session, |connection| {
-        let group = GroupView::read(connection)?;
+        let group = GroupView::read_with_faults(connection)?;
         let member = group.member(name).cloned().unwrap_or_default();
         match member.state.as_str() {
             // Members that were left behind may stream from each other.

@@ -4,7 +4,8 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use pg_ha_model::{Conninfo, text};
+use pg_ha_model::report::Kind;
+use pg_ha_model::{Conninfo, marker, text};
 use serde_json::{Value, json};
 
 use crate::cluster::session::Session;
@@ -48,11 +49,12 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
         .connection
         .value("SELECT now()::timestamptz(0)", &[])?
         .unwrap_or_default();
-    let verdict = status::verdict::judge(&report);
+    let verdict = report.of_group.verdict.clone();
+    let advice = verdict.advice.as_deref();
     if !options.json {
         let clear = options.watch.is_some() && std::io::stdout().is_terminal();
         let findings = (!report.findings.is_empty()).then_some("See the findings below.");
-        let line = [Some(verdict.summary().as_str()), verdict.advice().or(findings)]
+        let line = [Some(verdict.summary.as_str()), advice.or(findings)]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
@@ -94,6 +96,12 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
             row["group_name"] = json!(session.group);
         }
     }
+    if report.of_group.finds(Kind::Paused) {
+        // The pause has a finding of its own.
+        report
+            .findings
+            .retain(|row| row["check_name"] != marker::FAILOVER_CHECK);
+    }
     if !options.json && report.findings_age > 0.0 {
         let age = text::duration(report.findings_age);
         say!("\nThe doctor last ran {age} ago; \"pg_ha doctor\" runs it now.");
@@ -103,8 +111,7 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
                             "subscriptions": report.subscriptions, "slots": report.slots,
                             "findings": report.findings, "findings_age": report.findings_age,
                             "backups": backups});
-        object["verdict"] = json!({"writes": verdict.writes.as_str(), "seconds": verdict.lasted,
-                                   "summary": verdict.summary(), "advice": verdict.advice()});
+        object["verdict"] = json!(verdict);
         if !report.regions.is_empty() {
             object["regions"] = report.regions.into();
         }
@@ -123,9 +130,10 @@ fn print(session: &Session, options: &StatusOptions) -> Result<()> {
             None => say!("{object:#}"),
         }
     } else if !report.findings.is_empty() {
-        say!("\n{}", render::findings(&report.findings, verdict.advice()));
+        say!("\n{}", render::findings(&report.findings, advice));
     } else if options.watch.is_none() {
-        say!("\nNo findings.");
+        let has_warned = verdict.kind.is_some() || backups.is_some_and(|backups| backups.are_missing());
+        say!("\nNo {}findings.", if has_warned { "other " } else { "" });
     }
     Ok(())
 }

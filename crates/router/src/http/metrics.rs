@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pg_ha_model::report::{self, Fault, Kind};
 use pg_ha_router_api::statistics::{BUCKETS_US, Histogram, PoolRow, Statistics};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
@@ -262,7 +263,15 @@ fn add_server(out: &mut Exposition, snapshot: &Snapshot) {
     let info = [("version", env!("CARGO_PKG_VERSION")), ("region", &snapshot.local.region)];
     out.add("pg_ha_info", "Always 1; the labels describe the node.", &info, 1.0);
     out.add("pg_ha_epoch", "The group's epoch. It grows with each change of primary.", &[], snapshot.topology.epoch.1 as f64);
-    out.add("pg_ha_disk_full", "1 while the primary refuses writes because its disk is full of WAL.", &[], flag(snapshot.facts.is_full));
+    let is_full = snapshot.last_report.members.iter().any(|member| member.has(Fault::DiskFull) && member.role == report::Role::Primary);
+    out.add("pg_ha_disk_full", "1 while the primary refuses writes because its disk is full of WAL.", &[], flag(is_full));
+    let verdict = &snapshot.report().verdict;
+    let pairs = [
+        ("writes", verdict.writes.as_str()),
+        ("kind", verdict.kind.map_or("", Kind::as_str)),
+        ("subject", verdict.subject.as_deref().unwrap_or_default()),
+    ];
+    out.add("pg_ha_verdict", "Always 1; the labels are the verdict of ha.report().", &pairs, 1.0);
     if let Some(lease) = snapshot.lease() {
         out.add("pg_ha_lease_remaining_seconds", "How long the primary may still commit.", &[], lease.as_secs_f64());
     }

@@ -1,10 +1,12 @@
 //! What the HTTP server knows: the agent's last status, the monitors' reports, and samples for the charts.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pg_ha_router_api::status::{DATABASE_MARK, Sections, ServerStatus, Status, VerdictFacts};
+use pg_ha_model::report::{Finding, Kind, Report, StreamStatus};
+use pg_ha_router_api::status::{DATABASE_MARK, Sections, ServerStatus, Status};
 use pg_ha_router_api::topology::{Member, Role, Topology};
 use serde_json::Value;
 
@@ -12,6 +14,8 @@ use crate::host::wall_time;
 
 /// A server whose agent is silent for this long counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A controller that has not answered for so many microseconds knows nothing of the present.
+const CONTROLLER_TIMEOUT: i64 = 5_000_000;
 /// The charts' resolution and length.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const CHART_SPAN: Duration = Duration::from_secs(15 * 60);
@@ -35,6 +39,11 @@ pub(super) fn name_in(row: &Value, column: &str) -> Option<String> {
             .as_str()
             .map_or_else(|| name.to_owned(), |database| format!("{database}: {name}")),
     )
+}
+
+/// Whether no changes arrive for a row of subscriptions. It is then not known how far the provider has got.
+pub(super) fn is_stopped(subscription: &Value) -> bool {
+    StreamStatus::of_view(subscription["status"].as_str().unwrap_or_default()).is_stopped()
 }
 
 #[derive(Default)]
@@ -80,7 +89,8 @@ pub(super) struct Snapshot {
     /// How old that is; None while there is no agent.
     pub(super) age: Option<Duration>,
     pub(super) schedule: Option<(i64, Option<String>)>,
-    pub(super) facts: VerdictFacts,
+    /// The controller's last report, also if the server is down; see [`Snapshot::report`].
+    pub(super) last_report: Report,
     pub(super) sections: BTreeMap<String, Arc<Value>>,
     /// The age of the doctor's report; None if there is none since the state last changed.
     pub(super) findings_age: Option<Duration>,
@@ -94,12 +104,9 @@ fn state_of(Status { group, .. }: &Status) -> impl PartialEq {
     let members: Vec<_> = members
         .map(|it| (&it.state, &it.sync_state, it.damaged_pages))
         .collect();
-    (
-        group.topology.primary,
-        group.topology.paused,
-        members,
-        &group.facts,
-    )
+    let findings = group.report.findings.iter().filter(|it| it.kind != Kind::Doctor);
+    let findings: Vec<_> = findings.map(|it| (it.kind, &it.subject)).collect();
+    (group.topology.primary, group.topology.paused, members, findings)
 }
 
 impl Observed {
@@ -178,6 +185,7 @@ impl Observed {
         let subscriptions = snapshot
             .subscriptions()
             .iter()
+            .filter(|row| !is_stopped(row))
             .filter_map(|row| Some((name_in(row, "subscription_name")?, row["lag_bytes"].as_f64()?)));
         self.samples.push_back(Sample {
             at: Instant::now(),
@@ -236,7 +244,7 @@ impl Observed {
             server: self.status.server.clone(),
             age,
             schedule: self.status.group.schedule.clone(),
-            facts: self.status.group.facts.clone(),
+            last_report: self.status.group.report.clone(),
             findings_age: (self.sections.get("doctor"))
                 .filter(|(_, at)| Some(*at) >= self.changed_at && sections.contains_key("doctor"))
                 .map(|(_, at)| at.elapsed()),
@@ -250,6 +258,35 @@ impl Snapshot {
     /// Whether the server accepts sessions.
     pub(super) fn is_up(&self) -> bool {
         self.age.is_some_and(|age| age <= STATUS_TIMEOUT) && !self.server.stopping
+    }
+
+    /// The controller's report while that is current, and otherwise one that says why nothing is known.
+    pub(super) fn report(&self) -> Cow<'_, Report> {
+        let name = &self.local.name;
+        // A frozen server has stopped renewing its lease.
+        let is_frozen = self.server.writable && self.lease().is_some_and(|left| left.is_zero());
+        let why = if !self.is_up() {
+            let mut others = self.topology.members.iter().filter(|it| it.id != self.local.id);
+            let (found, advice) = match others.find(|member| member.reachable) {
+                Some(other) => (String::new(), format!("Open the page of {}.", other.name)),
+                None if self.topology.members.len() < 2 => (String::new(), format!("Start {name}.")),
+                None => (
+                    ", and no other member answers".to_owned(),
+                    "Start the members.".to_owned(),
+                ),
+            };
+            Finding::new(
+                Kind::Unknown,
+                name,
+                format!("the server of {name} is down{found}"),
+                advice,
+            )
+        } else if is_frozen || self.now - self.server.controller_seen_at > CONTROLLER_TIMEOUT {
+            Finding::of_silent_controller(name)
+        } else {
+            return Cow::Borrowed(&self.last_report);
+        };
+        Cow::Owned(Report::unknown(why))
     }
 
     /// What is left of the lease. The time since the status arrived counts, so that a frozen server is not primary.
@@ -301,6 +338,7 @@ impl Snapshot {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use pg_ha_model::report::{Verdict, Writes};
     use serde_json::json;
 
     use super::*;
@@ -341,6 +379,7 @@ pub(super) mod tests {
         status.group.topology.assess_standbys();
         (status.server.writable, status.server.in_recovery) = (local == 1, local != 1);
         status.server.controller_seen_at = wall_time();
+        status.group.report.verdict = Verdict::new(Writes::Accepted, None, None);
         let mut observed = Observed::default();
         observed.update(status);
         let text = json!([{

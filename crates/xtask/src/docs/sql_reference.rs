@@ -62,7 +62,7 @@ const SUBJECTS: &[(&str, &str, &str)] = &[
         "Failover groups",
         "access config explain_failover explain_promotion history lost_commits parameter pause promote reinit rejoin restart resume standby_create status_regions status_restart switchover witness_create",
     ),
-    ("status", "Status and the router", "doctor events status"),
+    ("status", "Status and the router", "doctor events report status"),
     (INTERNAL, "Internal objects and trigger functions", ""),
 ];
 /// These objects have a file of definitions, but no page.

@@ -380,9 +380,10 @@ fn absent_member(stage: &Stage) -> Result<()> {
     shop.await_whole()?;
     let installed = points.fail("restore_installed")?;
     let mut command = spawn(&shop, restoring, &before, &points)?;
-    finished.wait_reached()?;
+    let reached = finished.wait_reached();
     command.kill()?;
     command.wait()?;
+    reached.with_context(|| format!("the command has ended with {:?}", outcome(command)))?;
     installed.wait_reached()?;
     let other = MEMBERS
         .into_iter()
@@ -393,6 +394,20 @@ fn absent_member(stage: &Stage) -> Result<()> {
             let answer = format!("{:?}", shop.sql(name, ITEMS));
             Ok(Probe::when(answer.contains("has not been rebuilt"), answer))
         })?;
+    }
+    for name in [primary, other] {
+        wait::until(
+            &format!("the status on {name} names the way out"),
+            TIMEOUT,
+            || {
+                let status = shop.user.run(name, &["status"])?;
+                let verdict = status.lines().next().unwrap_or_default();
+                let is_told = verdict
+                    .contains(&format!("being restored on {restoring}, which is unreachable"))
+                    && verdict.contains("pg_ha restore --group --force");
+                Ok(Probe::when(is_told, status))
+            },
+        )?;
     }
     let mut promote = shop.user.on(other, &["promote", "--force", "--yes"])?;
     ensure!(

@@ -35,6 +35,7 @@ mod package_hosts;
 mod page;
 mod parameters;
 mod patroni;
+mod picture;
 mod preflight;
 mod red_hat;
 mod repeated;
@@ -90,6 +91,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     withdrawal::SCENARIOS,
     setup::SCENARIOS,
     night::SCENARIOS,
+    picture::SCENARIOS,
     stored_findings::SCENARIOS,
     repeated::SCENARIOS,
     from_backup::SCENARIOS,

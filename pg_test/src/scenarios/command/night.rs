@@ -72,7 +72,7 @@ fn night(stage: &Stage) -> Result<()> {
     await_verdict(&user, "n2", "Writes are accepted.")?;
     let status = user.run("n2", &["status"])?;
     ensure!(
-        status.contains("Votes  Priority") && status.ends_with("No findings."),
+        status.contains("Votes  Priority") && status.ends_with("No other findings."),
         "{status}"
     );
 

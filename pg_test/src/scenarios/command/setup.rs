@@ -78,7 +78,7 @@ fn group(stage: &Stage) -> Result<()> {
     trimmed_output(user.setup("standby", "n3", Some("n2"))?.args(["--priority", "0"]))?;
     let status = user.run("n1", &["status"])?;
     ensure!(
-        status.contains("\nBackups: none.") && status.ends_with("No findings."),
+        status.contains("\n!! Backups: none.") && status.ends_with("No other findings."),
         "{status}"
     );
     user.sql(&application(&user, "n3")?, ORDERS)?;

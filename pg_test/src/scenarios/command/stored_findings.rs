@@ -99,7 +99,7 @@ fn run(stage: &Stage) -> Result<()> {
     await_stored(&user)?;
     let said = status_beside(&user, points.hold(POINT)?)?;
     ensure!(
-        said.contains("\nThe doctor last ran ") && said.ends_with("No findings."),
+        said.contains("\nThe doctor last ran ") && said.ends_with("No other findings."),
         "{said}"
     );
 

@@ -135,6 +135,8 @@ fn standby(stage: &Stage) -> Result<()> {
     let metric = "pg_ha_member_damaged_pages{scope=\"n1\",name=\"n3\",member=\"n2\"} 1";
     http::wait_for(three, "/metrics", |response| response.body.contains(metric))?;
     http::wait_for(three, "/ui", |page| page.body.contains("n2 has damaged pages"))?;
+    let badge = "<strong>n2</strong><span class=\"pill bad\">damaged";
+    http::wait_for(three, "/ui", |page| page.body.contains(badge))?;
     for _ in 0..10 {
         ensure!(reader(three)? == "n3", "the damaged standby gets reads");
     }

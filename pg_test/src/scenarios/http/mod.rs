@@ -3,12 +3,14 @@
 mod endpoints;
 mod idle;
 mod page;
+mod report;
 mod tools;
 
 use crate::runner::scenario::Scenario;
 
 /// In starting order: list long families first.
 pub(super) const FAMILIES: &[&[Scenario]] = &[
+    report::SCENARIOS,
     idle::SCENARIOS,
     page::SCENARIOS,
     endpoints::SCENARIOS,

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::group::archive::state::ArchiveReport;
 use crate::group::concerns::Concerns;
+use crate::group::controller::surveys::SurveyMessage;
 use crate::group::rejoin::report::RejoinReport;
 use crate::group::slot_sync::physical::SlotReport;
 use crate::shmem::layout::MAX_MAIL_BYTES;
@@ -227,6 +228,8 @@ pub(crate) struct Packet {
     pub(crate) archive: Option<ArchiveReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) physical_slots: Option<SlotReport>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) survey: Option<SurveyMessage>,
     /// Absent in the first generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) generation: Option<GenerationReport>,

@@ -16,6 +16,10 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
+    pub(crate) fn are_missing(&self) -> bool {
+        self.location.is_none()
+    }
+
     pub(crate) fn read(connection: &Connection) -> Result<Backups> {
         let sql = "SELECT location, last_backup_at::timestamptz(0) FROM ha.status_archive";
         let rows = connection.query(sql, &[])?;
@@ -31,7 +35,7 @@ impl fmt::Display for Backups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(location) = self.location.as_deref().map(printable) else {
             return f.write_str(
-                "Backups: none. Standbys do not undo a DROP TABLE; see \"pg_ha config set backup.location\".",
+                "!! Backups: none. Standbys do not undo a DROP TABLE; see \"pg_ha config set backup.location\".",
             );
         };
         match &self.last_backup_at {

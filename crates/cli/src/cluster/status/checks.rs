@@ -1,11 +1,9 @@
 //! The doctor's findings for a status: those that the server has stored, or else new ones.
 
-use pg_ha_model::marker;
 use serde_json::{Value, json};
 
 use super::rows::finding;
 use crate::cluster::connection::Connection;
-use crate::terminal::output::text;
 
 #[derive(Default)]
 pub(crate) struct Checks {
@@ -16,10 +14,6 @@ pub(crate) struct Checks {
 
 pub(crate) fn read(connection: &Connection, name: &str) -> Checks {
     let mut checks = stored(connection).unwrap_or_else(|| run(connection, name));
-    // A pause has a finding of its own.
-    checks
-        .findings
-        .retain(|row| !text(&row["found"]).contains(marker::PAUSED));
     for row in &mut checks.findings {
         row["node_name"] = json!(name);
     }

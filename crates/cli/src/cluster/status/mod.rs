@@ -5,18 +5,18 @@
 
 pub(crate) mod backups;
 pub(crate) mod checks;
+mod group_findings;
 mod index_jobs;
+mod previous_release;
 pub(crate) mod render;
 mod rows;
 mod shards;
 mod stopped;
-pub(crate) mod verdict;
 
 use std::collections::BTreeSet;
 use std::thread::{self, ScopedJoinHandle};
 
-use pg_ha_failover::slots::CANNOT_CONTINUE;
-use pg_ha_model::verdict::{Concern, RESUME};
+use pg_ha_model::report::Report;
 use serde_json::{Value, json};
 
 use self::checks::Checks;
@@ -27,7 +27,6 @@ use super::node::Node;
 use super::session::{self, Login, Session};
 use super::sites::{self, SiteMode};
 use crate::terminal::error::{Error, Result};
-use crate::terminal::output::text;
 
 /// Each takes a connection, of which a server in trouble may have few to spare.
 const DATABASES_AT_ONCE: usize = 3;
@@ -109,6 +108,13 @@ pub(crate) fn collect(
             )),
         }
     }
+    if let Some(mut facts) = report.previous_facts.take() {
+        facts.survey = Some(previous_release::survey(
+            report.previous_gate.take(),
+            &report.subscriptions,
+        ));
+        report.of_group = Report::new(facts);
+    }
     for row in &mut report.nodes {
         let node = nodes.iter().find(|node| row["node_name"] == node.name);
         row["address"] = json!(node.map(Node::address));
@@ -174,7 +180,7 @@ fn ask_primary(session: &Session, nodes: &[Node], report: &mut ClusterStatus) ->
     report.subscriptions.extend(known.subscriptions);
     report.slots.extend(known.slots);
     report.lost_writes.extend(known.lost_writes);
-    report.closed_gate = report.closed_gate.take().or(known.closed_gate);
+    report.previous_gate = report.previous_gate.take().or(known.previous_gate);
     report.regions = known.regions;
     report.imports = known.imports;
     report.shards = known.shards;
@@ -277,12 +283,21 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
             row["group_name"] = local["group_name"].clone();
         }
     }
+    report.of_group = match super::report::read(connection)? {
+        Some(of_group) => of_group,
+        None => {
+            let facts = previous_release::facts(connection, &report.nodes, &local, mode);
+            Report::new(report.previous_facts.insert(facts).clone())
+        }
+    };
     // Only a primary runs the subscriptions, so only it knows their state.
     if local["role"] == "primary" {
         report.subscriptions = subscriptions(connection, &name)?;
         report.findings.extend(index_jobs::findings(connection, &name));
         report.lost_writes = lost_writes(connection, &name);
-        report.closed_gate = verdict::of_token(connection, &report.subscriptions);
+        if report.previous_facts.is_some() {
+            report.previous_gate = previous_release::token(connection, &local, &report.subscriptions);
+        }
         // Only a superuser may ask, and an outdated catalog lacks the function.
         report.imports = connection
             .objects("SELECT * FROM ha.import_subscriptions()", &[])
@@ -295,10 +310,7 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
            FROM ha.status_slots s WHERE behind OR wal_status = 'lost' ORDER BY slot_name",
     )
     .unwrap_or_default();
-    report.is_paused = connection
-        .exists("SELECT WHERE ha.failover_is_paused()", &[])
-        .unwrap_or(false);
-    let of_group = group_findings(connection, &local, &report, mode);
+    let of_group = group_findings::rows(connection, &name, &report.of_group, &report.nodes);
     report.findings.splice(..0, of_group);
     let stopped = report
         .subscriptions
@@ -306,22 +318,12 @@ fn read_views(connection: &Connection, is_sharded: bool) -> Result<(String, Clus
         .filter_map(|row| stopped::on_ddl(&name, row));
     report.findings.extend(stopped);
     let gates = closed_gate(connection, &local, &format!("group {}", local["group_name"]));
-    let gate = gates.first().map(|gate| Concern {
-        what: format!("the group {}", text(&gate["found"])),
-        advice: text(&gate["hint"]),
-    });
-    report.closed_gate = gate.or(report.closed_gate.take());
+    let gate = gates
+        .first()
+        .map(|row| previous_release::closed_gate(&local, row));
+    report.previous_gate = gate.or(report.previous_gate.take());
     report.findings.extend(gates);
-    let least = connection.value(verdict::LEAST_STANDBYS, &[]).ok().flatten();
-    report.least_standbys = least.and_then(|count| count.parse().ok()).unwrap_or(1);
     Ok((name, report))
-}
-
-/// A line for each member on whether it could become primary. On a primary this runs each member's doctor.
-fn reasons(connection: &Connection) -> String {
-    let sql = "SELECT string_agg(node_name || ': ' || reason, E'\\n') FROM ha.explain_failover()";
-    // The controller answers; while it restarts, the tables are still worth showing.
-    connection.value(sql, &[]).ok().flatten().unwrap_or_default()
 }
 
 fn subscriptions(connection: &Connection, node: &str) -> Result<Vec<Value>> {
@@ -359,13 +361,14 @@ fn add_databases(first: &Connection, local: &Value, report: &mut ClusterStatus) 
         row["database"] = json!(first.database());
     }
     let node = local["node_name"].as_str().unwrap_or_default();
+    let is_previous = report.previous_facts.is_some();
     for batch in further.chunks(DATABASES_AT_ONCE) {
         let answers: Vec<_> = thread::scope(|scope| {
             let threads = batch.iter().map(|database| {
                 let parameters = first.parameters_with(&[("dbname", database)]);
                 scope.spawn(move || {
                     let connection = Connection::open(&parameters?)?;
-                    connection.within(ANSWER_TIMEOUT, || read_database(&connection, local))
+                    connection.within(ANSWER_TIMEOUT, || read_database(&connection, local, is_previous))
                 })
             });
             threads.collect::<Vec<_>>().into_iter().map(outcome).collect()
@@ -376,7 +379,7 @@ fn add_databases(first: &Connection, local: &Value, report: &mut ClusterStatus) 
                     report.subscriptions.extend(read.subscriptions);
                     report.lost_writes.extend(read.lost_writes);
                     report.findings.extend(read.findings);
-                    report.closed_gate = report.closed_gate.take().or(read.closed_gate);
+                    report.previous_gate = report.previous_gate.take().or(read.previous_gate);
                 }
                 Err(error) => report.findings.push(finding(
                     node,
@@ -389,7 +392,8 @@ fn add_databases(first: &Connection, local: &Value, report: &mut ClusterStatus) 
     }
 }
 
-fn read_database(connection: &Connection, local: &Value) -> Result<ClusterStatus> {
+/// `is_previous`: the catalog is of `Release::PREVIOUS`.
+fn read_database(connection: &Connection, local: &Value, is_previous: bool) -> Result<ClusterStatus> {
     let node = local["node_name"].as_str().unwrap_or_default();
     let database = connection.database();
     let mut subscriptions = subscriptions(connection, node)?;
@@ -400,7 +404,9 @@ fn read_database(connection: &Connection, local: &Value) -> Result<ClusterStatus
     let subject = format!("database \"{database}\" of group {}", local["group_name"]);
     findings.extend(closed_gate(connection, local, &subject));
     Ok(ClusterStatus {
-        closed_gate: verdict::of_token(connection, &subscriptions),
+        previous_gate: is_previous
+            .then(|| previous_release::token(connection, local, &subscriptions))
+            .flatten(),
         subscriptions,
         findings,
         lost_writes: lost_writes(connection, node),
@@ -408,7 +414,7 @@ fn read_database(connection: &Connection, local: &Value) -> Result<ClusterStatus
     })
 }
 
-/// Why the connected database of the `local` node takes no writes, if its write gate is closed or a restore stops them.
+/// Why the connected database of the `local` node takes no writes, if its write gate is closed.
 fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Value> {
     let mut findings = Vec::new();
     let mut add = |why: String, hint: &str| {
@@ -420,15 +426,6 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
             Some(hint),
         ));
     };
-    // Only a superuser may ask this.
-    if local["state"] == "fenced"
-        && let Ok(Some(member)) = connection.value("SELECT ha.restore_step(NULL) ->> 'restoring_member'", &[])
-    {
-        add(
-            format!("it is being restored on {member}"),
-            "If \"pg_ha restore --group\" has been interrupted, run it again, or with --cancel on any member's host.",
-        );
-    }
     // An outdated catalog lacks these views.
     let sql = "SELECT concat_ws(', ', state, 'step ' || step, last_error) FROM ha.status_join \
                 WHERE node_name = $1 AND state <> 'ready'";
@@ -446,69 +443,6 @@ fn closed_gate(connection: &Connection, local: &Value, subject: &str) -> Vec<Val
             "it has joined for a major upgrade".to_owned(),
             "\"pg_ha upgrade\" moves the clients to it.",
         );
-    }
-    findings
-}
-
-/// What keeps the group of the `local` node from taking writes or from failing over.
-fn group_findings(
-    connection: &Connection,
-    local: &Value,
-    report: &ClusterStatus,
-    mode: SiteMode,
-) -> Vec<Value> {
-    let nodes = &report.nodes;
-    let name = local["node_name"].as_str().unwrap_or_default();
-    let members: Vec<&Value> = nodes
-        .iter()
-        .filter(|node| node["group_name"] == local["group_name"])
-        .filter(|node| node["votes"] != false || mode != SiteMode::HomeVotes && node["reporting"] != true)
-        .collect();
-    let subject = format!("group {}", local["group_name"]);
-    let mut findings = Vec::new();
-    let mut add = |found: &str, hint: &str| findings.push(finding(name, &subject, found, Some(hint)));
-    // A primary is also fenced during a switchover, and while it has too few synchronous standbys.
-    let absent = members.iter().filter(|node| is_absent(node)).count();
-    let is_cut_off = local["state"] == "fenced" && 2 * absent >= members.len();
-    if verdict::is_left_behind(local) {
-        add(
-            &format!("a forced promotion has left {name} behind; the other rows show the group before it"),
-            "Another member is the primary now: run pg_ha status there.",
-        );
-    } else if local["state"] == "isolated" && mode == SiteMode::HomeVotes && local["votes"] == false {
-        add(
-            &format!("{name} cannot reach the region that votes; the other rows show what it heard last"),
-            "That region may be working: run pg_ha status there.\n\
-             Only if it is stopped for good: pg_ha promote --force, whose --dry-run shows the loss.",
-        );
-    } else if is_cut_off || local["state"] == "isolated" {
-        add(
-            &format!("{name} cannot reach a majority; the other rows show what it heard last"),
-            "Only if the others are stopped for good: pg_ha promote --force, which can lose commits.",
-        );
-    } else if !members
-        .iter()
-        .any(|node| node["role"] == "primary" && node["state"] == "running")
-    {
-        add("no primary takes writes", &reasons(connection));
-    } else if report.is_paused {
-        add("automatic failover is paused", RESUME);
-    } else if members.len() == 2 {
-        let hint = match mode {
-            SiteMode::HomeVotes => "Add a standby or a witness in the primary's region.",
-            _ => "Add a standby or a witness.",
-        };
-        add("two members cannot fail over", hint);
-    }
-    for node in nodes {
-        let error = node["last_error"].as_str();
-        if let Some(error) = error.filter(|error| error.starts_with(CANNOT_CONTINUE)) {
-            let member = node["node_name"].as_str().unwrap_or_default();
-            add(
-                &format!("as the primary, {member} {error}"),
-                "pg_ha doctor says what to do.",
-            );
-        }
     }
     findings
 }

@@ -1,6 +1,6 @@
 //! The rows that make up a cluster's status.
 
-use pg_ha_model::verdict::Concern;
+use pg_ha_model::report::{Facts, Finding, Report};
 use serde_json::{Value, json};
 
 use super::shards::Shards;
@@ -21,10 +21,11 @@ pub(crate) struct ClusterStatus {
     pub(crate) findings_age: f64,
     /// Empty unless the cluster is sharded.
     pub(crate) shards: Shards,
-    /// These three are of the connected group, as in [`pg_ha_model::verdict::Facts`].
-    pub(super) least_standbys: usize,
-    pub(super) is_paused: bool,
-    pub(super) closed_gate: Option<Concern>,
+    /// The connected member's report.
+    pub(crate) of_group: Report,
+    /// What that report is made of, if the member's catalog is of `Release::PREVIOUS`.
+    pub(super) previous_facts: Option<Facts>,
+    pub(super) previous_gate: Option<Finding>,
 }
 
 pub(super) fn finding(node: &str, check: &str, found: &str, hint: Option<&str>) -> Value {

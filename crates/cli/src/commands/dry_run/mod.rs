@@ -102,7 +102,7 @@ fn member<'a>(group: &'a GroupView, name: &str) -> Result<&'a MemberStatus> {
 /// Refuses a switchover to a standby that would be a bad primary. One that cannot be judged is the group's to refuse.
 pub(crate) fn require_fit(session: &Session, target: &str) -> Result<()> {
     let judge = || {
-        let group = GroupView::read(&session.connection).ok()?;
+        let group = GroupView::read_with_faults(&session.connection).ok()?;
         let primary = session.move_to(session.node(&group.primary()?.name).ok()?).ok()?;
         let all = candidates(&primary.connection).ok()?;
         planned::unfitness(group.member(target)?, all.iter().find(|row| row.name == target)?)

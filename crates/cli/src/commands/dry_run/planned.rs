@@ -2,6 +2,7 @@
 
 use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
 use pg_ha_model::marker;
+use pg_ha_model::report::Fault;
 use serde_json::Value;
 
 use super::{Candidate, Plan, candidates, member};
@@ -41,7 +42,7 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
         .iter()
         .map(|row| (row.text("node_name").to_owned(), row.text("slots").to_owned()));
     let facts = Facts {
-        group: GroupView::read(connection)?,
+        group: GroupView::read_with_faults(connection)?,
         candidates: candidates(connection)?,
         regions: sites::regions(connection)?,
         missing_slots: missing.collect(),
@@ -68,7 +69,7 @@ pub(super) fn unfitness(member: &MemberStatus, candidate: &Candidate) -> Option<
     if let Some((_, list)) = candidate.reason.split_once(marker::WOULD_LACK) {
         return Some(format!("As the primary, \"{name}\" would lack {list}."));
     }
-    let is_damaged = member.role == "standby" && member.last_error.contains(marker::DAMAGED);
+    let is_damaged = member.role == "standby" && member.faults.contains(&Fault::Damaged);
     is_damaged.then(|| format!("\"{name}\" has damaged pages."))
 }
 

@@ -12,6 +12,12 @@ impl Html {
         Html(markup)
     }
 
+    /// Whether its text has a word that may have to be broken to fit into a column.
+    pub(super) fn has_long_word(&self) -> bool {
+        let texts = self.0.split(['<', '>']).step_by(2);
+        texts.flat_map(str::split_whitespace).any(|word| word.len() > 20)
+    }
+
     pub(super) fn into_string(self) -> String {
         self.0
     }
@@ -108,8 +114,8 @@ pub(super) fn tone(state: &str) -> Tone {
         "running" | "streaming" | "delayed" | "replicating" | "completed" | "passed" | "active"
         | "finished" => Tone::Good,
         "unreachable" | "failing" | "stalled" | "fenced" | "isolated" | "down" | "failed" | "lost"
-        | "missing" | "error" => Tone::Bad,
-        "info" | "unknown" | "disabled" | "expired" | "cancelled" => Tone::Neutral,
+        | "missing" | "error" | "damaged" | "disk full" => Tone::Bad,
+        "info" | "unknown" | "expired" | "cancelled" => Tone::Neutral,
         _ => Tone::Warning,
     }
 }

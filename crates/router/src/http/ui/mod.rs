@@ -21,11 +21,13 @@ pub(super) fn render(snapshot: &Snapshot, samples: &[Sample], router: Option<&St
     let (group, name) = (&snapshot.topology.group, &snapshot.local.name);
     let time = format::time(snapshot.now, ' ');
     let content: Html = [
-        tables::findings(snapshot),
+        verdict::further_findings(snapshot).unwrap_or_default(),
+        verdict::doctors_findings(snapshot).unwrap_or_default(),
         topology::render(snapshot),
         sharding::render(snapshot),
         chart::all(samples),
         tables::subscriptions(snapshot),
+        tables::streams(snapshot),
         tables::lost_writes(snapshot),
         tables::conflicts(snapshot),
         tables::write_sets(snapshot),
@@ -134,7 +136,7 @@ mod tests {
     fn a_sharded_cluster_is_shown_with_its_faults() {
         let page = render(&sharded(), &[], None);
         for words in [
-            "a group is unreachable",
+            ">unreachable<",
             "2 kB",
             "oldest 2 min",
             "3 of 8",

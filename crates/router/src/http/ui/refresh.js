@@ -21,15 +21,15 @@ function patch(shown, fresh) {
   }
   for (const name of shown.getAttributeNames()) if (!fresh.hasAttribute(name)) shown.removeAttribute(name);
   for (const { name, value } of fresh.attributes) if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
-  const wanted = [...fresh.childNodes];
-  const keys = new Set(wanted.map(keyOf));
-  for (const child of [...shown.childNodes]) if (!keys.has(keyOf(child))) child.remove();
-  wanted.forEach((node, index) => {
-    const present = shown.childNodes[index] ?? null;
-    if (present && keyOf(present) === keyOf(node)) patch(present, node);
-    else shown.insertBefore(node, present);
-  });
-  while (shown.childNodes.length > wanted.length) shown.lastChild?.remove();
+  const present = Map.groupBy(shown.childNodes, keyOf);
+  const pairs = [...fresh.childNodes].map((node) => ({ node, old: present.get(keyOf(node))?.shift() }));
+  for (const gone of [...present.values()].flat()) gone.remove();
+  let next = shown.firstChild;
+  for (const { node, old } of pairs) {
+    if (old && old === next) next = old.nextSibling;
+    else shown.insertBefore(old ?? node, next);
+    if (old) patch(old, node);
+  }
 }
 
 /** @param {string | null} reason Why the page is not current. */
@@ -37,10 +37,12 @@ function showOutdated(reason) {
   const banner = /** @type {HTMLElement} */ (document.getElementById("outdated"));
   document.body.classList.toggle("outdated", reason !== null);
   banner.hidden = reason === null;
-  if (reason === null || banner.dataset.reason === reason) return;
-  const links = [...document.querySelectorAll("nav a")].map((link) => link.cloneNode(true));
-  banner.dataset.reason = reason;
-  banner.replaceChildren(`${reason} The page shows an old state.${links.length ? " Other members:" : ""}`, ...links);
+  const fresh = /** @type {HTMLElement} */ (banner.cloneNode());
+  if (reason !== null) {
+    const links = [...document.querySelectorAll("nav a")].map((link) => link.cloneNode(true));
+    fresh.append(`${reason} Whether writes work is UNKNOWN, and the page shows an old state.${links.length ? " Other members:" : ""}`, ...links);
+  }
+  patch(banner, fresh);
 }
 
 /** @returns {Promise<string | null>} Why it has failed. */

@@ -14,21 +14,6 @@ pub(super) fn render(snapshot: &Snapshot) -> Html {
         .collect()
 }
 
-/// What keeps the cluster from serving all its shards.
-pub(super) fn fault(snapshot: &Snapshot) -> Option<&'static str> {
-    let has = |state| {
-        snapshot
-            .rows("shard_groups")
-            .iter()
-            .any(|row| row["state"] == state)
-    };
-    if has("isolated") {
-        Some("isolated from the other groups")
-    } else {
-        has("unreachable").then_some("a group is unreachable")
-    }
-}
-
 fn groups(snapshot: &Snapshot) -> Html {
     let rows = snapshot.rows("shard_groups").iter().map(|row| {
         let oldest = row["oldest_prepared_seconds"].as_f64();

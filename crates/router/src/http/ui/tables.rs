@@ -1,29 +1,52 @@
-//! The page's lists: findings, subscriptions, conflicts, write sets, retained WAL, exceptions, comparisons, pools, backups and events. An
+//! The page's lists: subscriptions, conflicts, write sets, retained WAL, exceptions, comparisons, pools, backups and events. An
 //! empty one is left out.
 
+use pg_ha_model::slot_name::fingerprint;
 use pg_ha_router_api::statistics::Statistics;
 use serde_json::Value;
 
-use super::html::{Content, Html, html, pill, section, tone};
+use super::html::{Content, Html, Tone, html, pill, section, tone};
 use crate::http::format;
-use crate::http::observed::{Snapshot, name_in};
+use crate::http::observed::{Snapshot, is_stopped, name_in};
 
+/// A table whose rows are told apart by their first cell.
 pub(super) fn table<const N: usize>(
     title: &str,
     headings: [&str; N],
     rows: impl Iterator<Item = [Html; N]>,
 ) -> Html {
+    let rows = rows.map(|cells| (cells.first().map(Html::markup).unwrap_or_default(), cells));
+    keyed_table(title, headings, rows)
+}
+
+fn keyed_table<const N: usize>(
+    title: &str,
+    headings: [&str; N],
+    rows: impl Iterator<Item = (String, [Html; N])>,
+) -> Html {
     cell(grid(headings, rows).map(|grid| section(title, grid)))
 }
 
-/// None without rows. On a narrow screen each cell shows its own heading.
-fn grid<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [Html; N]>) -> Option<Html> {
+/// None without rows. The script finds a row by its key when others come and go. On a narrow screen each cell shows its own
+/// heading.
+pub(super) fn grid<const N: usize>(
+    headings: [&str; N],
+    rows: impl Iterator<Item = (String, [Html; N])>,
+) -> Option<Html> {
     let rows: Vec<Html> = rows
-        .map(|cells| {
+        .map(|(key, cells)| {
             let cells = cells.into_iter().zip(headings);
-            let cells =
-                cells.map(|(cell, heading)| html!("<td data-label=\"{}\"><div>{}</div></td>", heading, cell));
-            html!("<tr>{}</tr>", cells.collect::<Html>())
+            let cells = cells.map(|(cell, heading)| {
+                let class = cell.has_long_word().then_some("long");
+                html!(
+                    "<td data-label=\"{}\"><div class=\"{}\">{}</div></td>",
+                    heading,
+                    class,
+                    cell
+                )
+            });
+            let key = format!("{:x}", fingerprint(&key));
+            html!("<tr data-key=\"{}\">{}</tr>", key, cells.collect::<Html>())
         })
         .collect();
     if rows.is_empty() {
@@ -73,24 +96,6 @@ pub(super) fn with_note(content: impl Content, note: &Value) -> Html {
     )
 }
 
-pub(super) fn findings(snapshot: &Snapshot) -> Html {
-    const TITLE: &str = "Doctor's findings";
-    let note = |text: &str| html!("<p class=\"note\">{}</p>", text);
-    let Some(age) = snapshot.findings_age else {
-        let is_asked = snapshot.is_up() && snapshot.sections.contains_key("server");
-        return cell(is_asked.then(|| section(TITLE, note("Checking now."))));
-    };
-    let rows = snapshot.findings().map(|check| {
-        let name = html!("<strong class=\"finding\">{}</strong>", check["check_name"]);
-        [name, with_note(&check["found"], &check["hint"])]
-    });
-    let age = format::duration(age.as_secs_f64().max(1.0));
-    match grid(["Check", "Found"], rows) {
-        Some(grid) => section(TITLE, html!("{}{}", note(&format!("Checked {age} ago.")), grid)),
-        None => section(TITLE, note(&format!("None, checked {age} ago."))),
-    }
-}
-
 pub(super) fn lost_writes(snapshot: &Snapshot) -> Html {
     let rows = snapshot.rows("lost_writes").iter().map(|row| {
         [
@@ -104,14 +109,15 @@ pub(super) fn lost_writes(snapshot: &Snapshot) -> Html {
 
 pub(super) fn conflicts(snapshot: &Snapshot) -> Html {
     let rows = snapshot.rows("conflicts").iter().map(|row| {
-        [
+        let cells = [
             ago(&row["at"], snapshot),
             cell(name_in(row, "relation")),
             cell(&row["conflict_type"]),
             cell(&row["resolution"]),
-        ]
+        ];
+        (row.to_string(), cells)
     });
-    table("Recent conflicts", ["When", "Table", "Kind", "Resolution"], rows)
+    keyed_table("Recent conflicts", ["When", "Table", "Kind", "Resolution"], rows)
 }
 
 pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
@@ -120,10 +126,10 @@ pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
             cell(name_in(row, "subscription_name")),
             cell(&row["provider_node"]),
             with_note(state(&row["status"]), &row["last_error"]),
-            // Without a stream it is not known how far the provider has got.
-            match row["status"].as_str() {
-                Some("down" | "failed" | "disabled") if row["lag_bytes"] == 0 => cell("unknown"),
-                _ => quantity(&row["lag_bytes"], format::bytes),
+            if is_stopped(row) && row["lag_bytes"] == 0 {
+                cell("unknown")
+            } else {
+                quantity(&row["lag_bytes"], format::bytes)
             },
             quantity(&row["rows_applied"], format::count),
             quantity(&row["conflicts"], format::count),
@@ -140,6 +146,36 @@ pub(super) fn subscriptions(snapshot: &Snapshot) -> Html {
         "Exceptions",
     ];
     table("Subscriptions", headings, rows)
+}
+
+/// The report's subscriptions that this server does not run itself.
+pub(super) fn streams(snapshot: &Snapshot) -> Html {
+    let report = snapshot.report();
+    let groups = report.groups.iter().flatten();
+    let groups = groups.filter(|group| group.primary != snapshot.local.name);
+    let streams = groups.flat_map(|group| group.streams.iter().flatten().map(move |stream| (group, stream)));
+    let rows = streams.map(|(group, stream)| {
+        let name = stream.database.as_ref().map_or_else(
+            || stream.subscription.clone(),
+            |database| format!("{database}: {}", stream.subscription),
+        );
+        let status = stream.status.as_str();
+        let quarantine = stream
+            .has_quarantine
+            .then(|| pill(Tone::Warning, "changes in quarantine"));
+        let cells = [
+            cell(&name),
+            cell(&group.primary),
+            cell(&stream.provider),
+            html!("{} {}", pill(tone(status), status), quarantine),
+        ];
+        (format!("{} {name}", group.name), cells)
+    });
+    keyed_table(
+        "Other members' subscriptions",
+        ["Name", "Runs on", "Provider", "Status"],
+        rows,
+    )
 }
 
 /// The slots that are behind or lost.
@@ -260,6 +296,17 @@ pub(super) fn pools(router: Option<&Statistics>) -> Html {
 }
 
 pub(super) fn backups(snapshot: &Snapshot) -> Html {
+    if snapshot
+        .report()
+        .backups
+        .as_ref()
+        .is_some_and(|backups| !backups.is_configured)
+    {
+        let none = html!(
+            "<p class=\"warning\">None. Standbys do not undo a DROP TABLE; see \"pg_ha config set backup.location\".</p>"
+        );
+        return section("Backups", none);
+    }
     let rows = snapshot.rows("backups").iter().map(|row| {
         [
             cell(&row["backup_id"]),
@@ -280,11 +327,12 @@ pub(super) fn backups(snapshot: &Snapshot) -> Html {
 pub(super) fn events(snapshot: &Snapshot) -> Html {
     let rows = snapshot.rows("events").iter();
     let rows = rows.map(|row| {
-        [
+        let cells = [
             ago(&row["at"], snapshot),
             state(&row["severity"]),
             cell(&row["message"]),
-        ]
+        ];
+        (row.to_string(), cells)
     });
-    table("Recent events", ["When", "Severity", "Event"], rows)
+    keyed_table("Recent events", ["When", "Severity", "Event"], rows)
 }

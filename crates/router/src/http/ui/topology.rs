@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pg_ha_model::report::Fault;
 use pg_ha_router_api::topology::{Member, Role};
 use serde_json::Value;
 
 use super::html::{Html, Tone, element, html, pill, section, tone};
 use crate::http::format;
-use crate::http::observed::Snapshot;
+use crate::http::observed::{Snapshot, is_stopped};
 
 /// One node.
 struct Card<'a> {
@@ -61,6 +62,9 @@ fn of_member<'a>(member: &'a Member, snapshot: &'a Snapshot) -> Card<'a> {
     let mut rows = snapshot.rows("nodes").iter();
     let row = rows.find(|row| row["node_name"] == member.name);
     let votes = row.and_then(|row| row["votes"].as_bool());
+    let reported = snapshot.last_report.member(&member.name);
+    let has = |fault| reported.is_some_and(|reported| reported.works() && reported.has(fault));
+    let is_reporting = reported.is_some_and(|reported| reported.is_reporting);
     let facts = [
         (!member.sync_state.is_empty()).then(|| member.sync_state.clone()),
         member
@@ -73,7 +77,7 @@ fn of_member<'a>(member: &'a Member, snapshot: &'a Snapshot) -> Card<'a> {
             .map(|_| "draining".to_owned()),
         (votes == Some(false)).then(|| "no vote".to_owned()),
         member.nofailover.then(|| "nofailover".to_owned()),
-        member.noloadbalance.then(|| "noloadbalance".to_owned()),
+        (member.noloadbalance && !is_reporting).then(|| "noloadbalance".to_owned()),
         is_local.then(|| "this node".to_owned()),
     ];
     Card {
@@ -81,10 +85,16 @@ fn of_member<'a>(member: &'a Member, snapshot: &'a Snapshot) -> Card<'a> {
         region: &member.region,
         role: match member.role {
             Role::Primary => "primary",
+            Role::Standby if is_reporting => "reporting standby",
             Role::Standby => "standby",
             Role::Witness => "witness",
         },
-        state: if is_fenced { "fenced" } else { &member.state },
+        state: match member.state.as_str() {
+            _ if is_fenced => "fenced",
+            _ if has(Fault::DiskFull) => "disk full",
+            _ if has(Fault::Damaged) => "damaged",
+            state => state,
+        },
         // The report can be older than the member's role and state.
         upstream: row
             .filter(|_| member.role == Role::Standby && member.reachable)
@@ -198,8 +208,7 @@ fn streams(snapshot: &Snapshot, other: &str, is_theirs: impl Fn(&str) -> bool) -
         .filter(|row| is_theirs(text(row, "provider_node")))
         .map(|row| {
             let status = text(row, "status");
-            // Without a stream it is not known how far the provider has got.
-            let lag = behind(&row["lag_bytes"]).filter(|_| !matches!(status, "down" | "failed" | "disabled"));
+            let lag = behind(&row["lag_bytes"]).filter(|_| !is_stopped(row));
             draw_stream("in", (other, own), (tone(status), status), lag)
         });
     // A standby has only copies of the slots, which nobody reads.

@@ -1,0 +1,35 @@
+//! The connected member's `ha.report()`.
+
+use pg_ha_failover::slots::CANNOT_CONTINUE;
+use pg_ha_model::marker;
+use pg_ha_model::report::{Fault, Report};
+
+use super::connection::Connection;
+use super::release::stored_catalog_has;
+use crate::terminal::error::{Error, Result};
+
+const MARKERS: [(&str, Fault); 5] = [
+    (marker::DAMAGED, Fault::Damaged),
+    (marker::DISK_FULL, Fault::DiskFull),
+    (marker::NOT_FLUSHING, Fault::NotFlushing),
+    (marker::LEFT_BEHIND, Fault::LeftBehind),
+    (CANNOT_CONTINUE, Fault::LacksSlots),
+];
+
+/// None if the catalog is of `Release::PREVIOUS`.
+pub(crate) fn read(connection: &Connection) -> Result<Option<Report>> {
+    if !stored_catalog_has(connection, "report")? {
+        return Ok(None);
+    }
+    let report = connection.value("SELECT ha.report()", &[])?.unwrap_or_default();
+    serde_json::from_str(&report)
+        .map_err(|error| Error::new("could not read the server's report").detail(error.to_string()))
+}
+
+/// A member's faults by its `last_error`, where the catalog is of `Release::PREVIOUS`.
+pub(crate) fn faults_in(last_error: &str) -> Vec<Fault> {
+    let found = MARKERS
+        .into_iter()
+        .filter(|(marker, _)| last_error.contains(marker));
+    found.map(|(_, fault)| fault).collect()
+}
