@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
-use pg_ha_model::report::{Finding, Group, Kind, Stream, Survey};
+use pg_ha_model::report::{Finding, Group, Kind, LostWrites, Stream, Survey};
 use pg_ha_model::slot_name;
 use serde::Deserialize;
 
@@ -15,6 +15,7 @@ use crate::shmem::{self, databases, survey};
 /// The streams that are listed of one group, and of all. The survey must fit into a packet.
 const MAX_STREAMS: usize = 24;
 const MAX_STREAMS_OF_ALL: usize = 48;
+const MAX_TABLES: usize = 3;
 const MAX_GROUPS: usize = 32;
 const MAX_FINDINGS: usize = 16;
 
@@ -50,17 +51,28 @@ pub(crate) fn take(group: &str, primary: &str) -> Survey {
 
 /// This primary's group, with the subscriptions of all databases.
 pub(crate) fn own_group(name: &str, primary: &str) -> Group {
-    let of_database = |(index, database): (usize, &'static Database)| {
+    let mut streams = Vec::new();
+    let mut lost_writes = Vec::new();
+    for (index, database) in databases::all().enumerate() {
         let node = database.local_node().filter(|_| index > 0);
         let further = node.map(|node| node.database.as_str().to_owned());
         let entries = database.subscriptions.iter().zip(&database.held_back);
-        let entries = entries.filter(|(entry, _)| entry.id.load(Acquire) != 0);
-        entries.map(move |(entry, held)| describe(entry, further.clone(), held.load(Relaxed) != 0))
-    };
+        for (entry, held) in entries.filter(|(entry, _)| entry.id.load(Acquire) != 0) {
+            streams.push(describe(entry, further.clone(), held.load(Relaxed) != 0));
+        }
+        let lost: Vec<LostWrites> = database.lost_writes.get().unwrap_or_default();
+        lost_writes.extend(lost.into_iter().map(|table| LostWrites {
+            database: further.clone(),
+            ..table
+        }));
+    }
+    lost_writes.sort_by_key(|table| -table.writes);
+    lost_writes.truncate(MAX_TABLES);
     let mut group = Group {
         name: name.to_owned(),
         primary: primary.to_owned(),
-        streams: Some(databases::all().enumerate().flat_map(of_database).collect()),
+        streams: Some(streams),
+        lost_writes,
     };
     group.limit_streams(MAX_STREAMS);
     group
@@ -93,7 +105,7 @@ fn add_providers(groups: &mut Vec<Group>) {
             Some(Group {
                 name: node.group_name.as_str().to_owned(),
                 primary: node.node_name.as_str().to_owned(),
-                streams: None,
+                ..Group::default()
             })
         });
         let is_new = |group: &Group| groups.iter().all(|known| known.name != group.name);

@@ -20,6 +20,7 @@ mod further_databases;
 mod job_launcher;
 mod join_launcher;
 mod leftover_slots;
+mod lost_writes;
 mod member_dsns;
 mod prune_history;
 mod quarantine;
@@ -158,6 +159,7 @@ pub(crate) fn run() {
     let mut retention = slot_retention::SlotRetention::default();
     let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut announcer = announce_group::GroupAnnouncer::default();
+    let mut lost = lost_writes::LostWriteCounter::default();
     let mut backups = BackupWatch::default();
     let mut join = join_launcher::JoinLauncher::default();
     let mut tokens = token_launcher::TokenLauncher::default();
@@ -237,6 +239,7 @@ pub(crate) fn run() {
             .min(quarantined.maintain(database, &supervised))
             .min(auto_retry.maintain(&supervised));
         let next = next.min(history.maintain());
+        lost.maintain(database);
         // What concerns the whole server is left to the supervisor of the first database.
         let others = match &further {
             Some(further) => vec![

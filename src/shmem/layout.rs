@@ -152,6 +152,8 @@ pub(crate) struct Database {
     pub(crate) tombstone_hints: TombstoneHints,
     /// Recent version vectors of other nodes, see [`super::seen_history`].
     pub(crate) seen_histories: [SeenHistory; MAX_SEEN_HISTORIES],
+    /// A list of [`pg_ha_model::report::LostWrites`]. Written by its supervisor.
+    pub(crate) lost_writes: super::published::Published<2048>,
     pub(crate) freeze: super::freeze::SharedFreeze,
     pub(crate) roles: super::roles::RoleHistory,
     pub(crate) tokens: super::tokens::Tokens,

@@ -12,7 +12,7 @@ mod verdict;
 use serde::{Deserialize, Serialize};
 
 pub use finding::{Finding, Kind, RESUME, UPGRADE};
-pub use survey::{Backups, Group, Stream, StreamStatus, Survey};
+pub use survey::{Backups, Group, LostWrites, Stream, StreamStatus, Survey};
 pub use verdict::{Verdict, Writes};
 
 /// A group, as one of its members sees it.

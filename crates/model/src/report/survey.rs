@@ -41,6 +41,19 @@ pub struct Group {
     pub primary: String,
     /// Its subscriptions, those with a fault first. None if it has not said, or no changes arrive from it.
     pub streams: Option<Vec<Stream>>,
+    /// The tables in which it has seen the most writes lose a conflict. It says nothing if `streams` is None.
+    pub lost_writes: Vec<LostWrites>,
+}
+
+/// The acknowledged writes to a table that have lost a conflict within a day.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostWrites {
+    /// The table's database, unless that is the group's first.
+    pub database: Option<String>,
+    /// The table.
+    pub table: String,
+    /// Their number.
+    pub writes: i64,
 }
 
 /// A subscription.

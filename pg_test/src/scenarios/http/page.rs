@@ -146,6 +146,8 @@ fn replication(stage: &Stage) -> Result<()> {
         "insert_exists",
     )?;
     browser.wait_for(PAGE, "SELECT ha.table_set_consistency('public.t', 'strict')")?;
+    let lost = "SELECT ha.report() #>> '{groups,0,lost_writes,0,table}'";
+    two.eventually(&format!("SELECT coalesce(({lost}), '')"), "public.t")?;
 
     // A long name on a small screen.
     let name = "a_table_with_a_very_long_name_that_has_no_space_anywhere_in_it";
