@@ -33,6 +33,7 @@ pub(crate) enum Need {
     /// Clients of the HTTP server.
     HttpTools,
     Haproxy,
+    Ansible,
     /// Clients of the router: psycopg, the JDBC driver, and the exporter for PgBouncer.
     Drivers,
     /// PHP, with PDO's driver.
@@ -134,6 +135,7 @@ impl Need {
                     .all(|tool| answers(tool, "--version"))
                     && Path::new(HAPROXY).exists()
             }
+            Need::Ansible => Path::new("/usr/bin/ansible-lint").exists(),
             Need::Haproxy => Path::new(HAPROXY).exists(),
             Need::Drivers => {
                 answers("java", "--version")
@@ -206,6 +208,7 @@ impl Need {
             Need::HttpTools => {
                 "needs curl, promtool, Chromium and HAProxy (Debian packages: curl, prometheus, chromium, haproxy)"
             }
+            Need::Ansible => "needs Ansible (Debian packages: ansible-core, ansible-lint)",
             Need::Haproxy => "needs HAProxy (Debian package: haproxy)",
             Need::Drivers => {
                 "needs python3-psycopg, a JDK, libpostgresql-jdbc-java and prometheus-pgbouncer-exporter"

@@ -42,6 +42,7 @@ const PACKAGES: &[(&str, Tier, &[&str])] = &[
         ],
     ),
     ("Haproxy", Tier::Full, &["haproxy"]),
+    ("Ansible", Tier::Full, &["ansible-core", "ansible-lint"]),
     ("Php", Tier::Full, drivers::PHP_PACKAGES),
     ("Pools", Tier::Full, drivers::POOL_PACKAGES),
     ("PerlAndOdbc", Tier::Full, drivers::PERL_AND_ODBC_PACKAGES),

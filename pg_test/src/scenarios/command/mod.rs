@@ -1,6 +1,7 @@
 //! The `pg_ha` command, on loopback and from its packages on clean Debian hosts.
 
 mod access;
+mod ansible;
 mod application;
 mod as_root;
 mod attached_settings;
@@ -64,6 +65,7 @@ pub(super) const FAMILIES: &[&[Scenario]] = &[
     journey::SCENARIOS,
     service::SCENARIOS,
     guides::SCENARIOS,
+    ansible::SCENARIOS,
     red_hat::SCENARIOS,
     suites::SCENARIOS,
     upgrade::SCENARIOS,
