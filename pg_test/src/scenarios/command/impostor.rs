@@ -24,7 +24,7 @@ const fn on_hosts(name: &'static str, story: &'static str, run: fn(&Stage) -> Re
 pub(crate) const SCENARIOS: &[Scenario] = &[
     on_hosts(
         "impostor_readme",
-        "after the README's set-up on Debian's default server, an impostor gets a password",
+        "after the manual's set-up on Debian's default server, an impostor gets a password",
         |stage| run(stage, readme),
     ),
     on_hosts(

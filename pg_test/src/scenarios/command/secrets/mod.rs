@@ -91,7 +91,7 @@ fn watched(stage: &Stage, hosts: &Hosts, steps: fn(&Watch<'_>) -> Result<()>) ->
     }
 }
 
-/// The README's set-up with this many members, and backups.
+/// The installation page's set-up with this many members, and backups.
 fn create_group(watch: &Watch<'_>, members: usize, settings: &str) -> Result<()> {
     let options = format!("--backup-to {BACKUPS}");
     watch.step("init", |watch| procedures::init(watch, settings, &options))?;

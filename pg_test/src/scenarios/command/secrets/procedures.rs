@@ -3,19 +3,19 @@
 use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
 
+use super::super::guides::INSTALL;
 use super::super::machines::{DATA, Machines};
 use super::watch::Watch;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 
-const README: &str = include_str!("../../../../../README.md");
 pub(super) const BACKUPS: &str = "/mnt/backup/shop";
 
-/// Runs the README's command for this host, with further options.
-fn follow_readme(watch: &Watch<'_>, number: usize, options: &str) -> Result<()> {
-    let mut lines = README.lines().skip_while(|line| !line.starts_with("D="));
-    let directory = lines.next().context("the README has no set-up")?;
-    let command = lines.nth(number - 1).context("the README lacks a command")?;
-    let script = format!("{directory}\n{command} {options}");
+/// Runs the installation page's command for this host, with further options.
+fn follow_manual(watch: &Watch<'_>, number: usize, options: &str) -> Result<()> {
+    let name = format!(" --name n{number} ");
+    let mut commands = INSTALL.lines().filter(|line| line.starts_with("pg_ha "));
+    let command = commands.find(|line| line.contains(&name));
+    let script = format!("{} {options}", command.context("the page lacks a command")?);
     watch.run(number, "root", &script).map(drop)
 }
 
@@ -27,11 +27,11 @@ pub(super) fn init(watch: &Watch<'_>, settings: &str, options: &str) -> Result<(
          pg_ctlcluster 15 main start"
     );
     watch.hosts.run(1, "root", &create)?;
-    follow_readme(watch, 1, options)
+    follow_manual(watch, 1, options)
 }
 
 pub(super) fn standby(watch: &Watch<'_>, number: usize) -> Result<()> {
-    follow_readme(watch, number, "")
+    follow_manual(watch, number, "")
 }
 
 /// `witness` or `join`.
