@@ -30,6 +30,8 @@ pub struct Own {
     pub values: BTreeMap<String, (String, Source)>,
     /// Its `ha.local_parameters`.
     pub local: BTreeSet<String>,
+    /// The group's parameters that it has not taken.
+    pub unapplied: Vec<String>,
     /// The group's lines of its `pg_hba.conf` (true), and its own that concern other hosts, in their order.
     pub lines: Vec<(Rule, bool)>,
 }
@@ -293,6 +295,13 @@ impl Survey {
                 );
             }
         }
+        for (member, own) in self.with_data().filter(|(_, own)| !own.unapplied.is_empty()) {
+            let names = own.unapplied.join(", ");
+            plan.add_mismatch(
+                wanted,
+                format!("{member}: has not taken the group's {names}; see \"pg_ha doctor\""),
+            );
+        }
         for member in self.silent.keys().filter(|_| wanted.prunes) {
             plan.add_mismatch(
                 wanted,
@@ -400,6 +409,15 @@ work_mem = "2MB"
         );
         survey.silent.insert("n3".to_owned(), true);
         assert_eq!(count(&survey, "jit=off"), 0);
+    }
+
+    #[test]
+    fn a_member_that_has_rejected_a_value_differs() {
+        let mut survey = survey(["", ""]);
+        survey.members.get_mut("n2").unwrap().unapplied = vec!["work_mem".to_owned()];
+        let mut plan = Plan::default();
+        survey.drift(&Document::default(), &file("", true), false, &mut plan);
+        assert!(plan.is_empty() && plan.leaves_differences());
     }
 
     #[test]

@@ -26,6 +26,8 @@ use crate::pg::{config, encoding, latch, server, spi};
 use crate::shmem::mailbox::request::{self, MemberInfo};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Changes that a member is to check. It makes none of them.
 #[derive(Default, Serialize, Deserialize)]
@@ -159,6 +161,10 @@ fn own() -> SqlResult<Own> {
             own_values()?
         },
         local: parameters::local_names(&parameters::auto_conf_text()),
+        unapplied: parameters::unapplied()
+            .into_keys()
+            .filter(|_| !is_witness)
+            .collect(),
         lines: own_lines()?,
     })
 }
@@ -231,6 +237,19 @@ fn definitions() -> SqlResult<BTreeMap<String, Definition>> {
     Ok(rows.into_iter().collect())
 }
 
+/// Gives a member the time to take a parameter that has just been set.
+fn ask_settled(member: &MemberInfo) -> SqlResult<Own> {
+    let mut own = Own::default();
+    latch::try_poll(APPLY_TIMEOUT, || -> SqlResult<bool> {
+        own = ask(member, &Question::Own)?;
+        if !own.unapplied.is_empty() {
+            latch::wait(ASK_INTERVAL);
+        }
+        Ok(own.unapplied.is_empty())
+    })?;
+    Ok(own)
+}
+
 /// Asks all members what they have of their own.
 pub(crate) fn take() -> SqlResult<Survey> {
     let mut survey = Survey {
@@ -238,7 +257,7 @@ pub(crate) fn take() -> SqlResult<Survey> {
         ..Survey::default()
     };
     for member in request::members()? {
-        match is_running(&member).then(|| ask::<Own>(&member, &Question::Own)) {
+        match is_running(&member).then(|| ask_settled(&member)) {
             Some(Ok(own)) => _ = survey.members.insert(member.name.clone(), own),
             Some(Err(report)) if member.is_local => return Err(report),
             _ => _ = survey.silent.insert(member.name.clone(), !member.is_witness),

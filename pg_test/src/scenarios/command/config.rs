@@ -33,6 +33,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     )
     .full_only(),
     Scenario::new(
+        "command_config_adopted",
+        "the document of an adopted server lacks its tuning, or makes another group than that",
+        drift::adopted,
+    )
+    .full_only(),
+    Scenario::new(
         "command_config_rules",
         "a file must repeat the nodes' rules, or a rule does not have the effect that the command claims",
         drift::rules,

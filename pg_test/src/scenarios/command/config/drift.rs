@@ -199,3 +199,63 @@ pub(super) fn rules(stage: &Stage) -> Result<()> {
     require_unchanged(&user, file, &[])?;
     user.run("n1", &["switchover", "n2"]).map(drop)
 }
+
+/// The settings and the rules for other hosts, without what names one server.
+const IN_EFFECT: &str = "\
+    SELECT name || ' = ' || setting FROM pg_settings WHERE name !~ '(_file|_directory|_directories|^listen_addresses)$' \
+    UNION ALL SELECT concat_ws(' ', type, database, user_name, address, auth_method) FROM pg_hba_file_rules \
+               WHERE address !~ '^(127|::1)'";
+
+pub(super) fn adopted(stage: &Stage) -> Result<()> {
+    let user = Operator::new(stage)?;
+    let mut initdb = user.program("initdb");
+    perform(initdb.args(["--no-sync", "--encoding=UTF8", "--data-checksums", "n1"]))?;
+    let main = user.home.join("n1/postgresql.conf");
+    let tuning = "work_mem = 77MB\nmax_connections = 60\nsearch_path = 'keycloak, public'\nhuge_pages = off\n\
+                  shared_preload_libraries = 'auto_explain'\nauto_explain.log_min_duration = 2s\n";
+    fs::write(&main, fs::read_to_string(&main)? + tuning)?;
+    fs::write(
+        user.home.join("n1/postgresql.auto.conf"),
+        "timezone = 'Asia/Tokyo'\n",
+    )?;
+    put_first(&user, "n1", "host shop bob 192.0.2.0/24 scram-sha-256")?;
+    init(&user, &[])?;
+    let before = user.sql(&superuser(&user, "n1")?, IN_EFFECT)?;
+    let file = show(&user, "n1")?;
+    require_lines(
+        &file,
+        &[
+            "work_mem = \"77MB\"",
+            "timezone = \"Asia/Tokyo\"",
+            "role = \"bob\"",
+        ],
+    )?;
+    dry_run(&user, &file, 0)?;
+
+    perform(user.program("pg_ha").args(["stop", "-D", "n1"]))?;
+    fs::remove_file(user.home.join(".pgpass"))?;
+    fs::write(user.home.join("password"), "secret")?;
+    let mut up = user.program("pg_ha");
+    perform(up.args([
+        "up",
+        "group.toml",
+        "--name",
+        "n1",
+        "-D",
+        "copy",
+        "--password-file",
+        "password",
+    ]))?;
+    let after = user.sql(&superuser(&user, "n1")?, IN_EFFECT)?;
+    let only = |one: &str, other: &str| {
+        let lines = one.lines().filter(|line| other.lines().all(|it| it != *line));
+        Vec::from_iter(lines.map(str::to_owned))
+    };
+    ensure!(
+        before == after,
+        "{:?} has become {:?}",
+        only(&before, &after),
+        only(&after, &before)
+    );
+    Ok(())
+}
