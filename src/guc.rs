@@ -1,4 +1,8 @@
-//! The settings (GUCs) of the extension, one file for each subject. Other code calls the readers, never the statics.
+//! The settings (GUCs) of the extension, one file for each subject. [`declaration`] has their form. Other code calls the
+//! readers, never the statics.
+
+#[macro_use]
+mod declaration;
 
 mod backup;
 pub(crate) mod client_version;
@@ -39,8 +43,11 @@ pub(crate) fn register() {
     backup::define();
     client_version::define();
     compare::define();
+    compare::define_with_hooks();
     conflict::define();
+    conflict::define_with_hooks();
     consistency::define();
+    consistency::define_with_hooks();
     ddl::define();
     group::define();
     lag::define();
@@ -49,6 +56,7 @@ pub(crate) fn register() {
     router::define();
     shard::define();
     stream::define();
+    stream::define_with_hooks();
     subscription::define();
 }
 

@@ -9,29 +9,21 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::text;
 
-static MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
-static ON_JOIN: GucSetting<bool> = GucSetting::<bool>::new(true);
+settings! {
+    MAX_RATE: int(0, i32::MAX) = 0, c"ha.compare_max_rate", Userset | UNIT_KB,
+        c"Sets how much of a table each node reads per second for a comparison.",
+        c"The value on the node that runs the comparison applies to both. 0 means no limit."
+        => compare_max_rate: u64;
+
+    ON_JOIN: bool = true, c"ha.compare_on_join", Sighup,
+        c"Compares a joining node's tables with those of its source.",
+        c"The result is in ha.comparisons."
+        => compare_on_join: bool;
+}
+
 static SCHEDULE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 
-pub(super) fn define() {
-    GucRegistry::define_int_guc(
-        c"ha.compare_max_rate",
-        c"Sets how much of a table each node reads per second for a comparison.",
-        c"The value on the node that runs the comparison applies to both. 0 means no limit.",
-        &MAX_RATE,
-        0,
-        i32::MAX,
-        GucContext::Userset,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_bool_guc(
-        c"ha.compare_on_join",
-        c"Compares a joining node's tables with those of its source.",
-        c"The result is in ha.comparisons.",
-        &ON_JOIN,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
+pub(super) fn define_with_hooks() {
     // SAFETY: the hook is guarded, and changes neither the value nor `extra`.
     unsafe {
         GucRegistry::define_string_guc_with_hooks(
@@ -68,15 +60,6 @@ unsafe extern "C-unwind" fn check_schedule(
         }
         _ => true,
     }
-}
-
-/// `ha.compare_max_rate`, in bytes per second; 0 is no limit.
-pub(crate) fn compare_max_rate() -> u64 {
-    u64::from(MAX_RATE.get().unsigned_abs()) * 1024
-}
-
-pub(crate) fn compare_on_join() -> bool {
-    ON_JOIN.get()
 }
 
 pub(crate) fn compare_schedule() -> Option<Schedule> {

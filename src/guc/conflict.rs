@@ -8,21 +8,65 @@ use pg_ha_replication::conflict::Resolver;
 use pgrx::guc::{GucContext, GucEnum, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use pgrx::{pg_guard, pg_sys};
 
-use super::milliseconds;
 use crate::pg::parameter;
 
-static CONFLICT_HORIZON: GucSetting<i32> = GucSetting::<i32>::new(3600);
-static MAX_ROW_VERSIONS: GucSetting<i32> = GucSetting::<i32>::new(500_000);
-static CONFLICT_RESOLUTION: GucSetting<ConflictResolution> =
-    GucSetting::<ConflictResolution>::new(ConflictResolution::LastUpdateWins);
-static DEAD_ROW_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(3 * 24 * 3600);
-static MAX_DEAD_ROWS: GucSetting<i32> = GucSetting::<i32>::new(10_000_000);
-static MAX_WAITING_ROWS: GucSetting<i32> = GucSetting::<i32>::new(100_000);
-static SETTLE_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(5_000);
-static CONFLICT_RETENTION: GucSetting<i32> = GucSetting::<i32>::new(30 * 24 * 3600);
-static MAX_CONFLICTS: GucSetting<i32> = GucSetting::<i32>::new(1_000_000);
-static CONFLICT_MAX_ROW_SIZE: GucSetting<i32> = GucSetting::<i32>::new(16 * 1024);
-static MAX_CLOCK_SKEW: GucSetting<i32> = GucSetting::<i32>::new(500);
+settings! {
+    CONFLICT_HORIZON: int(0, 2_592_000) = 3600, c"ha.conflict_horizon", Sighup | UNIT_S,
+        c"Sets how long after its commit a change may conflict with a concurrent one.",
+        c"A table copy keeps the exact versions of rows changed within this time; older rows share one version. 0 \
+          keeps no exact versions."
+        => conflict_horizon: Duration;
+
+    MAX_ROW_VERSIONS: int(0, 100_000_000) = 500_000, c"ha.max_row_versions", Sighup,
+        c"Sets the maximum number of exact row versions copied with a table.",
+        c"The newest rows are chosen. The others count as older than ha.conflict_horizon."
+        => max_row_versions: i32;
+
+    CONFLICT_RESOLUTION: enum(ConflictResolution) = ConflictResolution::LastUpdateWins, c"ha.conflict_resolution", Sighup,
+        c"Sets the conflict resolver for tables that have none of their own.",
+        c"Only last_update_wins guarantees that nodes converge. All nodes need the same value.";
+
+    DEAD_ROW_RETENTION: int(1, i32::MAX) = 3 * 24 * 3600, c"ha.dead_row_retention", Sighup | UNIT_S,
+        c"Sets the age from which ha.doctor() reports tombstones that another group still needs.",
+        c"They are kept until its changes are applied, or ha.max_dead_rows is reached."
+        => tombstone_retention: Duration;
+
+    MAX_DEAD_ROWS: int(1000, 1_000_000_000) = 10_000_000, c"ha.max_dead_rows", Sighup,
+        c"Sets the maximum number of tombstones.",
+        c"The oldest are removed first. Changes older than a removed tombstone are quarantined if they would create a \
+          row in its table."
+        => max_tombstones: i64;
+
+    MAX_WAITING_ROWS: int(0, 10_000_000) = 100_000, c"ha.max_waiting_rows", Sighup,
+        c"Sets the maximum number of rows parked by unique conflicts.",
+        c"A transaction that would exceed the limit is quarantined in ha.exceptions."
+        => max_parked_rows: i64;
+
+    SETTLE_INTERVAL: int(100, 3_600_000) = 5_000, c"ha.settle_interval", Sighup | UNIT_MS,
+        c"Sets the interval at which this node sends its watermark to subscribers.",
+        c"Subscribers keep tombstones until the watermark passes them. An idle node sends it once a minute."
+        => watermark_interval: Duration;
+
+    CONFLICT_RETENTION: int(60, i32::MAX) = 30 * 24 * 3600, c"ha.conflict_retention", Sighup | UNIT_S,
+        c"Sets how long a conflict stays in ha.conflicts.",
+        c""
+        => conflict_retention: Duration;
+
+    MAX_CONFLICTS: int(0, 1_000_000_000) = 1_000_000, c"ha.max_conflicts", Sighup,
+        c"Sets the maximum number of entries in ha.conflicts.",
+        c"The oldest are removed first. 0 disables recording."
+        => max_conflicts: i64;
+
+    CONFLICT_MAX_ROW_SIZE: int(1, 128 * 1024) = 16 * 1024, c"ha.conflict_max_row_size", Sighup | UNIT_KB,
+        c"Sets the maximum size of a row, as JSON, in ha.conflicts.",
+        c"Values that do not fit are left out and listed in the column \"omitted\".";
+
+    MAX_CLOCK_SKEW: int(0, 3_600_000) = 500, c"ha.max_clock_skew", Suset | UNIT_MS,
+        c"Sets the maximum time that a commit waits for the clock to pass the newest commit on this node.",
+        c"ha.clock_skew_action applies to a commit that would wait longer. 0 disables waiting."
+        => max_clock_skew: Duration;
+}
+
 static CLOCK_SKEW_ACTION: GucSetting<ClockSkewAction> =
     GucSetting::<ClockSkewAction>::new(ClockSkewAction::refuse);
 
@@ -87,118 +131,7 @@ enum ConflictResolution {
     Error,
 }
 
-#[expect(clippy::too_many_lines, reason = "one definition for each setting")]
-pub(super) fn define() {
-    GucRegistry::define_int_guc(
-        c"ha.conflict_horizon",
-        c"Sets how long after its commit a change may conflict with a concurrent one.",
-        c"A table copy keeps the exact versions of rows changed within this time; older rows share one version. 0 \
-          keeps no exact versions.",
-        &CONFLICT_HORIZON,
-        0,
-        2_592_000,
-        GucContext::Sighup,
-        GucFlags::UNIT_S,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.max_row_versions",
-        c"Sets the maximum number of exact row versions copied with a table.",
-        c"The newest rows are chosen. The others count as older than ha.conflict_horizon.",
-        &MAX_ROW_VERSIONS,
-        0,
-        100_000_000,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_enum_guc(
-        c"ha.conflict_resolution",
-        c"Sets the conflict resolver for tables that have none of their own.",
-        c"Only last_update_wins guarantees that nodes converge. All nodes need the same value.",
-        &CONFLICT_RESOLUTION,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.dead_row_retention",
-        c"Sets the age from which ha.doctor() reports tombstones that another group still needs.",
-        c"They are kept until its changes are applied, or ha.max_dead_rows is reached.",
-        &DEAD_ROW_RETENTION,
-        1,
-        i32::MAX,
-        GucContext::Sighup,
-        GucFlags::UNIT_S,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.max_dead_rows",
-        c"Sets the maximum number of tombstones.",
-        c"The oldest are removed first. Changes older than a removed tombstone are quarantined if they would create a \
-          row in its table.",
-        &MAX_DEAD_ROWS,
-        1000,
-        1_000_000_000,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.max_waiting_rows",
-        c"Sets the maximum number of rows parked by unique conflicts.",
-        c"A transaction that would exceed the limit is quarantined in ha.exceptions.",
-        &MAX_WAITING_ROWS,
-        0,
-        10_000_000,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.settle_interval",
-        c"Sets the interval at which this node sends its watermark to subscribers.",
-        c"Subscribers keep tombstones until the watermark passes them. An idle node sends it once a minute.",
-        &SETTLE_INTERVAL,
-        100,
-        3_600_000,
-        GucContext::Sighup,
-        GucFlags::UNIT_MS,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.conflict_retention",
-        c"Sets how long a conflict stays in ha.conflicts.",
-        c"",
-        &CONFLICT_RETENTION,
-        60,
-        i32::MAX,
-        GucContext::Sighup,
-        GucFlags::UNIT_S,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.max_conflicts",
-        c"Sets the maximum number of entries in ha.conflicts.",
-        c"The oldest are removed first. 0 disables recording.",
-        &MAX_CONFLICTS,
-        0,
-        1_000_000_000,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.conflict_max_row_size",
-        c"Sets the maximum size of a row, as JSON, in ha.conflicts.",
-        c"Values that do not fit are left out and listed in the column \"omitted\".",
-        &CONFLICT_MAX_ROW_SIZE,
-        1,
-        128 * 1024,
-        GucContext::Sighup,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.max_clock_skew",
-        c"Sets the maximum time that a commit waits for the clock to pass the newest commit on this node.",
-        c"ha.clock_skew_action applies to a commit that would wait longer. 0 disables waiting.",
-        &MAX_CLOCK_SKEW,
-        0,
-        3_600_000,
-        GucContext::Suset,
-        GucFlags::UNIT_MS,
-    );
+pub(super) fn define_with_hooks() {
     // SAFETY: the hook has the signature of a check hook.
     unsafe {
         GucRegistry::define_enum_guc_with_hooks(
@@ -227,54 +160,9 @@ pub(crate) fn conflict_resolution() -> Resolver {
     }
 }
 
-/// How long after its commit a change may still conflict with a concurrent one.
-pub(crate) fn conflict_horizon() -> Duration {
-    Duration::from_secs(u64::from(CONFLICT_HORIZON.get().unsigned_abs()))
-}
-
-/// The maximum number of row versions that a table sync copies.
-pub(crate) fn max_row_versions() -> i32 {
-    MAX_ROW_VERSIONS.get()
-}
-
-/// The maximum time for which a tombstone is kept.
-pub(crate) fn tombstone_retention() -> Duration {
-    Duration::from_secs(u64::from(DEAD_ROW_RETENTION.get().unsigned_abs()))
-}
-
-/// The maximum number of tombstones.
-pub(crate) fn max_tombstones() -> i64 {
-    i64::from(MAX_DEAD_ROWS.get())
-}
-
-/// The maximum number of parked rows.
-pub(crate) fn max_parked_rows() -> i64 {
-    i64::from(MAX_WAITING_ROWS.get())
-}
-
-/// The interval at which this node sends its watermark to subscribers.
-pub(crate) fn watermark_interval() -> Duration {
-    Duration::from_millis(u64::from(SETTLE_INTERVAL.get().unsigned_abs()))
-}
-
-/// How long a conflict stays in the history.
-pub(crate) fn conflict_retention() -> Duration {
-    Duration::from_secs(u64::from(CONFLICT_RETENTION.get().unsigned_abs()))
-}
-
-/// How many conflicts the history holds; 0: it is not written.
-pub(crate) fn max_conflicts() -> i64 {
-    i64::from(MAX_CONFLICTS.get())
-}
-
 /// `ha.conflict_max_row_size` in bytes.
 pub(crate) fn conflict_max_row_size() -> usize {
     1024 * usize::try_from(CONFLICT_MAX_ROW_SIZE.get()).unwrap_or(1)
-}
-
-/// `ha.max_clock_skew`.
-pub(crate) fn max_clock_skew() -> Duration {
-    milliseconds(&MAX_CLOCK_SKEW)
 }
 
 /// `ha.clock_skew_action`.

@@ -9,14 +9,22 @@ use pg_ha_replication::consistency::confirmation::CommitGroups;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use pgrx::{pg_guard, pg_sys};
 
-use super::milliseconds;
 use crate::pg::{bgworker, compat, config, redirect};
+
+settings! {
+    STALE_READS: enum(StaleReads) = StaleReads::error, c"ha.stale_reads", Userset,
+        c"Sets what a read of a strict table does while this group has no read lease.",
+        c"With error, it waits briefly for a lease and then fails. This applies under the consistency synchronous.";
+
+    TOKEN_TIMEOUT: int(0, i32::MAX) = 10_000, c"ha.token_timeout", Userset | UNIT_MS,
+        c"Sets the maximum time that a statement waits for the token of a write set.",
+        c"It also limits the wait of an advisory lock for other groups, but not for its holder. 0 turns it off."
+        => token_timeout: Option<Duration>;
+}
 
 static ADVISORY_LOCKS: GucSetting<LockScope> = GucSetting::<LockScope>::new(LockScope::local);
 static REPLICATE_NOTIFY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static COMMIT_GROUPS: GucSetting<Groups> = GucSetting::<Groups>::new(Groups::local);
-static STALE_READS: GucSetting<StaleReads> = GucSetting::<StaleReads>::new(StaleReads::error);
-static TOKEN_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 
 /// Tells whether this database is strict. The first two settings are then on unless they are set.
 static IS_STRICT: OnceLock<fn() -> bool> = OnceLock::new();
@@ -48,7 +56,7 @@ enum StaleReads {
     error,
 }
 
-pub(super) fn define() {
+pub(super) fn define_with_hooks() {
     // SAFETY: the hooks have the server's signatures, and the assign hooks raise nothing.
     unsafe {
         GucRegistry::define_enum_guc_with_hooks(
@@ -85,24 +93,6 @@ pub(super) fn define() {
             Some(show_commit_groups),
         );
     }
-    GucRegistry::define_enum_guc(
-        c"ha.stale_reads",
-        c"Sets what a read of a strict table does while this group has no read lease.",
-        c"With error, it waits briefly for a lease and then fails. This applies under the consistency synchronous.",
-        &STALE_READS,
-        GucContext::Userset,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.token_timeout",
-        c"Sets the maximum time that a statement waits for the token of a write set.",
-        c"It also limits the wait of an advisory lock for other groups, but not for its holder. 0 turns it off.",
-        &TOKEN_TIMEOUT,
-        0,
-        i32::MAX,
-        GucContext::Userset,
-        GucFlags::UNIT_MS,
-    );
 }
 
 // Calls are redirected when a statement is planned.
@@ -189,8 +179,4 @@ pub(crate) fn chosen_commit_groups() -> CommitGroups {
 /// Whether `ha.stale_reads` is `error`. Raises nothing.
 pub(crate) fn refuses_stale_reads() -> bool {
     config::value(&STALE_READS) == StaleReads::error
-}
-
-pub(crate) fn token_timeout() -> Option<Duration> {
-    Some(milliseconds(&TOKEN_TIMEOUT)).filter(|timeout| !timeout.is_zero())
 }

@@ -7,15 +7,51 @@ use pg_ha_replication::subscription_options::Compression;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum};
 use pgrx::{pg_guard, pg_sys};
 
-static APPLY_PREFETCH: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
-static APPLY_WORKERS: GucSetting<i32> = GucSetting::<i32>::new(4);
-static DEBUG_PARALLEL_APPLY: GucSetting<bool> = GucSetting::<bool>::new(false);
-static STREAM_COMPRESSION: GucSetting<AutoSetting> = GucSetting::<AutoSetting>::new(AutoSetting::auto);
-static RECEIVER_QUEUE_SIZE: GucSetting<i32> = GucSetting::<i32>::new(4096);
-static COMMIT_TIME_CACHE: GucSetting<i32> = GucSetting::<i32>::new(32_768);
-static EARLY_APPLY_THRESHOLD: GucSetting<i32> = GucSetting::<i32>::new(-1);
-static SPOOL_MEM: GucSetting<i32> = GucSetting::<i32>::new(65_536);
-static SPOOL_MAX_SIZE: GucSetting<i32> = GucSetting::<i32>::new(65_536);
+settings! {
+    APPLY_WORKERS: int(1, pg_ha_replication::subscription_options::MAX_WORKERS.into()) = 4, c"ha.apply_workers", Sighup,
+        c"Sets the maximum number of processes that apply the backlog of one subscription.",
+        c"1 applies serially. More are used only while that is faster."
+        => apply_workers: usize;
+
+    DEBUG_PARALLEL_APPLY: bool = false, c"ha.debug_parallel_apply", Sighup,
+        c"Uses all of ha.apply_workers wherever that is possible, even if it is slower.",
+        c"This is meant for tests."
+        => debug_parallel_apply: bool;
+
+    APPLY_PREFETCH: enum(AutoSetting) = AutoSetting::auto, c"ha.apply_prefetch", Sighup,
+        c"Sets when an applier requests the pages of queued changes in advance.",
+        c"With auto, it does so while it has a backlog and reads from storage. With on, a backlog is enough."
+        => apply_prefetch: AutoSetting;
+
+    STREAM_COMPRESSION: enum(AutoSetting) = AutoSetting::auto, c"ha.stream_compression", Userset,
+        c"Sets when this node asks its providers to compress change streams and table copies.",
+        c"With auto, it does so for a provider on another machine, unless the setting is off there.";
+
+    COMMIT_TIME_CACHE: int(0, 1024 * 1024) = 32_768, c"ha.commit_time_cache", Sighup | UNIT_KB,
+        c"Sets the maximum memory that a subscription uses to cache pg_commit_ts.",
+        c"One megabyte covers two million transactions. Takes effect when the stream next starts."
+        => commit_time_cache: usize;
+
+    RECEIVER_QUEUE_SIZE: int(64, 1024 * 1024) = 4096, c"ha.receiver_queue_size", Sighup | UNIT_KB,
+        c"Sets the size of the queue between a subscription's receiver and its applier.",
+        c"Nothing is read from the provider while the queue is full. Takes effect when the stream next starts."
+        => receiver_queue_size: usize;
+
+    EARLY_APPLY_THRESHOLD: int(-1, i32::MAX) = -1, c"ha.early_apply_threshold", Sighup | UNIT_KB,
+        c"Sets the size from which a transaction is applied while it is still in progress on the provider.",
+        c"-1 applies every transaction at its commit.";
+
+    SPOOL_MEM: int(64, i32::MAX) = 65_536, c"ha.spool_mem", Sighup | UNIT_KB,
+        c"Sets the maximum memory that a subscription uses for transactions in progress on the provider.",
+        c"Above this amount, the largest are spooled to files in the state directory until they commit."
+        => spool_mem: u64;
+
+    SPOOL_MAX_SIZE: int(0, i32::MAX) = 65_536, c"ha.spool_max_size", Sighup | UNIT_MB,
+        c"Sets the maximum disk space that a subscription uses for transactions in progress on the provider.",
+        c"A subscription that needs more fails until the limit is raised or its option streaming is turned off."
+        => spool_max_size: u64;
+}
+
 static SKIP_TRANSACTIONS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 
 /// The values of `ha.apply_prefetch` and `ha.stream_compression`.
@@ -27,8 +63,7 @@ pub(crate) enum AutoSetting {
     off,
 }
 
-/// Defines these settings.
-pub(super) fn define() {
+pub(super) fn define_with_hooks() {
     // SAFETY: the hook is guarded, and changes neither the value nor `extra`.
     unsafe {
         GucRegistry::define_string_guc_with_hooks(
@@ -43,96 +78,6 @@ pub(super) fn define() {
             None,
         );
     }
-    GucRegistry::define_int_guc(
-        c"ha.apply_workers",
-        c"Sets the maximum number of processes that apply the backlog of one subscription.",
-        c"1 applies serially. More are used only while that is faster.",
-        &APPLY_WORKERS,
-        1,
-        pg_ha_replication::subscription_options::MAX_WORKERS.into(),
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_bool_guc(
-        c"ha.debug_parallel_apply",
-        c"Uses all of ha.apply_workers wherever that is possible, even if it is slower.",
-        c"This is meant for tests.",
-        &DEBUG_PARALLEL_APPLY,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_enum_guc(
-        c"ha.apply_prefetch",
-        c"Sets when an applier requests the pages of queued changes in advance.",
-        c"With auto, it does so while it has a backlog and reads from storage. With on, a backlog is enough.",
-        &APPLY_PREFETCH,
-        GucContext::Sighup,
-        GucFlags::default(),
-    );
-    GucRegistry::define_enum_guc(
-        c"ha.stream_compression",
-        c"Sets when this node asks its providers to compress change streams and table copies.",
-        c"With auto, it does so for a provider on another machine, unless the setting is off there.",
-        &STREAM_COMPRESSION,
-        // A subscriber makes its request by setting it in its session on the provider.
-        GucContext::Userset,
-        GucFlags::default(),
-    );
-    GucRegistry::define_int_guc(
-        c"ha.commit_time_cache",
-        c"Sets the maximum memory that a subscription uses to cache pg_commit_ts.",
-        c"One megabyte covers two million transactions. Takes effect when the stream next starts.",
-        &COMMIT_TIME_CACHE,
-        0,
-        1024 * 1024,
-        GucContext::Sighup,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.receiver_queue_size",
-        c"Sets the size of the queue between a subscription's receiver and its applier.",
-        c"Nothing is read from the provider while the queue is full. Takes effect when the stream next starts.",
-        &RECEIVER_QUEUE_SIZE,
-        64,
-        1024 * 1024,
-        GucContext::Sighup,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.early_apply_threshold",
-        c"Sets the size from which a transaction is applied while it is still in progress on the provider.",
-        c"-1 applies every transaction at its commit.",
-        &EARLY_APPLY_THRESHOLD,
-        -1,
-        i32::MAX,
-        GucContext::Sighup,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.spool_mem",
-        c"Sets the maximum memory that a subscription uses for transactions in progress on the provider.",
-        c"Above this amount, the largest are spooled to files in the state directory until they commit.",
-        &SPOOL_MEM,
-        64,
-        i32::MAX,
-        GucContext::Sighup,
-        GucFlags::UNIT_KB,
-    );
-    GucRegistry::define_int_guc(
-        c"ha.spool_max_size",
-        c"Sets the maximum disk space that a subscription uses for transactions in progress on the provider.",
-        c"A subscription that needs more fails until the limit is raised or its option streaming is turned off.",
-        &SPOOL_MAX_SIZE,
-        0,
-        i32::MAX,
-        GucContext::Sighup,
-        GucFlags::UNIT_MB,
-    );
-}
-
-/// `ha.apply_prefetch`.
-pub(crate) fn apply_prefetch() -> AutoSetting {
-    APPLY_PREFETCH.get()
 }
 
 /// `ha.stream_compression`.
@@ -144,41 +89,11 @@ pub(crate) fn stream_compression() -> Compression {
     }
 }
 
-/// `ha.receiver_queue_size` in bytes.
-pub(crate) fn receiver_queue_size() -> usize {
-    RECEIVER_QUEUE_SIZE.get().unsigned_abs() as usize * 1024
-}
-
-/// `ha.commit_time_cache` in bytes.
-pub(crate) fn commit_time_cache() -> usize {
-    COMMIT_TIME_CACHE.get().unsigned_abs() as usize * 1024
-}
-
 /// `ha.early_apply_threshold` in bytes; None if early apply is off.
 pub(crate) fn early_apply_threshold() -> Option<u64> {
     u64::try_from(EARLY_APPLY_THRESHOLD.get())
         .ok()
         .map(|kilobytes| kilobytes * 1024)
-}
-
-/// `ha.spool_mem` in bytes.
-pub(crate) fn spool_mem() -> u64 {
-    u64::from(SPOOL_MEM.get().unsigned_abs()) * 1024
-}
-
-/// `ha.spool_max_size` in bytes.
-pub(crate) fn spool_max_size() -> u64 {
-    u64::from(SPOOL_MAX_SIZE.get().unsigned_abs()) * 1024 * 1024
-}
-
-/// `ha.apply_workers`.
-pub(crate) fn apply_workers() -> usize {
-    APPLY_WORKERS.get().unsigned_abs() as usize
-}
-
-/// `ha.debug_parallel_apply`.
-pub(crate) fn debug_parallel_apply() -> bool {
-    DEBUG_PARALLEL_APPLY.get()
 }
 
 /// `ha.skip_transactions`: transaction ids with their epochs.
