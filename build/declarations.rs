@@ -11,8 +11,8 @@ use std::path::Path;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The names of libpq, whose interface never changes, and of our own C file.
-const UNCHECKED_PREFIXES: [&str; 2] = ["PQ", "pg_ha_"];
+/// The names of our own C file.
+const UNCHECKED_PREFIXES: [&str; 1] = ["pg_ha_"];
 
 /// Appends the checks for all Rust files below a directory.
 pub(crate) fn write_checks(directory: &Path, major: u32, out: &mut String) -> Result<()> {

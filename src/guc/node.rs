@@ -16,6 +16,7 @@ settings! {
         c"Sets the first database to replicate, in which the members of a group connect to each other.",
         c"An empty string means the database in which the node was created.";
 
+    // Only ha.status_databases reads it.
     LOCAL_DATABASES: text = Some(c""), c"ha.local_databases", Sighup,
         c"Lists the databases that are meant to exist on this group alone.",
         c"ha.doctor() reports any other database that is not replicated and that another group lacks.";

@@ -1,4 +1,4 @@
-//! libpq's asynchronous interface, declared by hand: connect and query with a deadline, awake to the latch.
+//! libpq's asynchronous interface: connect and query with a deadline, awake to the latch.
 //!
 //! libpq's own blocking calls would ignore cancel requests and, when a peer falls silent, block for as long as TCP
 //! does. Here every wait is on latch and socket together and ends at the deadline. (Resolving a host name is libpq's
@@ -13,6 +13,18 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::raw_text;
 use pgrx::pg_sys;
+use pq_sys::ConnStatusType::CONNECTION_BAD;
+use pq_sys::ExecStatusType::{
+    PGRES_COMMAND_OK, PGRES_COPY_BOTH, PGRES_COPY_IN, PGRES_COPY_OUT, PGRES_EMPTY_QUERY, PGRES_TUPLES_OK,
+};
+use pq_sys::PGVerbosity::PQERRORS_VERBOSE;
+use pq_sys::PostgresPollingStatusType::{PGRES_POLLING_OK, PGRES_POLLING_READING, PGRES_POLLING_WRITING};
+use pq_sys::{
+    ExecStatusType, PGconn, PGresult, PQbackendPID, PQclear, PQconnectPoll, PQconnectStartParams,
+    PQconsumeInput, PQerrorMessage, PQfinish, PQgetResult, PQgetisnull, PQgetlength, PQgetvalue, PQisBusy,
+    PQnfields, PQntuples, PQresultErrorField, PQresultStatus, PQsendQuery, PQsendQueryParams,
+    PQsetErrorVerbosity, PQsetNoticeProcessor, PQsocket, PQstatus,
+};
 
 use super::encoding;
 
@@ -110,7 +122,7 @@ impl FirstValue for Rows {
 
 /// An open connection; closed when dropped.
 pub(crate) struct Connection {
-    raw: NonNull<PgConn>,
+    raw: NonNull<PGconn>,
     interrupts: InterruptMode,
 }
 
@@ -354,7 +366,7 @@ fn in_english<T>(step: impl FnOnce() -> T) -> T {
 ///
 /// # Safety
 /// A live connection.
-pub(super) unsafe fn enable_verbose_errors(raw: *mut PgConn) {
+pub(super) unsafe fn enable_verbose_errors(raw: *mut PGconn) {
     // SAFETY: the connection has not been freed.
     unsafe { PQsetErrorVerbosity(raw, PQERRORS_VERBOSE) };
 }
@@ -363,7 +375,7 @@ pub(super) unsafe fn enable_verbose_errors(raw: *mut PgConn) {
 ///
 /// # Safety
 /// A live connection.
-pub(super) unsafe fn message_of(raw: *const PgConn) -> String {
+pub(super) unsafe fn message_of(raw: *const PGconn) -> String {
     // SAFETY: the caller's promise; the text is copied at once.
     read_message(&encoding::decode_either(
         unsafe { CStr::from_ptr(PQerrorMessage(raw)) }.to_bytes(),
@@ -375,7 +387,7 @@ pub(super) unsafe fn message_of(raw: *const PgConn) -> String {
 ///
 /// # Safety
 /// A live connection.
-pub(super) unsafe fn connect_error_of(raw: *const PgConn) -> Error {
+pub(super) unsafe fn connect_error_of(raw: *const PGconn) -> Error {
     // SAFETY: the caller's promise; the text is copied at once.
     let (sqlstate, message) = read_message(&encoding::decode_either(
         unsafe { CStr::from_ptr(PQerrorMessage(raw)) }.to_bytes(),
@@ -416,10 +428,10 @@ fn is_sqlstate(word: &str) -> bool {
         && word.bytes().any(|byte| byte.is_ascii_digit())
 }
 
-pub(super) struct QueryResult(NonNull<PgResult>);
+pub(super) struct QueryResult(NonNull<PGresult>);
 
 impl QueryResult {
-    pub(crate) fn new(raw: *mut PgResult) -> Option<QueryResult> {
+    pub(crate) fn new(raw: *mut PGresult) -> Option<QueryResult> {
         NonNull::new(raw).map(QueryResult)
     }
 
@@ -447,7 +459,7 @@ impl QueryResult {
         }
     }
 
-    fn status(&self) -> c_int {
+    fn status(&self) -> ExecStatusType {
         // SAFETY: a live result, as in every call below.
         unsafe { PQresultStatus(self.0.as_ptr()) }
     }
@@ -513,82 +525,3 @@ unsafe fn text_at(text: *const c_char) -> Option<String> {
 }
 
 pub(super) extern "C" fn ignore_notice(_arg: *mut c_void, _message: *const c_char) {}
-
-#[repr(C)]
-pub(super) struct PgConn {
-    _opaque: [u8; 0],
-}
-
-#[repr(C)]
-pub(super) struct PgResult {
-    _opaque: [u8; 0],
-}
-
-pub(super) type NoticeProcessor = Option<extern "C" fn(*mut c_void, *const c_char)>;
-
-pub(super) const CONNECTION_BAD: c_int = 1;
-pub(super) const PGRES_POLLING_READING: c_int = 1;
-pub(super) const PGRES_POLLING_WRITING: c_int = 2;
-pub(super) const PGRES_POLLING_OK: c_int = 3;
-const PQERRORS_VERBOSE: c_int = 2;
-const PGRES_EMPTY_QUERY: c_int = 0;
-const PGRES_COMMAND_OK: c_int = 1;
-const PGRES_TUPLES_OK: c_int = 2;
-const PGRES_COPY_OUT: c_int = 3;
-const PGRES_COPY_IN: c_int = 4;
-const PGRES_COPY_BOTH: c_int = 8;
-
-#[link(name = "pq")]
-unsafe extern "C" {
-    pub(super) fn PQconnectStartParams(
-        keywords: *const *const c_char,
-        values: *const *const c_char,
-        expand_dbname: c_int,
-    ) -> *mut PgConn;
-    pub(super) fn PQconnectPoll(conn: *mut PgConn) -> c_int;
-    pub(super) fn PQstatus(conn: *const PgConn) -> c_int;
-    pub(super) fn PQsocket(conn: *const PgConn) -> c_int;
-    fn PQbackendPID(conn: *const PgConn) -> c_int;
-    pub(super) fn PQfinish(conn: *mut PgConn);
-    pub(super) fn PQerrorMessage(conn: *const PgConn) -> *const c_char;
-    fn PQsetErrorVerbosity(conn: *mut PgConn, verbosity: c_int) -> c_int;
-    pub(super) fn PQsetNoticeProcessor(
-        conn: *mut PgConn,
-        processor: NoticeProcessor,
-        arg: *mut c_void,
-    ) -> NoticeProcessor;
-    fn PQsendQuery(conn: *mut PgConn, query: *const c_char) -> c_int;
-    pub(super) fn PQsendQueryParams(
-        conn: *mut PgConn,
-        command: *const c_char,
-        count: c_int,
-        types: *const u32,
-        values: *const *const c_char,
-        lengths: *const c_int,
-        formats: *const c_int,
-        result_format: c_int,
-    ) -> c_int;
-    pub(super) fn PQsendQueryPrepared(
-        conn: *mut PgConn,
-        name: *const c_char,
-        count: c_int,
-        values: *const *const c_char,
-        lengths: *const c_int,
-        formats: *const c_int,
-        result_format: c_int,
-    ) -> c_int;
-    pub(super) fn PQconsumeInput(conn: *mut PgConn) -> c_int;
-    pub(super) fn PQisBusy(conn: *mut PgConn) -> c_int;
-    pub(super) fn PQgetResult(conn: *mut PgConn) -> *mut PgResult;
-    fn PQresultStatus(result: *const PgResult) -> c_int;
-    fn PQresultErrorField(result: *const PgResult, field: c_int) -> *const c_char;
-    fn PQclear(result: *mut PgResult);
-    pub(super) fn PQsetnonblocking(conn: *mut PgConn, on: c_int) -> c_int;
-    pub(super) fn PQserverVersion(conn: *const PgConn) -> c_int;
-    pub(super) fn PQflush(conn: *mut PgConn) -> c_int;
-    fn PQntuples(result: *const PgResult) -> c_int;
-    fn PQnfields(result: *const PgResult) -> c_int;
-    fn PQgetvalue(result: *const PgResult, row: c_int, column: c_int) -> *const c_char;
-    fn PQgetlength(result: *const PgResult, row: c_int, column: c_int) -> c_int;
-    fn PQgetisnull(result: *const PgResult, row: c_int, column: c_int) -> c_int;
-}

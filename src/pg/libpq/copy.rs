@@ -1,21 +1,22 @@
 //! COPY on a libpq connection, and results that are read one by one. Waits are interruptible, and have no deadline.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int};
 use std::time::{Duration, Instant};
 
 use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
-
-use super::{
-    Connection, Error, PGRES_COPY_BOTH, PGRES_COPY_IN, PGRES_COPY_OUT, PGRES_TUPLES_OK, PQconsumeInput,
-    PQerrorMessage, PQflush, PQgetResult, PQisBusy, PQsendQuery, PQsetErrorVerbosity, PgConn, QueryResult,
-    Rows,
+use pq_sys::ExecStatusType::{PGRES_COPY_BOTH, PGRES_COPY_IN, PGRES_COPY_OUT, PGRES_TUPLES_OK};
+use pq_sys::PGVerbosity::PQERRORS_DEFAULT;
+use pq_sys::{
+    PQconsumeInput, PQerrorMessage, PQflush, PQfreemem, PQgetCopyData, PQgetResult, PQisBusy, PQputCopyData,
+    PQsendQuery, PQsetErrorVerbosity,
 };
+
+use super::{Connection, Error, QueryResult, Rows};
 use crate::pg::encoding;
 use crate::pg::error::code_of_sqlstate;
 
 pub(in crate::pg) const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 86_400);
-const PQERRORS_DEFAULT: c_int = 1;
 
 /// An error of the server or the connection, in libpq's words.
 pub(in crate::pg) struct Failure {
@@ -135,11 +136,4 @@ impl Connection {
             PQputCopyData(raw, bytes.as_ptr().cast(), bytes.len() as c_int) > 0 && PQflush(raw) == 0
         })
     }
-}
-
-#[link(name = "pq")]
-unsafe extern "C" {
-    fn PQgetCopyData(conn: *mut PgConn, buffer: *mut *mut c_char, without_waiting: c_int) -> c_int;
-    fn PQputCopyData(conn: *mut PgConn, buffer: *const c_char, length: c_int) -> c_int;
-    fn PQfreemem(memory: *mut c_void);
 }

@@ -7,6 +7,13 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys;
+use pq_sys::ConnStatusType::CONNECTION_BAD;
+use pq_sys::PostgresPollingStatusType::{PGRES_POLLING_OK, PGRES_POLLING_READING, PGRES_POLLING_WRITING};
+use pq_sys::{
+    PGconn, PQconnectPoll, PQconnectStartParams, PQconsumeInput, PQfinish, PQflush, PQgetResult, PQisBusy,
+    PQsendQueryParams, PQsendQueryPrepared, PQserverVersion, PQsetNoticeProcessor, PQsetnonblocking,
+    PQsocket, PQstatus,
+};
 
 use super::{Error, Rows};
 use crate::pg::{libpq, pinned_settings};
@@ -50,7 +57,7 @@ enum Phase {
 
 /// A connection that is being opened, idle, or waiting for a result. Closed when dropped.
 pub(crate) struct NonblockingConnection {
-    raw: NonNull<libpq::PgConn>,
+    raw: NonNull<PGconn>,
     phase: Phase,
     wants: SocketInterest,
     query_result: Option<Result<Rows, Error>>,
@@ -79,7 +86,7 @@ impl NonblockingConnection {
         }
         SOCKET_GENERATION.fetch_add(1, Relaxed);
         // SAFETY: both arrays end with null and their strings outlive the call, which copies them.
-        let raw = unsafe { libpq::PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) };
+        let raw = unsafe { PQconnectStartParams(keywords.as_ptr(), values.as_ptr(), 0) };
         let Some(raw) = NonNull::new(raw) else {
             // SAFETY: acquired above.
             unsafe { pg_sys::ReleaseExternalFD() };
@@ -97,8 +104,8 @@ impl NonblockingConnection {
         // SAFETY: a live connection; the processor is a static function that touches nothing.
         unsafe {
             libpq::enable_verbose_errors(raw.as_ptr());
-            libpq::PQsetNoticeProcessor(raw.as_ptr(), Some(libpq::ignore_notice), std::ptr::null_mut());
-            if libpq::PQstatus(raw.as_ptr()) == libpq::CONNECTION_BAD {
+            PQsetNoticeProcessor(raw.as_ptr(), Some(libpq::ignore_notice), std::ptr::null_mut());
+            if PQstatus(raw.as_ptr()) == CONNECTION_BAD {
                 return Err(libpq::connect_error_of(raw.as_ptr()));
             }
         }
@@ -108,7 +115,7 @@ impl NonblockingConnection {
     /// The socket to wait on; it may be another one after a step.
     pub(crate) fn socket(&self) -> c_int {
         // SAFETY: a live connection.
-        unsafe { libpq::PQsocket(self.raw.as_ptr()) }
+        unsafe { PQsocket(self.raw.as_ptr()) }
     }
 
     pub(crate) fn wants(&self) -> SocketInterest {
@@ -131,7 +138,7 @@ impl NonblockingConnection {
         // SAFETY: `values` has as many elements as is said; null arrays mean text format and inferred types; all of
         // it is copied by the call.
         let sent = unsafe {
-            libpq::PQsendQueryParams(
+            PQsendQueryParams(
                 self.raw.as_ptr(),
                 sql.as_ptr(),
                 values.len() as c_int,
@@ -155,9 +162,9 @@ impl NonblockingConnection {
         // SAFETY: one value with its length and format; a null array means inferred types; all of it is copied by the call.
         let sent = unsafe {
             if self.prepared.replace(sql) == Some(sql) {
-                libpq::PQsendQueryPrepared(raw, c"".as_ptr(), 1, &value, &length, &BINARY, BINARY)
+                PQsendQueryPrepared(raw, c"".as_ptr(), 1, &value, &length, &BINARY, BINARY)
             } else {
-                libpq::PQsendQueryParams(
+                PQsendQueryParams(
                     raw,
                     sql.as_ptr(),
                     1,
@@ -201,18 +208,16 @@ impl NonblockingConnection {
         // libpq starts over with a new socket for another address, or without encryption.
         SOCKET_GENERATION.fetch_add(1, Relaxed);
         // SAFETY: a live connection; polling when nothing is ready does no harm.
-        match unsafe { libpq::PQconnectPoll(self.raw.as_ptr()) } {
-            libpq::PGRES_POLLING_OK => {
+        match unsafe { PQconnectPoll(self.raw.as_ptr()) } {
+            PGRES_POLLING_OK => {
                 // SAFETY: a live connection.
-                if unsafe { libpq::PQsetnonblocking(self.raw.as_ptr(), 1) } != 0 {
+                if unsafe { PQsetnonblocking(self.raw.as_ptr(), 1) } != 0 {
                     return Err(Error::Lost(self.message()));
                 }
                 self.phase = Phase::Idle;
                 self.wants = SocketInterest::Read;
                 // SAFETY: a live connection.
-                match pinned_settings::control_connection_sql(unsafe {
-                    libpq::PQserverVersion(self.raw.as_ptr())
-                }) {
+                match pinned_settings::control_connection_sql(unsafe { PQserverVersion(self.raw.as_ptr()) }) {
                     None => Ok(Step::Connected),
                     Some(sql) => {
                         self.pinning = true;
@@ -220,11 +225,11 @@ impl NonblockingConnection {
                     }
                 }
             }
-            libpq::PGRES_POLLING_READING => {
+            PGRES_POLLING_READING => {
                 self.wants = SocketInterest::Read;
                 Ok(Step::Waiting)
             }
-            libpq::PGRES_POLLING_WRITING => {
+            PGRES_POLLING_WRITING => {
                 self.wants = SocketInterest::Write;
                 Ok(Step::Waiting)
             }
@@ -237,7 +242,7 @@ impl NonblockingConnection {
     fn listen(&mut self) -> Result<Step, Error> {
         self.consume()?;
         // SAFETY: a live connection.
-        if unsafe { libpq::PQstatus(self.raw.as_ptr()) } == libpq::CONNECTION_BAD {
+        if unsafe { PQstatus(self.raw.as_ptr()) } == CONNECTION_BAD {
             return Err(Error::Lost(self.message()));
         }
         Ok(Step::Waiting)
@@ -248,11 +253,11 @@ impl NonblockingConnection {
         self.flush()?;
         loop {
             // SAFETY: a live connection.
-            if unsafe { libpq::PQisBusy(self.raw.as_ptr()) } != 0 {
+            if unsafe { PQisBusy(self.raw.as_ptr()) } != 0 {
                 return Ok(Step::Waiting);
             }
             // SAFETY: not busy, so that this does not block.
-            let result = libpq::QueryResult::new(unsafe { libpq::PQgetResult(self.raw.as_ptr()) });
+            let result = libpq::QueryResult::new(unsafe { PQgetResult(self.raw.as_ptr()) });
             let Some(result) = result else {
                 self.phase = Phase::Idle;
                 self.wants = SocketInterest::Read;
@@ -280,7 +285,7 @@ impl NonblockingConnection {
 
     fn consume(&self) -> Result<(), Error> {
         // SAFETY: a live connection.
-        if unsafe { libpq::PQconsumeInput(self.raw.as_ptr()) } == 0 {
+        if unsafe { PQconsumeInput(self.raw.as_ptr()) } == 0 {
             return Err(Error::Lost(self.message()));
         }
         Ok(())
@@ -288,7 +293,7 @@ impl NonblockingConnection {
 
     fn flush(&mut self) -> Result<(), Error> {
         // SAFETY: a live connection in non-blocking mode.
-        let left = unsafe { libpq::PQflush(self.raw.as_ptr()) };
+        let left = unsafe { PQflush(self.raw.as_ptr()) };
         if left < 0 {
             return Err(Error::Lost(self.message()));
         }
@@ -312,7 +317,7 @@ impl Drop for NonblockingConnection {
         // SAFETY: `raw` came from PQconnectStartParams and is finished once, here; the descriptor was acquired in
         // `start`.
         unsafe {
-            libpq::PQfinish(self.raw.as_ptr());
+            PQfinish(self.raw.as_ptr());
             pg_sys::ReleaseExternalFD();
         }
     }
