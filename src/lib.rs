@@ -1,6 +1,10 @@
 //! pg_ha: PostgreSQL high availability and multi-master replication inside the server.
 #![deny(unsafe_code)]
 
+#[macro_use]
+#[allow(unsafe_code)]
+mod pg;
+
 mod api;
 mod backup;
 mod configuration;
@@ -13,8 +17,6 @@ mod init;
 mod logical;
 mod migration;
 mod node;
-#[allow(unsafe_code)]
-mod pg;
 mod router;
 mod shard;
 mod shmem;

@@ -6,6 +6,9 @@
 
 ::pgrx::pg_module_magic!(name, version);
 
+#[macro_use]
+mod macros;
+
 pub(crate) mod access_changes;
 pub(crate) mod advisory;
 pub(crate) mod bgworker;

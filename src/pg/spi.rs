@@ -7,6 +7,7 @@
 //! node holds nothing that the other one could wait for. In a user's session each statement has its
 //! [`own_snapshot`]. A statement that is repeated keeps its plan, see [`plans`].
 
+mod columns;
 mod plans;
 
 use std::any::{Any, TypeId};
