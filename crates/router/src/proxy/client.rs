@@ -3,12 +3,14 @@
 //! A query costs one read and one write in each direction, through the event loop's buffers. A side is not read while
 //! the other has bytes waiting, which bounds the memory for any message and any slow reader.
 
+mod answered_begin;
 mod attachment;
 mod cancellation;
 mod checkout;
 mod connected;
 mod deferral;
 mod eviction;
+mod footprint;
 mod hold;
 mod loss;
 mod notifications;
@@ -107,11 +109,8 @@ impl Client {
             cancel_pid,
             admission: Box::new(admission),
             recheck: None,
-            memory: 0,
-            buffers: Default::default(),
-            overflow: None,
-            begin_due: None,
-            begin_answered_at: None,
+            footprint: Default::default(),
+            begin: Default::default(),
             active_at: context.now,
         });
         client.serve(Cause::Again, context)
@@ -455,7 +454,7 @@ impl Client {
         if context.shared.host.is_closing() && self.session.is_idle() && !input.starts_with(b"X") {
             return Err(eviction::dismissed().into());
         }
-        if let Some(error) = self.overflow.take() {
+        if let Some(error) = self.footprint.take_overflow(|| true) {
             return Err(End::Fatal(error));
         }
         let mut used = 0;
@@ -464,7 +463,7 @@ impl Client {
             return self.send_to_client(context).map(|()| (input.len(), true));
         }
         if begins {
-            if self.begin_due.is_some() {
+            if self.begin.due().is_some() {
                 self.session.drop_unsent_begin(input);
             }
             let need;
@@ -541,7 +540,7 @@ impl Client {
         context.to_server.clear();
         match result {
             Ok(()) => {
-                self.begin_due = None;
+                self.begin.note_sent();
                 Ok((used + if trial.is_some() { 0 } else { sent }, begins))
             }
             // The backend had exited while it was free, and has received nothing.

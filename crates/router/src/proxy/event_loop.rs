@@ -85,7 +85,7 @@ impl EventLoop {
     fn send_due_begins(&mut self) {
         while let Some(&(due, fd)) = self.context.deferred_begins.front() {
             let slot = self.slots.get(fd as usize);
-            let is_unsent = matches!(slot, Some(Slot::Client(client)) if client.begin_due == Some(due));
+            let is_unsent = matches!(slot, Some(Slot::Client(client)) if client.begin.due() == Some(due));
             if is_unsent && due > self.context.now {
                 return;
             }

@@ -356,7 +356,8 @@ const PROXY_LAYERS: &[&str] = &[
     "agent standalone::fault standalone::identity standalone::state standalone::check_connection standalone::watch \
      standalone::login standalone",
     // What runs in an event loop.
-    "context client::checkout client::phase client::subscription client::connected client::hold client::queue \
+    "context client::checkout client::phase client::subscription client::answered_begin \
+     client::footprint client::connected client::hold client::queue \
      client::loss client::outcome client::attachment client::cancellation client::welcome client::notifications \
      client::recheck client::eviction client::deferral client::report client",
     "console login acceptor event_loop",

@@ -1,4 +1,5 @@
 //! The rule against a type whose methods are spread over many files, each of which can then change all of its fields.
+//! Free functions that get a type with open fields can do the same, so they are counted too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,6 +22,20 @@ const EXCEPTIONS: &[(&str, &str, usize)] = &[
     ("src/logical/apply/exec/applying.rs", "Applying", 13),
 ];
 
+/// The most free functions in other files that may take a type with open fields as `&mut`.
+const MAX_FUNCTIONS: usize = 30;
+
+/// Like [`EXCEPTIONS`], with the number of such functions.
+const FUNCTION_EXCEPTIONS: &[(&str, &str, usize)] = &[
+    ("crates/router/src/proxy/client/connected.rs", "Client", 44),
+    ("crates/router/src/proxy/context.rs", "Context", 40),
+    (
+        "pg_test/src/scenarios/command/journey/deployment.rs",
+        "Deployment",
+        42,
+    ),
+];
+
 /// A file's name and text.
 type Source = (String, String);
 /// The file that defines a type, and the type's name.
@@ -35,18 +50,32 @@ pub(super) fn check(repository: &Path) -> Result<Vec<String>> {
             sources.push((name, fs::read_to_string(&path)?));
         }
     }
-    Ok(violations(&count_files(&sources), EXCEPTIONS))
+    let by_blocks = violations(&count_files(&sources), &BLOCKS, EXCEPTIONS);
+    Ok([
+        by_blocks,
+        violations(&count_functions(&sources), &FUNCTIONS, FUNCTION_EXCEPTIONS),
+    ]
+    .concat())
 }
 
-fn violations(counts: &BTreeMap<Definition, usize>, exceptions: &[(&str, &str, usize)]) -> Vec<String> {
+/// What is counted, and its limit.
+struct Measure(&'static str, usize);
+
+const BLOCKS: Measure = Measure("files with its impl blocks", MAX_FILES);
+const FUNCTIONS: Measure = Measure("functions that can change its open fields", MAX_FUNCTIONS);
+
+fn violations(
+    counts: &BTreeMap<Definition, usize>,
+    Measure(what, most): &Measure,
+    exceptions: &[(&str, &str, usize)],
+) -> Vec<String> {
     let mut found = Vec::new();
     for ((file, name), &count) in counts {
         let exception = exceptions.iter().find(|row| row.0 == file && row.1 == name);
-        let limit = exception.map_or(MAX_FILES, |row| row.2);
+        let limit = exception.map_or(*most, |row| row.2);
         if count > limit {
             found.push(format!(
-                "{file}: {name} has impl blocks in {count} files, and may have them in {limit}; give a part of its \
-                 state a type of its own"
+                "{file}: {name} has {count} {what}, and may have {limit}; give a part of its state a type of its own"
             ));
         }
     }
@@ -57,7 +86,7 @@ fn violations(counts: &BTreeMap<Definition, usize>, exceptions: &[(&str, &str, u
             .unwrap_or(0);
         if count < limit {
             found.push(format!(
-                "{file}: {name} has impl blocks in only {count} files; lower or remove its exception in spread_types.rs"
+                "{file}: {name} has only {count} {what}; lower or remove its exception in spread_types.rs"
             ));
         }
     }
@@ -89,6 +118,51 @@ fn count_files(sources: &[Source]) -> BTreeMap<Definition, usize> {
     counts
 }
 
+/// For each struct with a field that is open to its parent module, the free functions of other files that take it as `&mut`.
+fn count_functions(sources: &[Source]) -> BTreeMap<Definition, usize> {
+    let mut definitions: BTreeMap<String, Vec<(&str, bool)>> = BTreeMap::new();
+    let mut uses = Vec::new();
+    for (file, text) in sources {
+        let code = mask(text).code;
+        for (index, line) in code.iter().enumerate() {
+            let rest = &code[index..];
+            if let Some(name) = defined_type(line) {
+                let mut fields = rest[1..]
+                    .iter()
+                    .take_while(|field| field.starts_with(' ') || field.is_empty());
+                let is_open = fields.any(|field| {
+                    ["pub(super)", "pub(in "]
+                        .iter()
+                        .any(|it| field.trim().starts_with(it))
+                });
+                definitions
+                    .entry(name.to_owned())
+                    .or_default()
+                    .push((file, is_open));
+            } else if line.starts_with("fn ") || line.starts_with("pub") && line.contains(" fn ") {
+                let length = rest.iter().position(|line| line.ends_with('{')).unwrap_or(0);
+                let signature = rest[..=length].concat();
+                uses.extend(
+                    signature
+                        .split(": &mut ")
+                        .skip(1)
+                        .map(|it| (first_name(it).to_owned(), file)),
+                );
+            }
+        }
+    }
+    let mut counts = BTreeMap::new();
+    for (name, file) in uses {
+        let candidates = definitions.get(&name).into_iter().flatten();
+        if let Some(&(owner, true)) = candidates.max_by_key(|(owner, _)| nearness(owner, file))
+            && owner != file
+        {
+            *counts.entry((owner.to_owned(), name)).or_default() += 1;
+        }
+    }
+    counts
+}
+
 /// The number of modules that the paths of two files have in common, and then how few others `owner` has.
 fn nearness(owner: &str, file: &str) -> (usize, isize) {
     let owner = modules(owner);
@@ -107,7 +181,8 @@ fn modules(file: &str) -> Vec<&str> {
 }
 
 fn defined_type(line: &str) -> Option<&str> {
-    let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+    let is_visibility = |word: &&str| word.starts_with("pub") || word.ends_with(')');
+    let mut words = line.split(' ').skip_while(is_visibility);
     matches!(words.next()?, "struct" | "enum").then_some(first_name(words.next()?))
 }
 
@@ -144,15 +219,29 @@ mod tests {
 
     #[test]
     fn a_fifth_file_is_refused() {
-        assert_eq!(violations(&spread(4), &[]), Vec::<String>::new());
-        assert_eq!(violations(&spread(5), &[]).len(), 1);
+        assert_eq!(violations(&spread(4), &BLOCKS, &[]), Vec::<String>::new());
+        assert_eq!(violations(&spread(5), &BLOCKS, &[]).len(), 1);
+    }
+
+    #[test]
+    fn functions_count_only_for_open_fields_and_in_other_files() {
+        let count = |field: &str| {
+            let functions = "fn a(big: &mut Big) {\n}\npub(super) fn b(\n    big: &mut Big<'_>,\n) {\n}\nfn c(big: &Big) {\n}";
+            let definition = format!("struct Big {{\n    {field}: u8,\n}}\n{functions}");
+            let sources = [
+                ("src/a.rs".to_owned(), definition),
+                ("src/a/b.rs".to_owned(), functions.to_owned()),
+            ];
+            count_functions(&sources).into_values().sum::<usize>()
+        };
+        assert_eq!([count("pub(super) open"), count("closed")], [2, 0]);
     }
 
     #[test]
     fn an_exception_has_the_exact_number() {
         let exceptions = [("src/a.rs", "Big", 6)];
-        assert_eq!(violations(&spread(6), &exceptions), Vec::<String>::new());
-        assert_eq!(violations(&spread(7), &exceptions).len(), 1);
-        assert_eq!(violations(&spread(5), &exceptions).len(), 1);
+        assert_eq!(violations(&spread(6), &BLOCKS, &exceptions), Vec::<String>::new());
+        assert_eq!(violations(&spread(7), &BLOCKS, &exceptions).len(), 1);
+        assert_eq!(violations(&spread(5), &BLOCKS, &exceptions).len(), 1);
     }
 }

@@ -1,17 +1,21 @@
 //! Row changes in the dispatcher: filters a change, resolves its conflicts, applies it and records the outcome.
 
 use pg_ha_model::{Lsn, PgTimestamp};
-use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation, VersionVector};
+use pg_ha_replication::conflict::types::{Conflict, ConflictType, Operation, Version, VersionVector};
 use pg_ha_replication::conflict::{Outcome, Plan, WriteAction};
-use pg_ha_replication::origin::dedup::{DedupAction, MergeHazard};
+use pg_ha_replication::origin::dedup::{DedupAction, DedupResult, MergeHazard, PathInfo};
 use pg_ha_replication::protocol::codec::Prior;
 
+use super::causality::Dependency;
 use super::state::{OpenTransaction, StreamState};
 use super::{ApplierError, Dispatcher, dedup, two_phase};
 use crate::logical::apply::exec::table::RowChange;
 use crate::logical::apply::exec::target::{LookupKey, Target};
+use crate::logical::apply::log_conflict::ConflictLog;
 use crate::logical::apply::preimage::OwnedPreImage;
-use crate::logical::apply::resolve::{CausalContext, StreamResolver};
+use crate::logical::apply::resolve::{CausalContext, DetectedConflict, StreamResolver};
+use crate::logical::apply::stats::Counts;
+use crate::shmem::layout::TableCounters;
 use crate::shmem::{tombstone_hints, watermarks};
 
 fn is_missing(conflict: Conflict) -> bool {
@@ -19,6 +23,35 @@ fn is_missing(conflict: Conflict) -> bool {
         conflict.kind,
         ConflictType::UpdateMissing | ConflictType::DeleteMissing
     )
+}
+
+/// A change that is to be applied.
+struct Admitted {
+    /// As it was sent. What remains of a duplicate may be another.
+    operation: Operation,
+    dedup: DedupResult,
+    path: PathInfo,
+    /// The changes of other groups to wait for, if the row is not found.
+    dependency: Option<Dependency>,
+}
+
+/// Records the conflicts of the change that the origin committed at `source`, and counts what it has `written`.
+#[inline]
+fn account(
+    (conflicts, counts): (&mut ConflictLog, &mut Counts),
+    (target, counters): (&Target, Option<&'static TableCounters>),
+    source: (Version, u64),
+    detected: &[DetectedConflict],
+    written: Option<Operation>,
+) -> Result<(), ApplierError> {
+    for detected in detected {
+        conflicts.record(detected, target, source, counters)?;
+    }
+    match written {
+        Some(operation) => counts.wrote(operation, counters),
+        None => counts.skipped(),
+    }
+    Ok(())
 }
 
 impl Dispatcher {
@@ -35,34 +68,44 @@ impl Dispatcher {
     pub(super) fn row(&mut self, relation: u32, change: RowChange<'_, '_>) -> Result<(), ApplierError> {
         self.count_skipped();
         self.prefetcher.count_change();
-        let owned_pre_image = self.transaction.pre_image.take();
+        let pre_image = self.transaction.pre_image.take();
+        match self.admit_row(relation, change, pre_image.is_some())? {
+            Some(admitted) => self.apply_row(relation, change, pre_image.as_ref(), &admitted),
+            None => Ok(()),
+        }
+    }
+
+    /// Decides whether a change is applied at all. None: its transaction is skipped, its table is being copied, or it is a
+    /// duplicate.
+    #[inline]
+    fn admit_row(
+        &mut self,
+        relation: u32,
+        change: RowChange<'_, '_>,
+        has_pre_image: bool,
+    ) -> Result<Option<Admitted>, ApplierError> {
         let Some(open) = self.transaction.open.as_ref().filter(|open| !open.skip) else {
-            return Ok(());
+            return Ok(None);
         };
         if !self.tables.may_change(relation, open.end_lsn) {
             return if open.is_prepare {
                 Err(two_phase::being_copied())
             } else {
-                self.skip_for_copy(relation)
+                self.skip_for_copy(relation).map(|()| None)
             };
         }
-        let (is_prepare, end_lsn) = (open.is_prepare, open.end_lsn);
-        let (operation, dedup_result) = (
-            change.operation(),
-            self.check_duplicate_row(relation, change, owned_pre_image.is_some())?,
-        );
-        let (action, change) = (dedup_result.action, &dedup::remainder(dedup_result, change));
+        let (end_lsn, operation) = (open.end_lsn, change.operation());
+        let dedup = self.check_duplicate_row(relation, change, has_pre_image)?;
         let Some(open) = self
             .transaction
             .open
             .as_mut()
-            .filter(|_| action != DedupAction::Skip)
+            .filter(|_| dedup.action != DedupAction::Skip)
         else {
-            return Ok(());
+            return Ok(None);
         };
         open.changes += 1;
-        let (remote, origin_lsn) = (open.version, open.origin_lsn);
-        let path = open.path_info(owned_pre_image.is_some());
+        let path = open.path_info(has_pre_image);
         let searches_whole_row = operation != Operation::Insert && self.stream.retry.is_none() && {
             let target = self.tables.open(relation)?.0;
             target.is_mirrored && matches!(target.key, LookupKey::Full)
@@ -72,19 +115,38 @@ impl Dispatcher {
         } else {
             None
         };
+        Ok(Some(Admitted {
+            operation,
+            dedup,
+            path,
+            dependency,
+        }))
+    }
+
+    /// Resolves the change's conflicts, and writes the row.
+    #[inline]
+    fn apply_row(
+        &mut self,
+        relation: u32,
+        change: RowChange<'_, '_>,
+        pre_image: Option<&OwnedPreImage>,
+        admitted: &Admitted,
+    ) -> Result<(), ApplierError> {
         let Some(open) = &self.transaction.open else {
             return Ok(());
         };
+        let (operation, change) = (admitted.operation, &dedup::remainder(admitted.dedup, change));
+        let (remote, origin_lsn, is_prepare) = (open.version, open.origin_lsn, open.is_prepare);
         let (target, table, counters) = self.tables.open(relation)?;
         if target.sync_progress.covers(remote.origin, Lsn(origin_lsn)) {
             self.counts.skipped();
             return Ok(());
         }
         // Also if this is the only path, so that there was no duplicate check.
-        if path.lacks_delta(operation) && !target.merges.is_empty() {
+        if admitted.path.lacks_delta(operation) && !target.merges.is_empty() {
             return Err(ApplierError::not_merged(&target.name, self.stream.provider));
         }
-        if matches!(dedup_result.hazard, Some(MergeHazard::MayCountTwice)) {
+        if matches!(admitted.dedup.hazard, Some(MergeHazard::MayCountTwice)) {
             return Err(ApplierError::may_count_twice(&target.name));
         }
         let only_inserts = target.is_mirrored && operation == Operation::Insert;
@@ -92,19 +154,12 @@ impl Dispatcher {
         check_preparable().transpose()?;
         let is_settled =
             operation == Operation::Delete && !is_prepare && self.stream.settles(remote.timestamp);
-        let pre_image = owned_pre_image.as_ref().and_then(OwnedPreImage::pre_image);
-        let context = self
-            .stream
-            .causal_context(&self.stream.seen, open, path.forwarded, pre_image);
-        let mut resolver = StreamResolver::new(
-            remote,
-            action,
-            target,
-            context,
-            &self.context,
-            &mut self.stream.origins,
-        )
-        .with_pre_image(pre_image);
+        let pre_image = pre_image.and_then(OwnedPreImage::pre_image);
+        let context =
+            (self.stream).causal_context(&self.stream.seen, open, admitted.path.forwarded, pre_image);
+        let (action, origins) = (admitted.dedup.action, &mut self.stream.origins);
+        let mut resolver = StreamResolver::new(remote, action, target, context, &self.context, origins)
+            .with_pre_image(pre_image);
         resolver.is_settled = is_settled;
         let is_tentative = is_prepare || self.stream.is_writer;
         let outcome = if is_tentative {
@@ -122,19 +177,21 @@ impl Dispatcher {
             two_phase::require_applied_as_sent(target, operation, &outcome, &detected)?;
         }
         let plan = plan_of(outcome, target)?;
-        if let Some(dependency) = dependency.filter(|_| plan.conflict.is_some_and(is_missing)) {
+        if let Some(dependency) = admitted
+            .dependency
+            .filter(|_| plan.conflict.is_some_and(is_missing))
+        {
             return Err(self.stream.causality.missing_row(dependency, &target.name));
         }
-        for detected in &detected {
-            self.conflicts
-                .record(detected, target, (remote, origin_lsn), counters)?;
-        }
-        if plan.write == WriteAction::Nothing {
-            self.counts.skipped();
-        } else {
-            self.counts.wrote(operation, counters);
-        }
-        Ok(())
+        let written = (plan.write != WriteAction::Nothing).then_some(operation);
+        let books = (&mut self.conflicts, &mut self.counts);
+        account(
+            books,
+            (target, counters),
+            (remote, origin_lsn),
+            &detected,
+            written,
+        )
     }
 
     /// Skips a change that a table copy covers. A retried change stays in quarantine while the copy is pending, because

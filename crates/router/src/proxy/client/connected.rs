@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_routing::client::State;
-use pg_ha_routing::memory::Charge;
 use pg_ha_routing::session::{Session, Unanswered};
 use pg_ha_routing::wire::SqlError;
 
+use super::answered_begin::AnsweredBegin;
 use super::checkout::Checkout;
+use super::footprint::Footprint;
 use super::phase::{Phase, RecoveryStep};
 use super::subscription::Subscription;
 use crate::proxy::admission::Admission;
@@ -64,14 +65,8 @@ pub(in crate::proxy) struct Client {
     pub(super) cancel_pid: u32,
     pub(super) admission: Box<Admission>,
     pub(super) recheck: Option<Recheck>,
-    /// Its memory as last counted, the buffers in that, and the error if it has grown beyond the limit for all clients.
-    pub(super) memory: usize,
-    pub(super) buffers: Charge,
-    pub(super) overflow: Option<Box<SqlError>>,
-    /// When the `BEGIN` that the router has answered is sent by itself.
-    pub(in crate::proxy) begin_due: Option<u64>,
-    /// When the router answered the `BEGIN` of its present transaction.
-    pub(super) begin_answered_at: Option<u64>,
+    pub(super) footprint: Footprint,
+    pub(in crate::proxy) begin: AnsweredBegin,
     /// When bytes last moved between it and the router.
     pub(super) active_at: u64,
 }
@@ -109,7 +104,7 @@ impl Client {
 
     /// Whether it wants a backend for its channels or its `BEGIN`, and has no request that could time out or be canceled.
     pub(super) fn has_no_request(&self) -> bool {
-        let begins = self.begin_due.is_some() && self.session.has_unsent_begin();
+        let begins = self.begin.due().is_some() && self.session.has_unsent_begin();
         (self.must_move_channels || begins) && self.connection.input.is_empty()
     }
 }

@@ -2,6 +2,7 @@
 
 use pg_ha_routing::client::{Stage, State};
 
+use super::answered_begin::AnsweredBegin;
 use super::connected::Client;
 use super::queue;
 use crate::proxy::context::Context;
@@ -19,8 +20,7 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
         return false;
     }
     let due = context.now + delay;
-    client.begin_due = Some(due);
-    client.begin_answered_at = Some(context.now);
+    client.begin = AnsweredBegin::new(context.now, due);
     context.deferred_begins.push_back((due, client.peer.address.fd));
     true
 }
@@ -28,7 +28,7 @@ pub(super) fn defer_begin(client: &mut Client, input: &[u8], context: &mut Conte
 /// Leaves the queue if the client has sent a `ROLLBACK` while its `BEGIN` waited for a backend.
 #[inline]
 pub(super) fn stop_waiting_for_rollback(client: &mut Client, context: &mut Context) {
-    let waits = client.begin_due.is_some() && client.state.wait().is_some();
+    let waits = client.begin.due().is_some() && client.state.wait().is_some();
     if waits && client.session.drop_unsent_begin(&client.connection.input) {
         queue::stop_waiting(client, context);
     }
@@ -42,7 +42,7 @@ fn has_primary(client: &Client, context: &Context) -> bool {
 /// Whether its `BEGIN` needs a backend now, even without a request.
 #[inline]
 pub(super) fn is_due(client: &Client, now: u64) -> bool {
-    client.begin_due.is_some_and(|due| now >= due)
+    client.begin.due().is_some_and(|due| now >= due)
         && client.session.has_unsent_begin()
         && !client.state.is_at(Stage::Running)
 }

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use pg_ha_routing::memory;
 use pg_ha_routing::session::in_doubt;
 use pg_ha_routing::time::micros;
 use pg_ha_routing::wire::SqlError;
@@ -11,12 +10,9 @@ use pg_ha_routing::wire::SqlError;
 use super::checkout::Checkout;
 use super::connected::{Client, End};
 use crate::proxy::context::Context;
-use crate::system;
 
 /// How long a closing router lets a client read its last reply.
 const REPLY_TIME: Duration = Duration::from_millis(100);
-/// A client's memory is counted in these steps, so that an ordinary request touches no shared counter.
-const MEMORY_STEP: usize = 16 << 10;
 
 /// Ends a client that has grown beyond the limit for all. One with a request under way gets the answer to that first,
 /// unless it sends more.
@@ -25,14 +21,8 @@ pub(super) fn count_memory(client: &mut Client) -> Result<(), End> {
     let unanswered = client.unanswered.as_ref().map_or(0, |it| it.bytes.len());
     let held = |it: &Checkout| it.held_answer.len() + it.backend.connection.buffered();
     let buffers = own + unanswered + client.connection.buffered() + client.state.checkout().map_or(0, held);
-    let total = (buffers + statements) / MEMORY_STEP * MEMORY_STEP;
-    if total != client.memory {
-        client.buffers.set(buffers);
-        let has_grown = total > std::mem::replace(&mut client.memory, total);
-        memory::set_size(system::memory_size());
-        client.overflow = memory::check(total, 0).err().filter(|_| has_grown).map(Box::new);
-    }
-    let overflow = client.overflow.take_if(|_| client.session.is_quiet());
+    client.footprint.count(buffers, statements);
+    let overflow = client.footprint.take_overflow(|| client.session.is_quiet());
     overflow.map_or(Ok(()), |error| Err(End::Fatal(error)))
 }
 

@@ -160,7 +160,7 @@ fn end_trial(client: &mut Client, has_failed: bool, context: &mut Context) -> bo
 }
 
 pub(super) fn end_transaction(client: &mut Client, context: &mut Context) -> Result<(), End> {
-    client.begin_answered_at = None;
+    client.begin.note_transaction_end();
     client.unanswered.iter_mut().for_each(|it| it.clear());
     let Some(checkout) = client.state.checkout_mut() else {
         return Ok(());

@@ -241,7 +241,7 @@ fn wait_timeout(client: &Client, wait: Wait, context: &mut Context) -> SqlError 
 pub(super) fn stand_down(client: &mut Client, context: &mut Context) {
     stop_waiting(client, context);
     if client.session.is_idle() {
-        (client.begin_due, client.begin_answered_at) = (None, None);
+        client.begin = Default::default();
     }
     match client.state.stage() {
         Some(Stage::Granted) => hold::release(client, true, context),

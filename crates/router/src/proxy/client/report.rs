@@ -44,7 +44,7 @@ pub(super) fn log_disconnection(client: &Client, context: &Context) {
 
 fn activity(client: &Client, now: u64) -> Activity {
     let open = client.state.checkout().filter(|_| !client.session.is_idle());
-    let answered = client.begin_answered_at.filter(|_| !client.session.is_idle());
+    let answered = client.begin.answered_at().filter(|_| !client.session.is_idle());
     let began = answered
         .or(open.map(|checkout| checkout.transaction_began))
         .or(client.state.wait().map(|wait| wait.since));
