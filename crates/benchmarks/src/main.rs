@@ -43,6 +43,7 @@ mod sites;
 mod statements;
 mod usage;
 mod wal;
+mod warm;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -85,6 +86,7 @@ const PARTS: &[(&str, Part)] = &[
     ("switchover", |site, _| failover::switchover(site)),
     ("lease", |site, _| failover::lease::run(site)),
     ("rejoin", |site, _| rejoin::run(site)),
+    ("warm", |site, arguments| warm::run(site, arguments.write)),
     ("sites", |site, arguments| {
         sites::run(site, arguments.only.as_deref())
     }),
